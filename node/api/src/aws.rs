@@ -4,6 +4,7 @@
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
 //! resource.
 
+mod dispatch;
 mod ecr;
 mod error;
 mod flotilla;
@@ -25,12 +26,12 @@ use http::{Request, Response, header, request};
 use hyper::body::Incoming;
 
 use self::{
+    dispatch::Row,
     error::AwsError,
     handle::{Call, Failure, Handle, OpenTo, calls, repository, repository_resource},
     payload::Payload,
     protocol::Protocol,
     signer::Signer,
-    table::Row,
 };
 use crate::{
     AppState,
@@ -99,7 +100,7 @@ async fn dispatch(
     let caller = signer.verify(app, context, &head, &body, row);
     let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
     context.log.update(|fields| fields.principal = Some(caller.principal.to_string()));
-    (row.run)(app, context, &caller, payload).await
+    row.run(app, context, &caller, payload).await
 }
 
 /// Records an audit event if `error` means an unknown access key or a wrong signature.
@@ -130,7 +131,7 @@ async fn serve_unsigned(
         return Err(AwsError::new(ErrorCode::ACCESS_DENIED, text));
     }
     context.log.update(|fields| fields.operation = Some(row.action.0));
-    (row.run)(app, context, &context.caller(PrincipalArn::anonymous()), payload).await
+    row.run(app, context, &context.caller(PrincipalArn::anonymous()), payload).await
 }
 
 /// Serves a call on the node's Unix socket. Any process that can open the socket acts as root; signatures are ignored.
@@ -150,7 +151,7 @@ async fn serve_socket(
         fields.operation = Some(row.action.0);
         fields.principal = Some(caller.principal.to_string());
     });
-    (row.run)(app, context, &caller, payload).await
+    row.run(app, context, &caller, payload).await
 }
 
 fn body_error(error: &CollectError) -> AwsError {

@@ -2,6 +2,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
+use flotilla_runtime::BoxFuture;
 use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::Incoming;
 
@@ -13,11 +14,13 @@ use crate::{
 
 impl BoundListeners {
     /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
-    pub async fn serve(self, app: AppState) -> Server {
-        let (host, observer) = (app.host.clone(), app.observer.clone());
-        // Boxed, because few nodes need this future and it would enlarge the future of every caller.
-        let certified = Box::pin(self.with_internal_certificate(&app.admin.authorities, &host)).await;
-        Server::start(certified, Arc::new(app), host, observer)
+    pub fn serve(self, app: AppState) -> BoxFuture<'static, Server> {
+        // Boxed, so that the server and the APIs are compiled in this crate and not again in the calling crate.
+        Box::pin(async move {
+            let (host, observer) = (app.host.clone(), app.observer.clone());
+            let certified = self.with_internal_certificate(&app.admin.authorities, &host).await;
+            Server::start(certified, Arc::new(app), host, observer)
+        })
     }
 }
 

@@ -21,6 +21,11 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     }
 }
 
+/// Returns whether [`service_of_version`] can lead to `service`.
+pub const fn is_spoken_by(service: Service) -> bool {
+    matches!(service, Service::Iam | Service::Sts)
+}
+
 /// Returns the service that an API version belongs to. The Query protocol has no `X-Amz-Target`, so the version
 /// identifies the service.
 pub fn service_of_version(version: &str) -> Option<Service> {

@@ -8,7 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_aws::{
-    ErrorBody, Operation,
+    ErrorBody, Operation, Service,
     json::{self, MalformedBody},
     sigv4::{self, Credentials},
 };
@@ -106,22 +106,27 @@ impl Client {
     /// # Errors
     /// After any [`CallError`] other than [`CallError::Service`], the node may or may not have executed the call.
     pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CallError> {
-        let body = Bytes::from(json::encode(input));
+        let reply = self.post(O::SERVICE, O::target(), json::encode(input).into()).await?;
+        json::decode(&reply).map_err(|source| CallError::Reply { endpoint: self.endpoint().clone(), source })
+    }
+
+    /// Signs and sends a call, and returns the body of a successful reply. Not generic, so that it is compiled once
+    /// instead of once for each operation.
+    async fn post(&self, service: Service, target: String, body: Bytes) -> Result<Bytes, CallError> {
         let request = Request::builder()
             .method(Method::POST)
             .uri(self.endpoint().uri())
             .header(header::HOST, self.endpoint().authority())
             .header(header::CONTENT_TYPE, "application/x-amz-json-1.1")
             .header(header::USER_AGENT, concat!("flotilla/", env!("CARGO_PKG_VERSION")))
-            .header("x-amz-target", O::target())
+            .header("x-amz-target", target)
             .body(())
             .expect("an endpoint's authority and a target are valid header values");
         let (mut head, ()) = request.into_parts();
-        sigv4::sign(&mut head, &body, &self.credentials, &self.region, O::SERVICE.signing_name(), now())?;
+        sigv4::sign(&mut head, &body, &self.credentials, &self.region, service.signing_name(), now())?;
         let reply = self.transport.exchange(Request::from_parts(head, Full::new(body)), CALL_TIMEOUT).await?;
-        let endpoint = || self.endpoint().clone();
         if reply.status() == StatusCode::OK {
-            return json::decode(reply.body()).map_err(|source| CallError::Reply { endpoint: endpoint(), source });
+            return Ok(reply.into_body());
         }
         let request_id = reply.headers().get("x-amzn-requestid").and_then(|id| id.to_str().ok()).map(str::to_owned);
         match json::decode::<ErrorBody>(reply.body()) {
@@ -129,7 +134,7 @@ impl Client {
                 let code = body.bare_code().to_owned();
                 Err(CallError::Service { code, message: body.message, request_id })
             }
-            _ => Err(CallError::NotANode { endpoint: endpoint(), status: reply.status() }),
+            _ => Err(CallError::NotANode { endpoint: self.endpoint().clone(), status: reply.status() }),
         }
     }
 }

@@ -68,14 +68,19 @@ impl Session {
     /// Sends one API call. Input that violates the API's constraints is rejected before it is sent.
     pub(crate) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
         O::check(input)?;
-        self.client.call::<O>(input).await.map_err(|error| match &error {
+        self.client.call::<O>(input).await.map_err(|error| self.explain(error))
+    }
+
+    /// Adds where the keys came from to an error that says that they are wrong.
+    fn explain(&self, error: CallError) -> CliError {
+        match &error {
             CallError::Service { code, .. }
                 if [ErrorCode::UNRECOGNIZED_CLIENT.0, ErrorCode::INVALID_SIGNATURE.0].contains(&code.as_str()) =>
             {
                 CliError::UnknownKeys(error, self.keys.to_string())
             }
             _ => error.into(),
-        })
+        }
     }
 
     /// Fetches all pages of a listing and merges them into one output.

@@ -7,7 +7,7 @@ use std::{
 use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
-use flotilla_runtime::{Blocking, Host, Published, Publisher};
+use flotilla_runtime::{Blocking, BoxFuture, Host, Published, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, OpProperties, Outcome, View};
 use openraft::{
     EmptyNode,
@@ -112,10 +112,13 @@ impl Consensus {
     ///
     /// # Errors
     /// [`StartError`].
-    pub async fn start(parts: ConsensusParts, registry: &mut Registry) -> Result<Arc<Self>, StartError> {
-        let dir = parts.dir.join("state");
-        let store_factory = parts.host.blocking.run(move || SledStoreFactory::open(&dir)).await?;
-        start::start(parts, Arc::new(store_factory) as Arc<dyn StoreFactory>, registry).await
+    pub fn start(parts: ConsensusParts, registry: &mut Registry) -> BoxFuture<'_, Result<Arc<Self>, StartError>> {
+        // Boxed, so that openraft is compiled in this crate and not again in each crate that awaits the future.
+        Box::pin(async move {
+            let dir = parts.dir.join("state");
+            let store_factory = parts.host.blocking.run(move || SledStoreFactory::open(&dir)).await?;
+            start::start(parts, Arc::new(store_factory) as Arc<dyn StoreFactory>, registry).await
+        })
     }
 
     /// Returns the replicated state as applied on this node.

@@ -8,6 +8,7 @@ mod shutdown;
 use std::{
     net::{SocketAddr, TcpListener, UdpSocket},
     path::{Path, PathBuf},
+    pin::Pin,
     time::Duration,
 };
 
@@ -121,6 +122,17 @@ impl ReadyNode<'_> {
     }
 }
 
+/// The `ready` callback of [`run`] as a trait object, so that the node's life is compiled once for all callers.
+trait OnReady {
+    fn call<'a>(&'a self, node: ReadyNode<'a>) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + 'a>>;
+}
+
+impl<F: AsyncFn(ReadyNode<'_>) -> Result<(), NodeError>> OnReady for F {
+    fn call<'a>(&'a self, node: ReadyNode<'a>) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + 'a>> {
+        Box::pin(self(node))
+    }
+}
+
 /// Runs a node until a signal stops it. Calls `ready` once the node is serving and has either caught up or found itself
 /// isolated.
 ///
@@ -128,7 +140,7 @@ impl ReadyNode<'_> {
 /// A [`NodeError`] if the node cannot start, or the cluster no longer admits it.
 pub fn run(
     run_options: RunOptions,
-    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+    ready: impl AsyncFn(ReadyNode<'_>) -> Result<(), NodeError>,
 ) -> Result<(), NodeError> {
     let sockets = restart::inherited_sockets();
     let level =
@@ -138,7 +150,7 @@ pub fn run(
     }
     open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
-    let outcome = runtime.block_on(run_process(run_options, sockets, level, ready));
+    let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
     // Tasks abandoned after a second signal must not keep the process alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
@@ -159,7 +171,7 @@ async fn run_process(
     run_options: RunOptions,
     sockets: Vec<TcpListener>,
     level: LogLevel,
-    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+    ready: &dyn OnReady,
 ) -> Result<NextAction, NodeError> {
     let mut signals = Signals::listen(run_options.reloader.is_some()).map_err(NodeError::Signals)?;
     if run_options.until_stdin_ends {
@@ -241,7 +253,7 @@ async fn run_node(
     bound: BoundListeners,
     signals: &mut Signals,
     level: &LogLevel,
-    ready: impl AsyncFnOnce(ReadyNode<'_>) -> Result<(), NodeError>,
+    ready: &dyn OnReady,
 ) -> Result<StopOutcome, NodeError> {
     let RunOptions { config, credentials, init, mut reloader, max_level, until_stdin_ends, .. } = run_options;
     let options = MembershipOptions { config: &config, addresses, credentials: &credentials, init, max_level };
@@ -302,7 +314,7 @@ async fn run_node(
         %storage_max,
         "serving"
     );
-    let told = ReadyNode {
+    let ready_node = ReadyNode {
         addresses: server.addresses(),
         mirror_addresses: server.mirror_addresses(),
         admin_addresses: server.admin_addresses(),
@@ -314,13 +326,13 @@ async fn run_node(
         tls: config.http.tls.is_some(),
     };
     // The node already serves requests and handles signals while it waits to become ready.
-    let mut announce = Some((ready, told));
+    let mut announce = Some(ready_node);
     let mut outcome = loop {
         let request = tokio::select! {
             request = signals.next() => request,
             () = until_ready(&consensus), if announce.is_some() => {
-                if let Some((ready, told)) = announce.take() {
-                    ready(told).await?;
+                if let Some(ready_node) = announce.take() {
+                    ready.call(ready_node).await?;
                 }
                 systemd::ready();
                 systemd::start_watchdog(host);
@@ -330,7 +342,7 @@ async fn run_node(
                 continue;
             }
             refusal = wait_for_refusal(&mut refused) => break after_refusal(refusal, &consensus, folder.record.node),
-            turn = consensus.restart_required() => break Ok(after_promotion(turn, &consensus, folder.record.node)),
+            reason = consensus.restart_required() => break Ok(after_promotion(reason, &consensus, folder.record.node)),
         };
         match request {
             SignalRequest::Stop(signal) => {
@@ -356,12 +368,12 @@ async fn run_node(
         port.mark_draining();
     }
     let drained = async {
-        let told = async {
+        let notified = async {
             if port.is_some() {
                 maintenance::begin(host, &consensus, folder.record.node).await;
             }
         };
-        tokio::join!(close_listeners(&server, &mut outcome), told);
+        tokio::join!(close_listeners(&server, &mut outcome), notified);
         shut_down(host, &services, &consensus, port.as_ref()).await
     };
     tokio::select! {

@@ -1,3 +1,5 @@
+use std::any::Any;
+
 /// Selects where disk I/O and bulk hashing run: in tokio's blocking pool, or inline where threads would make a
 /// simulation non-deterministic.
 #[derive(Clone, Copy, Debug)]
@@ -12,8 +14,14 @@ impl Blocking {
     ///
     /// # Panics
     /// Panics if `work` panics, or if the runtime is shutting down.
-    #[expect(clippy::disallowed_methods, reason = "this is the wrapper around the blocking pool")]
     pub async fn run<T: Send + 'static>(self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        let result = self.run_boxed(Box::new(move || Box::new(work()))).await;
+        *result.downcast().expect("the result is the one that `work` returned")
+    }
+
+    /// Not generic, so that tokio's task machinery is compiled once instead of once for each caller.
+    #[expect(clippy::disallowed_methods, reason = "this is the wrapper around the blocking pool")]
+    async fn run_boxed(self, work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
         match self {
             #[cfg(any(test, feature = "test-support"))]
             Self::Inline => work(),

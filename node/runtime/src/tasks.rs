@@ -5,7 +5,7 @@ use tracing::Instrument;
 
 #[cfg(any(test, feature = "test-support"))]
 use crate::TaskGate;
-use crate::Trail;
+use crate::{BoxFuture, Trail};
 
 /// How long shutdown waits for tasks, such as fills syncing their data and counters being proposed. Partial blobs also
 /// survive if this expires.
@@ -46,6 +46,11 @@ impl Tasks {
 
     /// Spawns a task. It inherits the caller's [`Trail`], because it works on the same request.
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Not generic, so that tokio's task machinery is compiled once instead of once for each caller.
+    fn spawn_boxed(&self, name: &'static str, task: BoxFuture<'static, ()>) {
         let task = Trail::current().scope(task);
         let task = task.instrument(tracing::debug_span!("task", name));
         #[cfg(any(test, feature = "test-support"))]

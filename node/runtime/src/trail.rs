@@ -27,8 +27,8 @@ impl Trail {
     }
 
     /// Runs `work` with this trail. Tasks that it spawns through [`crate::Tasks`] inherit the trail.
-    pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
-        CURRENT.scope(self, work).await
+    pub fn scope<T>(self, work: impl Future<Output = T>) -> impl Future<Output = T> {
+        CURRENT.scope(self, work)
     }
 }
 

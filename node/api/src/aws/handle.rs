@@ -137,29 +137,29 @@ impl<'a> Call<'a> {
 /// Implements [`Handle`] for operations whose handler is a plain function. Each operation requires the permission of
 /// the same name, either on the registry or on the repository that its input names.
 macro_rules! calls {
-    ($service:literal registry { $($whole:ident: $of_whole:path,)* } repository { $($one:ident: $of_one:path,)* }) => {
-        $(impl $crate::aws::Handle for $whole {
+    ($service:literal registry { $($on_registry:ident: $registry_handler:path,)* } repository { $($on_repository:ident: $repository_handler:path,)* }) => {
+        $(impl $crate::aws::Handle for $on_registry {
             const ACTION: flotilla_registry::access::Action =
-                flotilla_registry::access::Action(concat!($service, ":", stringify!($whole)));
+                flotilla_registry::access::Action(concat!($service, ":", stringify!($on_registry)));
 
             fn resource(_: &Self::Input) -> Result<flotilla_registry::access::Resource, flotilla_aws::validate::InvalidParameter> {
                 Ok(flotilla_registry::access::Resource::Registry)
             }
 
             async fn handle(call: Call<'_>, input: Self::Input) -> Result<Self::Output, Failure> {
-                $of_whole(call, input).await
+                $registry_handler(call, input).await
             }
         })*
-        $(impl $crate::aws::Handle for $one {
+        $(impl $crate::aws::Handle for $on_repository {
             const ACTION: flotilla_registry::access::Action =
-                flotilla_registry::access::Action(concat!($service, ":", stringify!($one)));
+                flotilla_registry::access::Action(concat!($service, ":", stringify!($on_repository)));
 
             fn resource(input: &Self::Input) -> Result<flotilla_registry::access::Resource, flotilla_aws::validate::InvalidParameter> {
                 $crate::aws::repository_resource(&input.repository_name)
             }
 
             async fn handle(call: Call<'_>, input: Self::Input) -> Result<Self::Output, Failure> {
-                $of_one(call, input).await
+                $repository_handler(call, input).await
             }
         })*
     };

@@ -1,5 +1,5 @@
 use flotilla_aws::{
-    ErrorCode, Service,
+    Service,
     ecr::*,
     flotilla::{
         AbortPromotion, AdoptLayer, ApproveJoinRequest, BlockImage, CancelWarming, CheckImageReference, CheckImages,
@@ -14,30 +14,10 @@ use flotilla_aws::{
         RunLifecycle, SetMaintenance, SimulatePolicy, StartScrub, StartWarming, TestEventRule, UnblockImage,
         UpdateAccessKey, WarmImage,
     },
-    iam, json, query, secretsmanager, sts,
-};
-use flotilla_registry::access::Action;
-use flotilla_runtime::BoxFuture;
-use flotilla_service::{Caller, ServiceError};
-
-use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, secrets};
-use crate::{
-    AppState,
-    http::{ListenerKind, RequestContext},
+    iam, secretsmanager, sts,
 };
 
-type Run =
-    for<'a> fn(&'a AppState, &'a RequestContext, &'a Caller, Payload) -> BoxFuture<'a, Result<Vec<u8>, AwsError>>;
-
-/// One entry of the operation table: the operation's wire name, required permission and handler.
-pub(super) struct Row {
-    pub(super) service: Service,
-    pub(super) name: &'static str,
-    pub(super) action: Action,
-    pub(super) open_to: OpenTo,
-    pub(super) body_limit_bytes: usize,
-    pub(super) run: Run,
-}
+use super::dispatch::{Row, row};
 
 /// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
 pub(super) static TABLE: &[Row] = &[
@@ -260,71 +240,12 @@ impl Row {
     }
 }
 
-const fn row<O: Handle>() -> Row {
-    Row {
-        service: O::SERVICE,
-        name: O::NAME,
-        action: O::ACTION,
-        open_to: O::OPEN_TO,
-        body_limit_bytes: O::BODY_LIMIT_BYTES,
-        run: |app, context, caller, payload| Box::pin(run::<O>(app, context, caller, payload)),
-    }
-}
-
-/// Runs one operation: decodes and validates the input, checks the permission, calls the handler and encodes the
-/// output.
-async fn run<O: Handle>(
-    app: &AppState,
-    context: &RequestContext,
-    caller: &Caller,
-    payload: Payload,
-) -> Result<Vec<u8>, AwsError> {
-    let malformed = |text: String| match O::SERVICE {
-        // The decoder's message quotes the offending value, which may be a secret for these services.
-        Service::SecretsManager | Service::Sts => {
-            AwsError::new(ErrorCode::SERIALIZATION, "a member of the body has the wrong type")
-        }
-        _ => AwsError::new(ErrorCode::SERIALIZATION, text),
-    };
-    let is_form = matches!(payload, Payload::Query(_));
-    let (input, complete) = match payload {
-        Payload::Json(body) => json::decode_input::<O>(&body).map_err(|e| malformed(e.to_string()))?,
-        Payload::Query(form) => (form.decode::<O::Input>().map_err(|e| malformed(e.to_string()))?, Ok(())),
-    };
-    O::check(&input)?;
-    complete?;
-    let resource = O::resource(&input)?;
-    let refused = |error: &ServiceError| {
-        AwsError::from_denied(error, caller, &app.account_id(), &app.admin.cluster.home_region())
-    };
-    let access = &app.services.access;
-    let permit = match O::OPEN_TO {
-        // Policies do not apply on the Unix socket, so that operators who locked themselves out can recover.
-        _ if context.listener_kind == ListenerKind::Socket => access.allow_unchecked(caller, O::ACTION),
-        OpenTo::Permitted => {
-            let allowed = access.allow_tagged(caller, O::ACTION, &resource, &O::tags(&input)).await;
-            allowed.map_err(|error| refused(&error))?
-        }
-        OpenTo::Signers | OpenTo::Unsigned => access.allow_unchecked(caller, O::ACTION),
-    };
-    let call = Call { app, context, permit };
-    let output = O::handle(call, input).await.map_err(|failure| match failure {
-        Failure::Service(error) if O::SERVICE == Service::SecretsManager => secrets::error(&error, &app.account_id()),
-        Failure::Service(error) => refused(&error),
-        Failure::Aws(error) => error,
-    })?;
-    Ok(if is_form {
-        query::reply::<O>(&output, &context.request_id.to_string()).into_bytes()
-    } else {
-        json::encode(&output)
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
+    use crate::aws::OpenTo;
 
     /// The core AWS operations, which must always be implemented.
     const REQUIRED_OPERATIONS: [(Service, &str); 24] = [

@@ -3,6 +3,7 @@
 use std::{convert::Infallible, time::Duration};
 
 use bytes::Bytes;
+use flotilla_runtime::BoxFuture;
 use http::{Request, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
@@ -27,10 +28,12 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl BoundListeners {
     /// After 2 s, answers `/healthz` with 200 and all other requests with 503, until the future is dropped.
-    pub async fn serve_while_joining(&self) {
-        sleep(INITIAL_DELAY).await;
-        let tls = self.tls.as_ref().map(|(_, tls)| tls);
-        let listeners = self.listeners.iter().map(|one| async move {
+    pub fn serve_while_joining(&self) -> BoxFuture<'_, ()> {
+        // Boxed, so that hyper is compiled in this crate and not again in the calling crate.
+        Box::pin(async move {
+            sleep(INITIAL_DELAY).await;
+            let tls = self.tls.as_ref().map(|(_, tls)| tls);
+            let listeners = self.listeners.iter().map(|one| async move {
             let mut connections = JoinSet::new();
             loop {
                 tokio::select! {
@@ -45,7 +48,8 @@ impl BoundListeners {
                 }
             }
         });
-        let _never: Vec<()> = futures_util::future::join_all(listeners).await;
+            let _never: Vec<()> = futures_util::future::join_all(listeners).await;
+        })
     }
 }
 

@@ -1,0 +1,123 @@
+//! The steps that every operation goes through: decode, validate, authorize, handle and encode.
+//!
+//! There are more than 200 operations, so every step that does not need an operation's types is kept out of the generic
+//! code and compiled only once.
+
+use flotilla_aws::{ErrorCode, Service, json, query};
+use flotilla_registry::{
+    access::{Action, Resource},
+    policy::Tags,
+};
+use flotilla_runtime::BoxFuture;
+use flotilla_service::{Caller, Permit, ServiceError};
+
+use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, secrets};
+use crate::{
+    AppState,
+    http::{ListenerKind, RequestContext},
+};
+
+type Reply<'a> = BoxFuture<'a, Result<Vec<u8>, AwsError>>;
+
+/// One entry of the operation table: the operation's wire name, required permission and handler.
+pub(super) struct Row {
+    pub(super) service: Service,
+    pub(super) name: &'static str,
+    pub(super) action: Action,
+    pub(super) open_to: OpenTo,
+    pub(super) body_limit_bytes: usize,
+    run: for<'a> fn(Invocation<'a>, Payload) -> Reply<'a>,
+}
+
+/// One call of an operation, before it is authorized.
+#[derive(Clone, Copy)]
+struct Invocation<'a> {
+    row: &'a Row,
+    app: &'a AppState,
+    context: &'a RequestContext,
+    caller: &'a Caller,
+}
+
+pub(super) const fn row<O: Handle>() -> Row {
+    Row {
+        service: O::SERVICE,
+        name: O::NAME,
+        action: O::ACTION,
+        open_to: O::OPEN_TO,
+        body_limit_bytes: O::BODY_LIMIT_BYTES,
+        run: |invocation, payload| Box::pin(run::<O>(invocation, payload)),
+    }
+}
+
+impl Row {
+    /// Runs the operation and returns its encoded output.
+    pub(super) fn run<'a>(
+        &'a self,
+        app: &'a AppState,
+        context: &'a RequestContext,
+        caller: &'a Caller,
+        payload: Payload,
+    ) -> Reply<'a> {
+        (self.run)(Invocation { row: self, app, context, caller }, payload)
+    }
+
+    fn malformed(&self, error: &dyn ToString) -> AwsError {
+        match self.service {
+            // The decoder's message quotes the offending value, which may be a secret for these services.
+            Service::SecretsManager | Service::Sts => {
+                AwsError::new(ErrorCode::SERIALIZATION, "a member of the body has the wrong type")
+            }
+            _ => AwsError::new(ErrorCode::SERIALIZATION, error.to_string()),
+        }
+    }
+}
+
+async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<Vec<u8>, AwsError> {
+    let Invocation { row, app, context, .. } = invocation;
+    let is_form = matches!(payload, Payload::Query(_));
+    // The `const` conditions keep the compiler from generating Query code for services that speak only JSON.
+    let (input, complete) = match payload {
+        Payload::Json(body) => json::decode_input::<O>(&body).map_err(|error| row.malformed(&error))?,
+        Payload::Query(form) if const { query::is_spoken_by(O::SERVICE) } => {
+            (form.decode::<O::Input>().map_err(|error| row.malformed(&error))?, Ok(()))
+        }
+        Payload::Query(_) => return Err(row.malformed(&"this service does not speak the Query protocol")),
+    };
+    O::check(&input)?;
+    complete?;
+    let permit = invocation.authorize(O::resource(&input)?, O::tags(&input)).await?;
+    let output = O::handle(Call { app, context, permit }, input).await.map_err(|failure| invocation.error(failure))?;
+    if const { query::is_spoken_by(O::SERVICE) } && is_form {
+        return Ok(query::reply::<O>(&output, &context.request_id.to_string()).into_bytes());
+    }
+    Ok(json::encode(&output))
+}
+
+impl<'a> Invocation<'a> {
+    fn authorize(self, resource: Resource, tags: Tags) -> BoxFuture<'a, Result<Permit<'a>, AwsError>> {
+        let Self { row, app, context, caller } = self;
+        let access = &app.services.access;
+        Box::pin(async move {
+            // Policies do not apply on the Unix socket, so that operators who locked themselves out can recover.
+            let is_local = context.listener_kind == ListenerKind::Socket;
+            if is_local || matches!(row.open_to, OpenTo::Signers | OpenTo::Unsigned) {
+                return Ok(access.allow_unchecked(caller, row.action));
+            }
+            access.allow_tagged(caller, row.action, &resource, &tags).await.map_err(|error| self.service_error(&error))
+        })
+    }
+
+    fn error(self, failure: Failure) -> AwsError {
+        match failure {
+            Failure::Service(error) if self.row.service == Service::SecretsManager => {
+                secrets::error(&error, &self.app.account_id())
+            }
+            Failure::Service(error) => self.service_error(&error),
+            Failure::Aws(error) => error,
+        }
+    }
+
+    fn service_error(self, error: &ServiceError) -> AwsError {
+        AwsError::from_denied(error, self.caller, &self.app.account_id(), &self.app.admin.cluster.home_region())
+    }
+}
