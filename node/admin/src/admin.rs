@@ -5,7 +5,7 @@ use prometheus_client::registry::Registry;
 
 use crate::{Authorities, Backups, Cluster, Enrolment};
 
-/// The administrative use cases of one node. Clones share them.
+/// The administration services of one node. A clone refers to the same services.
 #[derive(Clone)]
 pub struct Admin {
     pub cluster: Arc<Cluster>,
@@ -15,7 +15,7 @@ pub struct Admin {
 }
 
 impl Admin {
-    /// Creates the use cases. They record their changes in `audit`.
+    /// Creates the administration services. They record their changes in `audit`.
     pub fn new(parts: &Parts, audit: &Arc<Audit>, registry: &mut Registry) -> Self {
         let proposer = Proposer::new(parts).with_audit(audit);
         let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);

@@ -1,8 +1,8 @@
 //! The certificate authorities that issue node certificates. Their keys are stored encrypted in the replicated state,
 //! so that any node can issue a certificate. A key is decrypted only while it is in use.
 //!
-//! Invariant: a certificate's key pin, serial and expiry are written to the node's record before the certificate is
-//! handed out. Peers reject a key that is not recorded (see `docs/protocols.md#connections`).
+//! Invariant: a certificate is handed out only after the hash of its public key, its serial and its expiry are in the
+//! node's record. Peers reject a key that is not recorded (see `docs/protocols.md#connections`).
 
 mod http;
 
@@ -18,7 +18,8 @@ use flotilla_service::{Proposer, ServiceError};
 use flotilla_state::{Authority, Op, Promotion, View};
 use flotilla_storage::{ExportedKeys, Keyring};
 
-/// The keyring purpose under which the authorities' keys are encrypted.
+/// The purpose label with which the keyring encrypts the authorities' private keys. Decrypting them requires the same
+/// label.
 pub(crate) const PURPOSE: &str = "authority";
 
 /// Creates certificate authorities and issues certificates. Cheap to clone.
@@ -40,8 +41,8 @@ pub struct NodeCredentials {
 }
 
 impl Authorities {
-    /// Creates the service. This works before [`crate::Services`] exists, because a node needs a certificate before it
-    /// can connect to its peers.
+    /// Creates the service. It does not need the node's other services, because a node needs a certificate before it
+    /// can connect to its peers and start them.
     pub fn new(host: &Host, consensus: &Arc<Consensus>, keyring: &Arc<Keyring>) -> Self {
         Self {
             host: host.clone(),
@@ -55,9 +56,10 @@ impl Authorities {
     /// port. Does nothing if an authority exists.
     ///
     /// # Errors
-    /// Fails if the authority cannot be generated or committed. The cluster must be at level 3 or higher.
+    /// Fails if the authority cannot be generated or committed. The cluster's state format must be at level 3 or
+    /// higher.
     pub async fn create_first(&self) -> Result<(), ServiceError> {
-        // Another node may have created the authority already.
+        // Catch up with the leader first, because another node may have created the authority already.
         self.proposer.barrier().await?;
         if self.view.load().cluster.trusted().next().is_some() {
             return Ok(());
@@ -72,7 +74,7 @@ impl Authorities {
     /// trusted.
     ///
     /// # Errors
-    /// As [`Authorities::create_first`]; `Refused(Limit)`.
+    /// Fails like [`Authorities::create_first`], or with `Refused(Limit)` if there are too many authorities.
     pub async fn create(&self) -> Result<u64, ServiceError> {
         let view = self.view.load();
         let cluster = view
@@ -94,8 +96,8 @@ impl Authorities {
         Ok(id)
     }
 
-    /// Issues a certificate to a member for the key that signed `request` (PKCS #10, DER), and pins that key in the
-    /// member's record.
+    /// Issues a certificate to a member for the key that signed `request` (PKCS #10, DER). Also stores the key's hash
+    /// in the member's record, so that peers accept the key.
     ///
     /// # Errors
     /// `Authority` for an invalid request; `Refused(NoNode | NodeGone | NodeExists)`.
@@ -106,7 +108,8 @@ impl Authorities {
         Ok(self.credentials(certificate))
     }
 
-    /// Signs a promotion with the newest authority, which all members trust.
+    /// Signs a promotion (the decision that one node continues after a disaster) with the newest authority, so that all
+    /// members can verify it.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
         let (authority, opened) = self.decrypt_newest()?;
         let signature = opened.sign(&promotion.message()).map_err(ServiceError::Authority)?;
@@ -146,10 +149,11 @@ impl Authorities {
         (self.host.entropy.u64() >> 1).max(1)
     }
 
-    /// Exports the cluster's encryption keys for a member.
+    /// Exports the cluster's encryption keys for `node`, if it is still a member.
     ///
-    /// The keys are read before the membership check. A key that was created because a node was removed only arrives
-    /// after the removal is applied, so the removed node can never get it.
+    /// The keys are deliberately read before membership is checked. Removing a compromised node creates a new key,
+    /// which this node receives only after it has applied the removal. So if `keys` contains that key, the check
+    /// already sees the node as removed and refuses.
     pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
         let keys = self.keyring.export();
         match self.view.load().cluster.get(node) {

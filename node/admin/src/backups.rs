@@ -1,5 +1,7 @@
-//! Serves the contents of a backup: a point-in-time export of the state, which the client reads in parts, the blobs
-//! that it references, and the keys that decrypt its secrets.
+//! Serves the three parts of a backup:
+//! - a point-in-time export of the state, which the client reads in pieces;
+//! - the blobs that the state references;
+//! - the keys that decrypt the state's secrets.
 //!
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
 //! few exist at a time.
@@ -25,7 +27,8 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-/// Maximum payload of one response. Building the response holds three copies of it in memory.
+/// Maximum payload of one response. It is small because building the response holds three copies of the payload in
+/// memory.
 const PART_BYTES: u64 = 2 << 20;
 /// Maximum number of exports that can be open at once. Each takes as much disk space as a snapshot.
 const MAX_OPEN_EXPORTS: usize = 4;
@@ -106,8 +109,8 @@ impl Backups {
                 "four backups are already being read from this node; an idle one expires after ten minutes",
             ));
         }
-        // Catch up, so that the backup includes every acknowledged change. Without a majority, export the local state
-        // as it is.
+        // Catch up with the leader, so that the backup includes every acknowledged change. That fails if no majority is
+        // reachable; the local state is then exported as it is.
         let _ = self.consensus.read_barrier().await;
         let keys = self.keyring.export();
         let exported = self.consensus.export().await.map_err(export_error)?;
@@ -147,8 +150,8 @@ impl Backups {
         Ok(read.map_err(|source| StoreError::Io { operation: "read the state of a backup", source })?)
     }
 
-    /// Reads one part of a blob, starting at `first_byte`, from any node that has it. This never contacts an upstream,
-    /// and does not mark a local blob as used.
+    /// Reads one part of a blob, starting at `first_byte`, from any node that has it. This never contacts an upstream.
+    /// Reading a local blob does not count as a use, so it does not delay the blob's eviction.
     ///
     /// # Errors
     /// `Transfer` if the blob cannot be read at the moment.
@@ -225,8 +228,8 @@ async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, 
     Ok(BackupBlob::Stored { len: reader.len(), part })
 }
 
-/// Reports the blob as unreadable, so that the backup continues with the other blobs. Fails instead if the problem lies
-/// with this node and would affect those too.
+/// Converts a read error to `BackupBlob::Unreadable`, so that the backup continues with the other blobs. Returns the
+/// error instead if this node is busy, stopping or out of disk space, because the other blobs would fail too.
 fn unreadable(digest: &Digest, error: TransferError) -> Result<BackupBlob, ServiceError> {
     if matches!(error, TransferError::Busy | TransferError::Stopping) || error.is_disk_full() {
         return Err(ServiceError::Transfer(error));

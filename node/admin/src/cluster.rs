@@ -182,14 +182,16 @@ impl Cluster {
         &self.node
     }
 
-    /// Returns the Raft status. It needs no permit, because it is meant for the node's own log and health checks.
+    /// Returns the Raft status. It takes no authorization (`Permit`), because it is meant for the node's own log and
+    /// health checks.
     pub fn raft(&self) -> flotilla_consensus::ConsensusStatus {
         self.consensus.status()
     }
 
-    /// Checks that this node is ready to serve: it has caught up since it started, or knows that it is isolated. From
-    /// then on, readiness does not depend on the leader, upstreams or peers. A node that stopped applying the log is
-    /// not ready, because its state would silently go stale.
+    /// Checks that this node is ready to serve. A node becomes ready once it has caught up with the cluster after
+    /// starting, or has found that it is cut off from the leader. It then stays ready even if the leader, upstreams or
+    /// peers fail. The exception is a node that has stopped applying the log, because its state would silently go
+    /// stale.
     ///
     /// # Errors
     /// The reason why the node is not ready.

@@ -2,9 +2,10 @@
 //! The transport authenticates members and rate-limits requests. See `docs/protocols.md#joining`.
 //!
 //! Invariants:
-//! - The cluster's keys are sent only in an `Admitted` response, and only to the holder of that node's key pair.
+//! - The cluster's keys are sent only in an `Admitted` response, and only to a sender that holds the admitted node's
+//!   key pair.
 //! - A repeated request with the same key pair gets the same response, and does not use up the token again.
-//! - A token is reported as unknown only after a read barrier.
+//! - A token is reported as unknown only after this node has caught up with the leader.
 
 mod metrics;
 #[cfg(test)]
@@ -115,9 +116,9 @@ impl Enrolment {
         }
     }
 
-    /// Handles the notice that another node was promoted. The notice must be signed by a trusted authority, and its
-    /// sender must hold the key pair of a known node. A stolen authority key alone is therefore not enough to stop a
-    /// cluster.
+    /// Handles the notice that another node was promoted for disaster recovery and continues the cluster without this
+    /// one. The notice must be signed by a trusted authority, and its sender must hold the key pair of a known node. A
+    /// stolen authority key alone is therefore not enough to stop a cluster with a forged notice.
     async fn handle_promotion_notice(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
         let view = self.view();
         let is_newer = promotion.epoch > view.meta.cluster_epoch;
@@ -132,7 +133,8 @@ impl Enrolment {
 
     async fn join(&self, from: SocketAddr, proven: [u8; 32], params: JoinParams) -> Result<EnrolAnswer, ServiceError> {
         let spki = pin(&params.certificate_request)?;
-        // The sender does not hold the key in the certificate request, so this may be a replay.
+        // The key in the certificate request must be the one that the sender proved to hold in the TLS handshake.
+        // Otherwise the request may be a replay.
         if spki != proven {
             return Ok(EnrolAnswer::Unproven);
         }
@@ -140,8 +142,9 @@ impl Enrolment {
         if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
-        // The state machine checks expiry too, but its time stops while the voters' clocks are unknown or disagree.
-        // Tokens that need approval are exempt, because the approval may come after they expire.
+        // Check expiry against the local clock too. The state machine checks it only against the time in the Raft log,
+        // which stops while the voters' clocks are unknown or disagree. Tokens that need approval are exempt, because
+        // the approval may come after they expire.
         if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
             return Err(Refusal::JoinTokenExpired.into());
         }
@@ -217,8 +220,8 @@ impl Enrolment {
         }
     }
 
-    /// Finds a join token by the hash of its secret. Reports it as unknown only after a read barrier, because another
-    /// node may have just created it.
+    /// Finds a join token by the hash of its secret. If it is not found, catches up with the leader and looks again,
+    /// because another node may have just created it.
     async fn find_token(&self, secret: &[u8]) -> Result<JoinToken, ServiceError> {
         let hash = sha256(secret);
         let look_up = || self.view().tables().join_token(&hash);
@@ -227,7 +230,8 @@ impl Enrolment {
             self.authorities.proposer.barrier().await?;
             found = look_up()?;
         }
-        // The lookup is not constant-time, but it only depends on the hash. Compare the result in constant time.
+        // The lookup above is not constant-time, but its timing can only reveal something about the hash, not the
+        // secret. The final comparison is constant-time.
         let found = found.filter(|token| bool::from(token.hash.ct_eq(&hash)));
         Ok(found.ok_or(Refusal::NoJoinToken)?)
     }
@@ -286,8 +290,8 @@ pub(crate) async fn approve(
     request: JoinRequest,
 ) -> Result<ClusterNode, ServiceError> {
     let node = NodeId(authorities.host.entropy.u64());
-    // This certificate only validates the request and fills in the record. The node gets another one when it next
-    // proves that it holds the key.
+    // This certificate is never handed out. Issuing it validates the request and provides the values for the member
+    // record. The node gets its real certificate with its next attempt, when it proves that it holds the key.
     let (authority, issued) = authorities.issue(node, &request.certificate_request)?;
     let record = NodeRecord {
         id: node,

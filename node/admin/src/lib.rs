@@ -1,8 +1,8 @@
-//! Cluster administration: node status and membership, joining, certificate authorities, key rotation, promotion, and the
-//! server side of backups.
+//! Cluster administration: node status and membership, joining, certificate authorities, key rotation, disaster
+//! recovery, and the server side of backups.
 //!
-//! Start at [`Admin`], which holds the four parts; [`Cluster`] has most of the operations. As in `flotilla-service`, a
-//! function that serves a caller takes a [`flotilla_service::Permit`].
+//! Start at [`Admin`], which holds the four services; [`Cluster`] has most of the operations. As in `flotilla-service`,
+//! a function that acts for a caller takes a [`flotilla_service::Permit`], which proves that the caller was authorized.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

@@ -14,24 +14,28 @@ use crate::{
 
 /// Header that lists the clusters that a request has passed through. Each cluster's upstream client appends its own id.
 const HOP_HEADER: &str = "flotilla-hop";
-/// Maximum number of caches that a request may have passed through. A longer chain is assumed to be a loop of caches
-/// that do not recognise their own id.
+/// Maximum number of caches that a request may have passed through. A longer chain is treated as a loop, in case the
+/// caches in it fail to detect the loop themselves.
 const MAX_HOPS: usize = 8;
 /// Maximum length of a hop id that is forwarded. Flotilla's own ids have 16 characters.
 const MAX_HOP_BYTES: usize = 64;
-/// Total memory for the bodies of AWS calls that are being received. Many times what a fleet's tools need.
+/// Memory limit for the bodies of all AWS calls that are being received at one time. Normal use needs only a small
+/// fraction of it.
 const CALL_BUDGET_BYTES: usize = 32 << 20;
 /// Total memory for login forms that are being received. A separate budget, because any client can send them and they
 /// must not starve AWS calls.
 const FORM_BUDGET_BYTES: usize = 8 << 20;
 
-/// Total memory for pushed manifests that are being received: sixteen of the largest size.
+/// Memory limit for all pushed manifests that are being received at one time. It fits sixteen manifests of the maximum
+/// size.
 const MANIFEST_BUDGET_BYTES: usize = 64 << 20;
 
-/// Total memory for AWS calls that carry a layer part or a manifest: a handful of the largest size.
+/// Memory limit for the large AWS calls, which carry a layer part or a manifest. It fits a few calls of the maximum
+/// size at one time.
 const PART_BUDGET_BYTES: usize = 128 << 20;
 
-/// Query parameter of `GetDownloadUrlForLayer` URLs. Its token lets any holder read that one blob.
+/// The query parameter that carries the token in URLs returned by `GetDownloadUrlForLayer`. Anyone who has the token
+/// can read that one blob.
 pub(crate) const LAYER_TOKEN: &str = "flotilla-layer";
 
 /// The state shared by all request handlers.
@@ -42,9 +46,10 @@ pub struct AppState {
     /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
-    /// Canonical host of the registry that is mirrored when a request names none.
+    /// The upstream registry, such as `docker.io`, that this node stands in for when a client uses it as a registry
+    /// mirror and names no registry.
     pub(crate) mirror_upstream: String,
-    /// Whether the mirror has its own listener.
+    /// Whether `mirror.listen` is set, so that the node acts as a registry mirror on separate addresses.
     pub(crate) has_mirror_listener: bool,
     /// Whether metrics and readiness details have their own listener.
     pub(crate) has_admin_listener: bool,
@@ -87,8 +92,8 @@ impl AppState {
         }
     }
 
-    /// Returns whether credentials must be rejected because the connection is not private, and counts the rejection.
-    /// Call this before checking them: a password sent in plaintext is exposed even if it is correct.
+    /// Returns whether credentials must be rejected because the connection could be eavesdropped on, and counts the
+    /// rejection. Call this before checking the credentials, so that even a correct password is rejected.
     pub(crate) fn refuses_credentials(&self, context: &RequestContext) -> bool {
         let refused = !context.private && !self.allow_plaintext;
         if refused {

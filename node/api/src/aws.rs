@@ -90,8 +90,8 @@ async fn dispatch(
             return Err(error);
         }
     };
-    // The body limit comes from the unverified operation header. A caller that signed for a different operation is
-    // rejected when the signature is verified.
+    // The body limit depends on the operation named in a header that is not verified yet. If the caller signed for a
+    // different operation, the signature check below rejects the request.
     let limit_bytes = protocol.body_limit_bytes(&head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;

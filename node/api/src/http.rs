@@ -40,10 +40,10 @@ pub use tls::config::{TlsConfig, TlsFiles};
 /// The kind of listener on which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ListenerKind {
-    /// The main listener: repositories under their own names, the AWS API, and metrics unless `[admin]` has its own
-    /// listener.
+    /// The main listener. It serves this cluster's repositories and the AWS API, and also metrics unless `[admin]` has
+    /// its own listener.
     Registry,
-    /// The mirror of one upstream registry. Names refer to that registry.
+    /// A listener that acts as a mirror of one upstream registry. Image names in requests are those of that registry.
     Mirror,
     /// Health checks and metrics for operators.
     Admin,
@@ -54,7 +54,8 @@ pub(crate) enum ListenerKind {
 /// Everything that is known about a request before authentication.
 pub(crate) struct RequestContext {
     pub(crate) listener_kind: ListenerKind,
-    /// Whether `mirror.hosts` is set, so that some Host names select the mirror on the main listener.
+    /// Whether `mirror.hosts` is set. Requests to those host names are then served as registry mirror requests, even on
+    /// the main listener.
     pub(crate) has_mirror_hosts: bool,
     /// The registry that the client believes it is talking to (`?ns=`).
     pub(crate) ns: Ns,
@@ -62,7 +63,7 @@ pub(crate) struct RequestContext {
     /// Whether the connection is safe from eavesdropping: TLS or loopback.
     pub(crate) private: bool,
     pub(crate) request_id: RequestId,
-    /// The scheme and authority under which replies to this client refer to this node.
+    /// The scheme and authority to use when a reply to this client contains a URL of this node.
     pub(crate) origin: Origin,
     pub(crate) ecr_hosts: origin::EcrHosts,
     pub(crate) log: observe::RequestLog,

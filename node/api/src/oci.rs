@@ -150,8 +150,8 @@ async fn route(
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(error)) => error,
                 };
-                // The read barrier before a "not found" may have brought a cache rule that covers this name. If so,
-                // retry with it (invariant 13).
+                // Before it answers "not found", the node catches up with the leader. It may then have learned of a
+                // cache rule that covers this name. If so, retry with that rule (invariant 13 in `docs/invariants.md`).
                 match app.services.pull.newly_covered_target(&target, &error) {
                     Some(covered) => target = covered,
                     None if namespace != Namespace::Own && matches!(error, ServiceError::Unavailable { .. }) => {
@@ -172,8 +172,12 @@ async fn sign_in_with_layer_token(app: &AppState, endpoint: &Endpoint, head: &re
     app.services.access.sign_in_for_layer(name, digest, &token).await
 }
 
-/// Returns the registry whose names the request uses. The `ns` parameter takes precedence. The mirror listener defaults
-/// to its upstream, and never serves this cluster's own names.
+/// Returns the registry to which the request's image name belongs:
+/// - the other registry that the `ns` parameter names, if any;
+/// - otherwise, for a request to the registry mirror, the mirrored upstream;
+/// - otherwise this cluster.
+///
+/// A request to the mirror never gets this cluster's own repositories, even if `ns` names this cluster.
 fn namespace<'a>(app: &'a AppState, context: &'a RequestContext) -> Result<Namespace<'a>, OciError> {
     let namespace = match (&context.ns, context.listener_kind) {
         (Ns::Invalid, _) => {
@@ -219,8 +223,8 @@ async fn serve_content(
     }
 }
 
-/// Checks every action that a push or deletion needs. Returns the permit of the first action, which identifies the
-/// request.
+/// Checks that the caller is allowed every action that a push or deletion needs. Returns the `Permit` (the proof of
+/// authorization) for the first action, which is the request's main one.
 async fn allow_write<'a>(
     app: &AppState,
     context: &RequestContext,

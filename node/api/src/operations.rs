@@ -40,8 +40,8 @@ fn is_verbose(parameter: &str) -> bool {
     parameter == "verbose" || parameter.starts_with("verbose=")
 }
 
-/// Answers `/readyz`. A node is ready when it can serve its stored content: it has caught up since it started, or is
-/// isolated.
+/// Answers `/readyz`. A node is ready once it has caught up with the leader after starting. A node that is cut off from
+/// the cluster also counts as ready, because it can still serve its stored content.
 fn ready(app: &AppState, verbose: bool) -> Response<Body> {
     let not_ready =
         if app.draining.load(Ordering::Relaxed) { Some("stopping") } else { app.admin.cluster.ready().err() };

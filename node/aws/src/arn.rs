@@ -1,5 +1,5 @@
-//! Parses and formats the ARNs of repositories and principals. All regions share one namespace, so any region is
-//! accepted in an ARN, and the caller chooses which one to write.
+//! Parses and formats the ARNs of repositories and principals. All regions share the same repositories, so parsing
+//! accepts any region, and the caller chooses which one to write.
 
 use std::fmt;
 

@@ -26,8 +26,8 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     serde_json::from_value(object(body)?).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation. Also checks for required members whose absence would not be visible in the
-/// decoded input.
+/// Decodes the input of an operation. The second result says whether a required member is missing, which the decoded
+/// input cannot show if the member has a valid default.
 ///
 /// # Errors
 /// Fails like [`decode`].

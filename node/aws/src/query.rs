@@ -21,7 +21,7 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     }
 }
 
-/// Returns whether [`service_of_version`] can lead to `service`.
+/// Returns whether `service` uses the Query protocol, so that [`service_of_version`] can return it.
 pub const fn is_spoken_by(service: Service) -> bool {
     matches!(service, Service::Iam | Service::Sts)
 }

@@ -42,7 +42,8 @@ impl Timestamp {
     }
 
     fn seconds_text(self) -> String {
-        // The `time` crate stops at the year 9999 but a timestamp does not, so 400-year cycles are counted separately.
+        // The `time` crate supports years only up to 9999, but a `Timestamp` can be later. So convert only the position
+        // within the 400-year calendar cycle, and add the full cycles to the year.
         let at = UtcDateTime::UNIX_EPOCH + Duration::from_millis(self.0 % CYCLE_MS);
         let year = u64::from(at.year().unsigned_abs()) + self.0 / CYCLE_MS * 400;
         let (month, day, (hour, minute, second)) = (u8::from(at.month()), at.day(), at.as_hms());

@@ -2,7 +2,7 @@
 //! error.
 //!
 //! Invariant: encoded types never use serde's `flatten`, `untagged`, `tag` or `skip`, and new enum variants are only
-//! appended.
+//! appended. This is because bincode identifies fields and variants only by their position.
 
 use serde::{Serialize, de::DeserializeOwned};
 

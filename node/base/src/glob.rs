@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 pub struct Glob(pub String);
 
 impl Glob {
-    /// Returns whether `text` matches. On a mismatch only the last `*` is extended, so the time is never exponential.
+    /// Returns whether `text` matches. On a mismatch, the search backtracks only to the most recent `*`, so it never
+    /// takes exponential time.
     pub fn matches(&self, text: &str) -> bool {
         let (pattern, text) = (self.0.as_bytes(), text.as_bytes());
         let (mut p, mut t) = (0, 0);

@@ -19,7 +19,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A cluster's id, generated when it is founded. A restore or a restore drill gets a new id.
+/// A cluster's id, generated when the cluster is founded. A cluster that is restored from a backup gets a new id, even
+/// in a drill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
@@ -29,8 +30,8 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// A counter that rises with each promotion of a disaster-recovery region. Nodes and messages from a lower epoch are
-/// fenced off.
+/// A counter that rises each time a surviving node is promoted to continue the cluster after a disaster. Nodes and
+/// messages with a lower epoch date from before that promotion, and are rejected.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Epoch(pub u64);
 
@@ -38,8 +39,8 @@ pub struct Epoch(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogIndex(pub u64);
 
-/// How much of the log a node has applied. Positions are ordered by epoch first, because log indexes of different
-/// epochs are not comparable.
+/// How much of the Raft log a node has applied. Positions are ordered by epoch first. A new epoch begins with each
+/// disaster recovery, which may drop log entries, so indexes of different epochs are not comparable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AppliedPosition {
     pub epoch: Epoch,

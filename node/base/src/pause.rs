@@ -1,7 +1,7 @@
 use serde::{Deserialize, Serialize};
 
-/// An upstream's request to back off (429 with `Retry-After`) for one account, in the form that nodes pass on to each
-/// other.
+/// A notice that an upstream registry has rate-limited one account (429 with `Retry-After`). Nodes pass it on to each
+/// other, so that they all back off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpstreamPause {
     /// An id of the upstream account. It is the same on every node, and does not reveal the credential.

@@ -21,7 +21,7 @@ pub struct Table(pub u8);
 
 pub type Row = (Bytes, Bytes);
 
-/// Maximum number of rows that [`Rows::page`] returns. It bounds how long a reader of sled holds the lock.
+/// Maximum number of rows that [`Rows::page`] returns. It bounds how long one read holds the lock of the on-disk store.
 pub const PAGE_ROWS: usize = 1_000;
 /// The total size of keys and values at which a page is full. It keeps large values from accumulating in memory while a
 /// lock is held.
@@ -58,12 +58,12 @@ pub trait Store: Rows + 'static {
     /// [`StoreError::Io`], in which case any write since the last successful call may be lost.
     fn make_durable(&self) -> Result<(), StoreError>;
 
-    /// Returns a snapshot that later writes do not change. It is cheap to create but expensive to keep, so drop it
-    /// soon.
+    /// Returns a snapshot that later writes do not change. Creating it is cheap. While it exists, however, writes must
+    /// save the old values for it, so drop it soon.
     ///
     /// # Errors
-    /// Same as [`Rows::get`]. Reads of the snapshot fail with [`StoreError::FrozenTooLong`] once the old values saved
-    /// for it exceed the store's budget. The reader must then start again.
+    /// Same as [`Rows::get`]. If the saved old values exceed the store's limit, reads of the snapshot fail with
+    /// [`StoreError::FrozenTooLong`]. The reader must then start again with a new snapshot.
     fn freeze(&self) -> Result<Box<dyn Rows>, StoreError>;
 }
 

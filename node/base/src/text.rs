@@ -1,8 +1,8 @@
-//! The reader for every text file and standard input that a person gives to the program.
+//! Reads all text that a person gives to the program, in a file or on standard input.
 //!
-//! Editors and shells save the same text in many ways. This module accepts UTF-8 and UTF-16, with or without a byte order
-//! mark, and any style of line ending. It returns text with `\n` line endings, without marks and without blank lines at the
-//! end. Callers open the file, and put its name into the error.
+//! Editors and shells save the same text in many ways. This module accepts UTF-8 and UTF-16, with or without a byte
+//! order mark, and any style of line ending. It returns text with `\n` line endings, without byte order marks and
+//! without blank lines at the end. Callers open the file, and add its name to any error.
 
 mod encoding;
 #[cfg(test)]
@@ -41,7 +41,8 @@ pub fn read_bytes(from: impl Read, limit: ByteLen) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Decodes a file. Bytes that are not valid UTF-8 are read as Windows-1252, because they are usually in a comment.
+/// Decodes a text file. Bytes that are not valid UTF-8 are read as Windows-1252 instead of causing an error. They are
+/// usually in a comment, where a wrong guess does no harm.
 ///
 /// # Errors
 /// Fails for binary data and for damaged UTF-16.
@@ -56,11 +57,12 @@ pub fn decode(bytes: &[u8]) -> io::Result<String> {
     Ok(text)
 }
 
-/// Decodes a password, token or passphrase. Blank lines around it and its line ending are dropped. Spaces on its line are
-/// kept, because a password may contain them.
+/// Decodes a password, token or passphrase. Blank lines around it and its line ending are dropped. Spaces on its line
+/// are kept, because a password may contain them.
 ///
 /// # Errors
-/// As [`decode`]. It also fails for bytes that are neither UTF-8 nor UTF-16: a wrong guess would change the secret unnoticed.
+/// Fails like [`decode`], and also if the bytes are not valid UTF-8 or UTF-16. Guessing another encoding could silently
+/// change the secret.
 pub fn decode_secret(bytes: &[u8]) -> io::Result<String> {
     if Encoding::of(bytes) == Encoding::Utf8 && str::from_utf8(bytes).is_err() {
         return Err(io::Error::new(io::ErrorKind::InvalidData, "its encoding is not known: save it as UTF-8"));
@@ -107,7 +109,8 @@ fn for_each_character(bytes: &[u8], encoding: Encoding, mut visit: impl FnMut(us
     let mut previous = '\n';
     encoding.decode(bytes, |offset, character| {
         match (previous, character) {
-            // Files that were joined with `cat` have a mark at the start of each part.
+            // Drop a byte order mark at the start of any line, because files that were joined with `cat` have one at
+            // the start of each part.
             ('\n' | '\r', BYTE_ORDER_MARK) => return,
             ('\r', '\n') => {}
             (_, '\r') => visit(offset, '\n'),

@@ -14,7 +14,8 @@ use crate::{
 
 /// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
-/// Default data folders: that of `flotilla dev` (relative to [`DATA_FOLDER`]) and that of `flotilla config default`.
+/// The default data folders. The first is used by `flotilla dev`, and is relative to [`DATA_FOLDER`]. The second is
+/// used by the configuration that `flotilla config default` prints.
 const DEFAULT_FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
 
 #[derive(Args, Clone, Debug)]
@@ -36,8 +37,8 @@ struct AdminCommandLine {
     command: ClientCommand,
 }
 
-/// Parses the command line that follows `admin`. Returns the command with options that point at the node's socket, or
-/// `None` after printing the requested help.
+/// Parses the command line that follows `admin`. Returns the command, and options that make it use the node's admin
+/// socket. If the arguments ask for help, prints the help and returns `None`.
 ///
 /// # Errors
 /// Returns [`CliError::Usage`] if the arguments are not a valid command.

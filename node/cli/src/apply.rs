@@ -3,10 +3,10 @@
 //!
 //! Invariants:
 //! - Nothing is changed unless everything in the templates can be applied.
-//! - `--prune` deletes only resources that an earlier apply of the same stack created and that no template marked as
+//! - `--prune` deletes a resource only if an earlier apply of the same stack created it, and no template marked it as
 //!   retained.
-//! - Without `--prune`, only policies of users and roles are deleted, and only when the resource that declared them has
-//!   dropped them.
+//! - Without `--prune`, only policies of users and roles are deleted. Such a policy is deleted when the template
+//!   resource that declared it no longer does.
 
 mod error;
 mod evaluate;
@@ -45,8 +45,8 @@ use crate::{
     settings::Environment,
 };
 
-/// Maximum number of concurrent API calls. This is enough for nodes to batch the calls into few log entries, and far
-/// below the connection limit of a client.
+/// Maximum number of concurrent API calls. This is enough for a node to batch many calls into one Raft log entry, and
+/// far below the number of connections that a node allows per client.
 const MAX_CONCURRENT_CALLS: usize = 32;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -57,7 +57,7 @@ pub struct ApplyOptions {
     /// Value of a parameter of the templates. May be repeated
     #[arg(short, long, value_name = "NAME=VALUE")]
     pub parameter: Vec<String>,
-    /// Name of the stack; default: that of the template's file. If there are several stacks, apply only this one
+    /// Name of the stack; default: the name of the template's file. With several stacks, selects the one to apply
     #[arg(long, value_name = "NAME")]
     pub stack: Option<String>,
     /// Show what would be done, but do not do it
@@ -69,7 +69,7 @@ pub struct ApplyOptions {
     /// With --dry-run or --drift: exit with 2 if there is something to do, and with 1 for any error
     #[arg(long)]
     pub exit_code: bool,
-    /// Also delete what an earlier apply of the stack created and the template no longer contains
+    /// Also delete resources that this stack created earlier but that are no longer in the template
     #[arg(long)]
     pub prune: bool,
     /// Skip types of resources that are not supported

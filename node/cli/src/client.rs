@@ -18,7 +18,8 @@ use http_body_util::Full;
 
 use crate::client::transport::{Endpoint, Transport, TransportError};
 
-/// Timeout of one API call. It is longer than a node waits for a slow upstream in `rule validate` and `rule refresh`.
+/// Timeout of one API call. It exceeds the time that a node waits for a slow upstream during `rule validate` and `rule
+/// refresh`.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 

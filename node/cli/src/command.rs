@@ -57,7 +57,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Quota(QuotaCommand),
 
-    /// Replication to other regions: pending images, and backfills of images that are older than a rule
+    /// Replication to other regions: show pending images, and copy images that existed before their replication rule
     #[command(subcommand)]
     Replication(ReplicationCommand),
 
@@ -78,7 +78,7 @@ pub enum ClientCommand {
         flotilla apply -f cache.yaml --drift --exit-code    # did somebody change it by hand?")]
     Apply(ApplyOptions),
 
-    /// Point the images in manifests at the cache
+    /// Rewrite the image references in deployment files so that they pull through the cache
     #[command(
         after_long_help = "Kubernetes manifests of all kinds, Helm values, compose files and Dockerfiles. Only the \
             references change; everything else stays as it is, byte for byte.\n\nExamples:\n  \
@@ -90,7 +90,7 @@ pub enum ClientCommand {
     )]
     Rewrite(RewriteOptions),
 
-    /// Access keys, and robots that may only pull
+    /// Access keys, and robots (identities that may only pull)
     #[command(subcommand)]
     Key(KeyCommand),
 
@@ -98,7 +98,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Policy(PolicyCommand),
 
-    /// Make a container engine on this machine pull through nodes, without renaming an image
+    /// Configure a container engine on this machine to pull through the nodes, without changing image names
     #[command(subcommand)]
     Mirror(MirrorCommand),
 
@@ -111,7 +111,7 @@ pub enum ClientCommand {
     )]
     LoginPassword,
 
-    /// Give kubelet or docker a login when they need one
+    /// Act as a credential helper that gives kubelet or docker a login on demand
     #[command(after_long_help = "kubelet: an entry of its CredentialProviderConfig with `name: flotilla`, \
         `args: [credential-provider]` and apiVersion credentialprovider.kubelet.k8s.io/v1.\n\
         docker: a link to this program named docker-credential-flotilla on the PATH, and in ~/.docker/config.json \
@@ -142,7 +142,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Token(TokenCommand),
 
-    /// The level of the cluster's state format
+    /// Show or raise the version (level) of the cluster's state format
     #[command(subcommand)]
     Upgrade(UpgradeCommand),
 

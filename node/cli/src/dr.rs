@@ -1,4 +1,5 @@
-//! `flotilla dr`: shows what each region would have after a disaster, and promotes a surviving node.
+//! `flotilla dr`: disaster recovery. Shows what each region would still have if the others were lost, and promotes a
+//! surviving node, which makes it the only voter of the cluster.
 
 mod configure;
 pub(crate) mod divergence;
@@ -32,15 +33,15 @@ use crate::{
     settings::Environment,
 };
 
-/// Maximum number of polls while the promoted node restarts. At the default interval this is two minutes, since the
-/// node may have a long log to apply.
+/// Maximum number of polls while waiting for the node to restart after its promotion. At the default interval this
+/// allows two minutes, since the node may have a long Raft log to apply.
 const MAX_POLLS: u32 = 1_200;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DrCommand {
     /// Show what each region would have if all others were lost now
     Status,
-    /// Continue with what is left when most nodes are lost for good; run this on the machine of a remaining node
+    /// Make a surviving node the only voter after most nodes are lost for good; run this on that node's machine
     #[command(after_long_help = "Examples:\n  \
         flotilla dr promote                       # more than half of the nodes in this node's region must agree\n  \
         flotilla dr promote --nodes n4,n5         # more than half of these\n  \
@@ -50,7 +51,7 @@ pub enum DrCommand {
         off: whatever they acknowledge from now on is void. With `flotilla dr configure --fence TIME` it waits for the \
         end of their lease instead of asking. See docs/disaster-recovery.md.")]
     Promote(PromoteOptions),
-    /// Set or show whether changes wait for the regions for disaster recovery
+    /// Set or show whether changes must wait for the disaster recovery regions
     #[command(after_long_help = "Examples:\n  \
         flotilla dr configure --fence 30s         # a node that has not heard them for 30 s acknowledges no changes\n  \
         flotilla dr configure --fence operator    # whoever promotes one of them has to switch the others off\n  \
@@ -63,7 +64,7 @@ pub enum DrCommand {
     /// The restored node is isolated: it uses a free port, contacts neither upstreams nor other nodes, and sends no
     /// events. The cluster does not notice.
     Drill(DrillOptions),
-    /// List what was pushed, deleted and changed on nodes that were left behind by a promotion
+    /// List the pushes, deletions and other changes that were lost because the node was cut off during `dr promote`
     #[command(after_long_help = "Examples, on the machine of a node that was left behind and has joined again:\n  \
         flotilla dr divergence --data /var/lib/flotilla\n  \
         flotilla dr divergence --data /var/lib/flotilla --replay team/app:v7\n  \
@@ -72,7 +73,7 @@ pub enum DrCommand {
         listed, too. For 7 days you can push such an image again, as root and without sending its layers. A tag that \
         names another image by now is only moved with --force.")]
     Divergence(DivergenceOptions),
-    /// Cancel a promotion that is not decided yet, or release this node from one that it agreed to
+    /// Cancel a `dr promote` that is not decided yet, or withdraw this node's agreement to promote another node
     Abort {
         /// Data folder of the node (node.data_dir); default: as for `flotilla admin`
         #[arg(long, value_name = "DIR")]
@@ -82,15 +83,16 @@ pub enum DrCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct PromoteOptions {
-    /// Nodes that are left, including this one; more than half must agree. Default: all nodes of --region, or of this
-    /// node's region
+    /// Surviving nodes, including this one; more than half of them must agree. Default: all nodes of --region, or of
+    /// this node's region
     #[arg(long, value_name = "N1,N2", value_delimiter = ',')]
     pub nodes: Vec<String>,
-    /// The region whose nodes are the remaining ones, copied from the global `--region`. Without this and `nodes`, the
-    /// node's own region is used.
+    /// The region of the surviving nodes, copied from the global `--region`. If this is `None` and `nodes` is empty,
+    /// the node's own region is used.
     #[arg(skip)]
     pub region: Option<String>,
-    /// Continue even if fewer agree, or have agreed to another node. If two nodes continue, you have two clusters
+    /// Promote even if too few nodes agree, or if they have agreed to promote another node. Promoting two nodes creates
+    /// two clusters
     #[arg(long)]
     pub force: bool,
     /// Confirm that the lost nodes are off, without being asked
@@ -185,8 +187,10 @@ fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
     format!("{} of {} blobs are on no reachable node, in {of}", status.missing_blobs, status.blobs)
 }
 
-/// Promotes the node after confirmation. `confirm` receives the description of what is lost, and whether the promotion
-/// is already confirmed by `--yes` or a lease.
+/// Makes the node the only voter of the cluster (a promotion), after confirmation.
+///
+/// `confirm` receives a description of what is lost, and whether the question can be skipped. It is skipped with
+/// `--yes`, and if the cluster uses a recovery lease, whose expiry stops the lost nodes from acknowledging changes.
 async fn promote(
     options: &PromoteOptions,
     session: &Session,
@@ -264,7 +268,9 @@ fn confirm(losses: &str, is_confirmed: bool) -> Result<bool, CliError> {
     Ok(answer.trim() == "yes")
 }
 
-/// Waits until the promoted node is ready in the new epoch, which may take a minute or two.
+/// Waits until the node has restarted as the cluster's only voter and is ready, which may take a minute or two. The
+/// node must report at least `epoch`, the cluster epoch that the promotion began; an older epoch means that it has not
+/// restarted yet.
 async fn wait(epoch: u64, every: Duration, session: &Session) -> Result<(), CliError> {
     let mut progress = Progress::new();
     progress.show(&ProgressUpdate {

@@ -49,11 +49,11 @@ pub enum ImageCommand {
         /// An image, by digest or tag, or all images of a repository
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
         image: String,
-        /// Shown to everybody who tries to pull it
+        /// Reason for the block, shown to everybody who tries to pull the image
         #[arg(long, value_name = "TEXT")]
         reason: String,
     },
-    /// Lift a block, named as `flotilla image blocks` shows it
+    /// Allow pulls of a blocked image again; give its name as `flotilla image blocks` shows it
     Unblock {
         /// The blocked image or repository
         #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]

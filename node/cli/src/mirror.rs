@@ -35,14 +35,15 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum MirrorCommand {
-    /// docker: Docker Hub's names, through `registry-mirrors` in daemon.json
+    /// Configure docker to pull Docker Hub images through the nodes (`registry-mirrors` in daemon.json)
     #[command(after_long_help = "The endpoint is the mirror's own listener: [mirror] listen (or hosts) in the node's \
         configuration. docker asks its mirrors for Docker Hub's images only, and Docker Hub itself when they fail. \
         It sends its Docker Hub login to a mirror, so use https:// for a node on another machine.\n\n\
         Example:\n  \
         flotilla mirror docker --endpoint https://10.0.0.7:5001 --write /etc/docker")]
     Docker(MirrorOptions),
-    /// containerd, and Kubernetes and nerdctl on it: every registry, through certs.d/…/hosts.toml
+    /// Configure containerd, and so Kubernetes and nerdctl, to pull from every registry through the nodes
+    /// (certs.d/…/hosts.toml)
     #[command(after_long_help = "Examples:\n  \
         flotilla mirror containerd --endpoint https://10.0.0.7:5000 --ca /etc/flotilla/ca.pem\n  \
         flotilla mirror containerd --endpoint http://a:5000 --endpoint http://b:5000 --write /etc/containerd/certs.d\n  \
@@ -50,7 +51,7 @@ pub enum MirrorCommand {
         flotilla mirror containerd --registry docker.io --registry quay.io --fail-closed\n  \
         flotilla mirror containerd --ecr-hosts 123456789012.dkr.ecr.eu-west-1.amazonaws.com")]
     Containerd(MirrorOptions),
-    /// podman, buildah and skopeo: the registries that rules mirror, through registries.conf.d
+    /// Configure podman, buildah and skopeo for the registries that cache rules mirror (registries.conf.d)
     #[command(
         after_long_help = "Asks the node for its rules with --mirror, or takes them from --registry HOST=PREFIX.\n\n\
         Examples:\n  \
@@ -58,9 +59,9 @@ pub enum MirrorCommand {
         flotilla mirror podman --endpoint http://10.0.0.7:5000 --registry docker.io=docker-hub"
     )]
     Podman(MirrorOptions),
-    /// CRI-O: as podman
+    /// Configure CRI-O, which uses the same file as podman (registries.conf.d)
     Crio(MirrorOptions),
-    /// k3s and RKE2: every registry, through registries.yaml
+    /// Configure k3s or RKE2 to pull from every registry through the nodes (registries.yaml)
     #[command(after_long_help = "Example:\n  \
         flotilla mirror k3s --endpoint http://10.0.0.7:5000 --write /etc/rancher/k3s")]
     K3s(MirrorOptions),
@@ -73,29 +74,31 @@ pub enum MirrorCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct MirrorOptions {
-    /// Only this registry; may be repeated. podman and CRI-O: HOST=PREFIX names the rule's prefix
+    /// Mirror only this registry; may be repeated. For podman and CRI-O, HOST=PREFIX also gives the prefix of its cache
+    /// rule
     #[arg(long, value_name = "HOST")]
     pub registry: Vec<String>,
-    /// Host names of an Amazon ECR registry that the nodes have replaced, as in http.ecr_hosts. Pulls go only to the
-    /// nodes; separated by commas, or repeated
+    /// Amazon ECR host names that the nodes serve in place of AWS (http.ecr_hosts); their pulls go only to the nodes.
+    /// Separated by commas, or repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub ecr_hosts: Vec<String>,
-    /// Add the nodes of this region after the endpoints; asks a node for them. May be repeated
+    /// List the nodes of this region after the endpoints, as fallbacks; their addresses are fetched from a node. May be
+    /// repeated
     #[arg(long, value_name = "REGION")]
     pub fallback_region: Vec<String>,
-    /// Never ask the registry itself when no node answers
+    /// If no node answers, fail the pull instead of falling back to the upstream registry
     #[arg(long)]
     pub fail_closed: bool,
-    /// Certificate authority (PEM) of the nodes, where the engine finds it
+    /// Path from which the container engine reads the nodes' certificate authority (PEM)
     #[arg(long, value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// Login to send to the nodes: a file from `key create --write`, or one with USER:PASSWORD or an Authorization header
+    /// File with the login for the nodes: a key from `key create --write`, USER:PASSWORD, or an Authorization header
     #[arg(long, value_name = "FILE")]
     pub authorization_file: Option<PathBuf>,
-    /// Write into this folder instead of printing; files that are replaced are kept beside the new ones
+    /// Write the files into this folder instead of printing them; a backup of each replaced file is kept next to it
     #[arg(long, value_name = "DIR")]
     pub write: Option<PathBuf>,
-    /// Restore what was in the folder before
+    /// Undo an earlier --write, and restore the files that it replaced
     #[arg(long, requires = "write")]
     pub remove: bool,
 }
@@ -120,7 +123,8 @@ pub(crate) async fn run(
     }
     let mut mirror_config = config(mirror, options, environment)?;
     let ca_warning = check_ca(&mirror_config, options, environment)?;
-    // This command asks the same nodes for rules and regions that the engine will use, so it also trusts `--ca`.
+    // `--ca` is meant for the container engine. This command trusts it too, because it fetches rules and regions from
+    // the same nodes.
     let usable_ca = mirror_config.ca.clone().filter(|_| ca_warning.is_none());
     let options = &ClientOptions { ca_file: options.ca_file.clone().or(usable_ca), ..options.clone() };
     if !mirror.fallback_region.is_empty() {
@@ -205,8 +209,8 @@ fn distinct(names: &[String]) -> Vec<String> {
     names.iter().filter(|name| seen.insert(*name)).cloned().collect()
 }
 
-/// Rejects a `--ca` file that cannot be used. When the configuration is only printed, returns a warning instead, since
-/// it may be meant for another machine.
+/// Fails if the `--ca` file cannot be used. If the configuration is only printed, returns a warning instead, because
+/// the configuration may be meant for another machine that has the file.
 fn check_ca(
     config: &MirrorConfig,
     options: &ClientOptions,

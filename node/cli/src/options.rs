@@ -12,19 +12,19 @@ use crate::error::CliError;
 pub struct ClientOptions {
     /// Node to talk to, such as http://127.0.0.1:5000
     ///
-    /// Without it: FLOTILLA_ENDPOINT, AWS_ENDPOINT_URL_ECR, AWS_ENDPOINT_URL, the file ./flotilla-data/endpoint that
-    /// `flotilla dev` writes, and last http://127.0.0.1:5000. `flotilla mirror` takes several, in the order in which
-    /// clients should try them.
+    /// The default is the first of these that is set: FLOTILLA_ENDPOINT, AWS_ENDPOINT_URL_ECR, AWS_ENDPOINT_URL, the
+    /// file ./flotilla-data/endpoint that `flotilla dev` writes, http://127.0.0.1:5000. `flotilla mirror` takes several
+    /// endpoints, in the order in which clients should try them.
     #[arg(long, global = true, value_name = "URL")]
     pub endpoint: Vec<String>,
 
-    /// Region to sign requests for, which is also the one in the ARNs of answers
+    /// Region to sign requests for; the ARNs in the answers use it too
     ///
-    /// Without it: AWS_REGION, AWS_DEFAULT_REGION, and last us-east-1.
+    /// The default is the first of these that is set: AWS_REGION, AWS_DEFAULT_REGION, us-east-1.
     #[arg(long, global = true, value_name = "NAME")]
     pub region: Option<String>,
 
-    /// Certificates (PEM) to trust besides the machine's own; without it AWS_CA_BUNDLE
+    /// Certificates (PEM) to trust in addition to the system's; default: AWS_CA_BUNDLE
     #[arg(long, global = true, value_name = "FILE")]
     pub ca_file: Option<PathBuf>,
 

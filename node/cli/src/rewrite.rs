@@ -50,16 +50,16 @@ const MODE: u32 = 0o644;
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct RewriteOptions {
-    /// File, folder with YAML files and Dockerfiles, or - for standard input, whose text goes to standard output
+    /// File, or folder with YAML files and Dockerfiles; - reads standard input and writes the result to standard output
     #[arg(value_name = "FILE", required = true)]
     pub files: Vec<PathBuf>,
-    /// Change nothing; list what would change, and exit with 1 if there is anything, or if a file cannot be read
+    /// Only list what would change; exit with 1 if anything would change or a file cannot be read
     #[arg(long, conflicts_with = "diff")]
     pub check: bool,
     /// Change nothing; print the changes as a diff
     #[arg(long)]
     pub diff: bool,
-    /// From the cache back to the upstream registries
+    /// Point references to the cache back at the upstream registries
     #[arg(long)]
     pub reverse: bool,
     /// Host under which your machines reach the cache; default: that of the endpoint
@@ -151,8 +151,8 @@ pub(crate) async fn run(
     Ok(report)
 }
 
-/// Converts the output to the text of a report. A report must be UTF-8, so output in another encoding is written to
-/// standard output here, and the text is empty.
+/// Converts the output to the text of a report, which must be UTF-8. If the output has another encoding, writes it
+/// directly to standard output and returns an empty string.
 fn report_text(output: Vec<u8>) -> Result<String, CliError> {
     String::from_utf8(output).or_else(|other| {
         let mut stdout = io::stdout().lock();
@@ -259,8 +259,8 @@ fn find_below(
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        // `file_type` does not follow symbolic links, so links are skipped. Their targets are rewritten where they
-        // really are.
+        // `file_type` does not follow symbolic links, so links are skipped. A link's target is rewritten only if it is
+        // found under its own path.
         let kind = entry.file_type().map_err(failed)?;
         let path = folder.join(entry.file_name());
         if kind.is_dir() && !name.starts_with('.') && name != "node_modules" && depth < FOLDER_DEPTH_MAX {

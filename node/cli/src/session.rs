@@ -11,8 +11,8 @@ use crate::{
     settings::{self, CredentialsSource, Environment},
 };
 
-/// Maximum number of pages in one listing. At the smallest page size, this covers a hundred times the repositories that
-/// AWS allows.
+/// Maximum number of pages in one listing. Even at the smallest page size, this is enough for a hundred times as many
+/// repositories as AWS allows.
 const MAX_PAGES: usize = 10_000_000 / 100;
 
 /// A note that begins with this is printed as a warning.
@@ -71,7 +71,7 @@ impl Session {
         self.client.call::<O>(input).await.map_err(|error| self.explain(error))
     }
 
-    /// Adds where the keys came from to an error that says that they are wrong.
+    /// Converts the error of a call. If the node rejected the access keys, adds where those keys came from.
     fn explain(&self, error: CallError) -> CliError {
         match &error {
             CallError::Service { code, .. }

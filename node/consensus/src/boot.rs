@@ -8,8 +8,8 @@ use crate::StartError;
 const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen(64);
 
-/// Increments and returns the boot counter. It is written to disk before use, so operations from two runs of the node
-/// never share an id. Blocks.
+/// Increments and returns the boot counter, which is part of every operation id. The new value is written to disk
+/// before use, so two runs of the node never use the same id. Does blocking I/O.
 pub(crate) fn next_boot(disk: &dyn Disk, dir: &Path) -> Result<BootId, StartError> {
     let path = dir.join("boot");
     let io = |operation| {

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 
 use crate::{Consensus, proposal::leader_client::LeaderClient};
 
-/// How often to check whether the node is isolated.
+/// How often to check whether the node is isolated (cut off from any leader that has a majority).
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Publishes `true` once, when the node has caught up with a leader.
@@ -28,8 +28,10 @@ impl Consensus {
         self.caught_up.clone()
     }
 
-    /// Returns whether the node has caught up since its start, or has found that there is no leader to catch up with. It stays
-    /// `true` from then on: if nodes became unready when a leader returns, a load balancer would drop all of them at once.
+    /// Returns whether the node has caught up since its start, or has found that there is no leader to catch up with.
+    ///
+    /// Once `true`, it stays `true`. Otherwise the return of a leader would make all waiting nodes unready, and a load
+    /// balancer would drop all of them at once.
     pub fn is_ready(&self) -> bool {
         if !*self.caught_up.load() && self.is_isolated() {
             let _ = self.was_isolated.set(());

@@ -1,5 +1,5 @@
-//! Checks this node's clock against the other voters' clocks. A leader only uses its own time while a majority of the
-//! voters agrees with it.
+//! Checks this node's clock against the other voters' clocks. A leader timestamps log entries with its own clock only
+//! while that clock agrees with a majority of the voters.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,7 +8,7 @@ use flotilla_peer::Health;
 
 /// The largest tolerated difference between this node's clock and the voters' median.
 pub(crate) const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
-/// Clock samples older than this are ignored.
+/// Clock readings that other nodes reported longer ago than this are ignored.
 const MAX_SAMPLE_AGE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,16 +20,16 @@ pub(crate) enum ClockStatus {
     Unknown,
 }
 
-/// Estimates the current time on the clock of `node` from its last sample. Returns `None` if the sample is too old.
-/// After this node's own clock jumps, all samples briefly appear too old or in the future.
+/// Estimates the current time on the clock of `node` from the last reading that it reported. Returns `None` if that
+/// reading is too old. If this node's own clock jumps, the result is `None` for all nodes until they report again.
 pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<Timestamp> {
     let peer = health.get(node).filter(|peer| peer.last_heard > Timestamp(0))?;
     let age = now.since(peer.last_heard);
     (age <= MAX_SAMPLE_AGE && peer.last_heard.since(now) <= MAX_SAMPLE_AGE).then(|| peer.sample.clock.plus(age))
 }
 
-/// Compares this node's clock with the median of the voters' clocks. With an even number of clocks the earlier median
-/// is used, because a time that lags never causes a deletion.
+/// Compares this node's clock with the median of the voters' clocks. Of two middle values, the earlier one is used.
+/// That is the safe choice, because a time that runs late never makes data expire too early.
 pub(crate) fn check_clock(own: NodeId, now: Timestamp, voters: &BTreeSet<NodeId>, health: &Health) -> ClockStatus {
     let others = voters.iter().filter(|voter| **voter != own).filter_map(|voter| clock_of(health, *voter, now));
     let own_vote = voters.contains(&own).then_some(now);

@@ -42,8 +42,8 @@ use crate::{
 
 /// How long a caller waits for the outcome of a proposal.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long founding waits for a new group's first command. No other node can take over, and the disk may be busy with
-/// other work.
+/// How long to wait for the first command of a new cluster to commit. It is generous because the disk may be busy with
+/// other work, and there is no other node that could take over.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a stopping node waits for in-flight proposals, and then for the leadership hand-over.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -55,16 +55,17 @@ pub struct ConsensusParts {
     /// The folder that holds `boot`, `raft/` (vote and log), `state/` (sled) and `snapshot/`.
     pub dir: PathBuf,
     pub config: ConsensusConfig,
-    /// Creates the client for calls to other nodes, which needs the view. A single node uses [`Peers::none`].
+    /// Creates the client for calls to other nodes. It is a callback because the client needs the replicated state,
+    /// which only exists once consensus has opened it. A single node uses [`Peers::none`].
     pub connect: Box<dyn FnOnce(Published<View>) -> Peers + Send>,
-    /// The failure detector's view of the other nodes.
+    /// The health of the other nodes, as the failure detector sees it.
     pub health: Published<PeersHealth>,
-    /// The highest cluster level that this build can apply.
+    /// The highest cluster version (the version of the state's format and rules) that this build supports.
     pub max_level: u16,
 }
 
 impl ConsensusParts {
-    /// Returns the parts for a node without a peer port.
+    /// Returns the parts for a standalone node, which does not communicate with other nodes.
     pub fn alone(node: NodeId, host: Host, dir: PathBuf, config: ConsensusConfig) -> Self {
         let health = Publisher::new(PeersHealth::default()).1;
         Self { node, host, dir, config, connect: Box::new(Peers::none), health, max_level: CLUSTER_VERSION }
@@ -82,7 +83,7 @@ pub struct Consensus {
     pub(crate) leader_client: LeaderClient,
     pub(crate) leader_contact: LastContact,
     pub(crate) caught_up: Published<bool>,
-    /// Set if the node was isolated before it had caught up.
+    /// Set if the node found no leader to catch up with after its start. The node then counts as ready.
     pub(crate) was_isolated: OnceLock<()>,
     pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
@@ -97,8 +98,8 @@ pub struct Consensus {
     pub(crate) promises: PromiseStore,
     pub(crate) fence: Fence,
     pub(crate) metrics: Metrics,
-    /// The batcher's input. It is removed when the node stops, because the batcher ends when its last sender is
-    /// dropped.
+    /// The queue of operations for the task that batches them into log entries. The sender is dropped when the node
+    /// stops, which makes that task end.
     pub(crate) queue: Mutex<Option<mpsc::Sender<PendingOp>>>,
     pub(crate) barriers: mpsc::Sender<read_barrier::Waiter>,
     pub(crate) stopping: watch::Sender<bool>,
@@ -107,8 +108,10 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Opens and recovers the log and state, and replays the log. It does not found a cluster. On return, the node has
-    /// applied everything it had applied before. The only voter of a group has applied everything it ever acknowledged.
+    /// Opens and recovers the log and state, and replays the log. It does not create a cluster.
+    ///
+    /// On return, the node has applied at least as much of the log as in its previous run. If it is the only voter, it
+    /// has applied every change that it ever acknowledged.
     ///
     /// # Errors
     /// [`StartError`].
@@ -131,7 +134,8 @@ impl Consensus {
         self.heartbeat
     }
 
-    /// Returns the highest cluster level that this build can apply. The node's record should contain this value.
+    /// Returns the highest cluster version that this build supports. The node should report this value in its record in
+    /// the replicated state.
     pub fn max_level(&self) -> u16 {
         self.state.max_level
     }
@@ -185,8 +189,10 @@ impl Consensus {
     /// Proposes an operation and returns once it is committed and applied on this node, wherever the leader is.
     /// Dropping the future leaves the outcome unknown.
     ///
-    /// An operation that must take effect everywhere at once also waits up to 1 s for all reachable nodes to apply it.
-    /// An operation that clients rely on also has to meet the disaster recovery settings `dr.fence` and `dr.sync`.
+    /// Some operations wait for more:
+    /// - One that must take effect everywhere at once waits up to 1 s for all reachable nodes to apply it.
+    /// - One that must survive the loss of a region waits for the disaster recovery nodes, if `dr.fence` or `dr.sync`
+    ///   is set.
     ///
     /// # Errors
     /// [`ProposeError`]. After `Unavailable` (a 5 s timeout) or `DisasterRecovery`, the operation may still be applied.
@@ -228,7 +234,8 @@ impl Consensus {
         }
         if must_survive_region_loss {
             self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
-            // Check the lease last, because the process may have been suspended since the first check.
+            // Check the disaster recovery lease again as the very last step. It may have expired since the first check,
+            // for example while the process was suspended.
             self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
         }
         Ok(outcome)
@@ -251,8 +258,8 @@ impl Consensus {
         }
     }
 
-    /// Waits until the view contains every change that any node acknowledged before the call. Concurrent callers share
-    /// one request to the leader. Cancel safe.
+    /// Waits until this node has applied every change that any node acknowledged before the call. Concurrent callers
+    /// share one request to the leader. Cancel safe.
     ///
     /// # Errors
     /// [`Unavailable`] after 2 s, or immediately if the process has to restart.
@@ -266,7 +273,7 @@ impl Consensus {
     }
 
     /// Stops consensus: refuses new proposals, finishes the queued ones, hands over leadership and syncs the state to
-    /// disk. Call this before finishing the host's tasks. Other components may propose until then.
+    /// disk. Other components may propose until this call. Call it before waiting for the host's tasks to finish.
     pub async fn stop(&self) {
         self.stopping.send_replace(true);
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -276,8 +283,8 @@ impl Consensus {
         {
             tracing::warn!(waited = ?DRAIN_TIMEOUT, "proposals were still unanswered when the node stopped");
         }
-        // Without a hand-over, the other nodes elect a leader after a timeout. After a forced promotion, on either
-        // side, there is no node to hand over to.
+        // Hand over leadership, so that the other nodes need not wait for an election timeout. Skip this if a forced
+        // promotion has split the cluster, because there is then no node to hand over to.
         if self.fence.restart_reason().is_none() {
             let _ = timeout(DRAIN_TIMEOUT, self.hand_over()).await;
         }

@@ -73,11 +73,12 @@ pub struct Unavailable {
     pub retry_after: Duration,
 }
 
-/// A change cannot be acknowledged, even if it was committed, because a disaster recovery requirement (`dr.fence` or
-/// `dr.sync`) is not met.
+/// A change cannot be acknowledged to the client, even if it was committed, because a disaster recovery requirement
+/// (`dr.fence` or `dr.sync`) is not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DisasterRecoveryError {
-    /// This node's lease has lapsed, so a disaster recovery region may have been promoted. Usually nothing was written.
+    /// The disaster recovery nodes have not renewed this node's lease (its permission to acknowledge changes) in time.
+    /// One of them may therefore have taken over the cluster. Usually nothing was written.
     #[error("the disaster recovery regions are unreachable: no change is acknowledged until they answer; retry")]
     Unheard,
     /// The change is committed, but the disaster recovery regions did not apply it in time.

@@ -44,7 +44,7 @@ const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
 /// Maximum number of bytes in one append to a follower. It is small because heartbeats queue behind appends.
 const MAX_APPEND_BYTES: u64 = 128 << 10;
 /// The committed index is saved once per this many entries, because saving it each time would cost a second sync per
-/// proposal. `applied_mark` covers the entries in between.
+/// proposal. Progress between two saves is recorded in the cheaper `applied_mark` file.
 const SAVE_COMMITTED_INTERVAL: u64 = 256;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
@@ -86,13 +86,13 @@ fn encode<T: Serialize>(value: &T) -> Result<Bytes, CodecError> {
     codec::encode(FORMAT, value).map(Bytes::from)
 }
 
-/// Decodes a log entry, or the value of a slot such as the vote.
+/// Decodes a log entry, or a value that is stored next to the log, such as the vote.
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, CodecError> {
     codec::decode_version(FORMAT, RECORD_LIMIT, bytes)
 }
 
 impl LogStore {
-    /// Opens or creates the log in `dir`. Blocks.
+    /// Opens or creates the log in `dir`. Does blocking I/O.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         blocking: Blocking,
@@ -129,8 +129,8 @@ impl LogStore {
         })))
     }
 
-    /// Creates a log in an empty folder that has no entries and is purged up to `end`. A snapshot must cover everything
-    /// up to `end`. Blocks.
+    /// Creates a log without entries in an empty folder, and marks it as purged up to `end`. A snapshot must cover
+    /// everything up to `end`. Does blocking I/O.
     pub(crate) fn create_purged(disk: Arc<dyn Disk>, dir: &Path, end: LogId, vote: &Vote) -> Result<(), StartError> {
         let mut log = SegmentLog::open(disk, dir, SegmentLogConfig::default())?;
         log.save(Slot::Vote, &encode(vote).map_err(StartError::LogRecord)?)?;
@@ -163,11 +163,11 @@ impl LogStore {
         }
     }
 
-    /// Writes a vote and appends entries without Raft's agreement. Call this only before Raft starts. Blocks until they
+    /// Writes a vote and appends entries directly, bypassing Raft. Call this only before Raft starts. Blocks until they
     /// are synced.
     ///
-    /// `applied` can lie beyond the log if a snapshot was installed but the log was not purged yet. The log is then
-    /// purged up to `applied` first.
+    /// If `applied` is beyond the end of the log, the log is first purged up to `applied`. That happens if a snapshot
+    /// was installed and the purge that follows it was not done yet.
     pub(crate) fn force_append(
         &self,
         applied: Option<LogId>,
@@ -192,7 +192,7 @@ impl LogStore {
         self.0.len_bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns `true` once each time another `bytes` of log have been written.
+    /// Returns whether at least `bytes` of log have been written since the last compaction. If so, restarts the count.
     pub(crate) fn compaction_due(&self, bytes: u64) -> bool {
         let due = self.0.bytes_since_compaction.load(Ordering::Relaxed) >= bytes.max(1);
         if due {

@@ -1,5 +1,5 @@
-//! Periodic maintenance of the Raft group: advancing the state's time, compacting the log, checking the clock and
-//! updating metrics.
+//! Periodic maintenance of the Raft group: compacting the log, checking the clock, updating metrics, and advancing the
+//! state's time (the leader's clock as recorded in the log).
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// The leader advances the state's time at least this often.
+/// The leader records its current time in the replicated state at least this often.
 const TIME_TICK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often this node compares its clock with the others. A clock that stays wrong is logged once every
@@ -107,7 +107,7 @@ impl Maintenance {
         }
         let applied = now.last_applied.map(|id| id.index);
         let stopped = self.halt.reason().is_some();
-        // A leader that has lost its majority does not count, even if it knows of no successor.
+        // A leader that has lost its majority does not count as a leader, even if it has not heard of a new one.
         let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
         if self.log.compaction_due(self.compact_bytes) {
@@ -116,8 +116,8 @@ impl Maintenance {
         }
     }
 
-    /// Checks this node's clock. A leader with a wrong clock cannot advance the state's time, so it hands over
-    /// leadership.
+    /// Compares this node's clock with the other voters' clocks. A leader with a wrong clock may not advance the time
+    /// in the replicated state, so it hands over leadership.
     async fn check_clock(&self, failed_checks: &mut u32) {
         let writer = &self.leader_client.writer;
         let clock_status = writer.clock_status(writer.clock.now());
@@ -144,7 +144,7 @@ impl Maintenance {
             return None;
         }
         let (tick, answer) = PendingOp::new(PrincipalArn::system(), None, Op::Tick).ok()?;
-        // If the queue is full the tick is unnecessary, because every entry advances the time.
+        // If the queue is full the tick is unnecessary, because the queued operations also get a current timestamp.
         self.queue.try_send(tick).ok().map(|()| answer)
     }
 }

@@ -35,11 +35,11 @@ use crate::{
 
 /// How long to wait for one step. The change continues after a timeout, and the next check sees how far it got.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a leader that should no longer vote waits before retrying a hand-over. Meanwhile the voters are changed
-/// without one.
+/// The minimum time between two hand-over attempts by a leader that is about to lose its vote. During this time the
+/// voters are changed without a hand-over.
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// How often the leader checks the membership. This is short for a waiting operator, and long compared with a
-/// heartbeat.
+/// How often the leader checks the membership. This is quick enough for an operator who waits for a change, and still
+/// rare compared with heartbeats.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The background task that adjusts the Raft membership while this node is the leader.
@@ -60,7 +60,7 @@ pub(crate) struct MembershipManager {
 /// The state that the leader tracks during its current term of leadership.
 struct LeaderState {
     since: Instant,
-    /// The time since which all nodes have supported a higher version than the cluster's.
+    /// The time since which all nodes have supported a newer cluster version than the current one.
     upgradable_since: Option<Instant>,
     last_hand_over: Option<Instant>,
     /// How long each unresponsive member has been silent, counting only time during which this node was checking. A
@@ -125,13 +125,13 @@ impl MembershipManager {
         }
     }
 
-    /// Takes the next step, followed immediately by the steps that it enables, so that a joining node does not wait one
-    /// interval per step.
+    /// Takes the next step towards the desired membership. Steps that it makes possible follow immediately, so that a
+    /// joining node does not wait one check interval per step.
     async fn reconcile(&self, leader_state: &mut Option<LeaderState>) {
         let mut last: Option<MembershipStep> = None;
         while let Some(step) = self.next_step(leader_state).filter(|step| last.as_ref() != Some(step)) {
-            // Continue at once only after steps that change the state, which is current when they return. Raft's
-            // membership metrics may lag behind.
+            // Continue at once only after a step that changes the replicated state, because its effect is visible as
+            // soon as it returns. A change of Raft's membership may take a moment to show in Raft's metrics.
             let can_continue = matches!(step, MembershipStep::Activate(_) | MembershipStep::SetDesiredVoters { .. });
             tracing::info!(?step, "changing the Raft membership");
             last = Some(step.clone());
@@ -148,8 +148,8 @@ impl MembershipManager {
     fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
         let metrics = self.leader_client.writer.raft.metrics().borrow().clone();
         if self.leader_client.writer.check_leadership(&metrics).is_err() {
-            // Discard the state when leadership is lost. A new leader measures all durations from its own start, on its
-            // own clock.
+            // Discard `leader_state` when leadership is lost. Each leader measures durations from the start of its own
+            // leadership, on its own clock.
             if metrics.current_leader != Some(self.leader_client.writer.node) {
                 *leader_state = None;
             }
@@ -167,7 +167,7 @@ impl MembershipManager {
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
             MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
-            // The hand-over may fail, so reset the candidates to avoid retrying immediately.
+            // Restart the candidates' waiting period, so that a failed hand-over is not retried immediately.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
             MembershipStep::Activate(_) | MembershipStep::MarkLost(_) => leader_state.recovery_quorum.reset(),
             _ => {}
@@ -198,19 +198,19 @@ impl MembershipManager {
         leader_state.update_silence(&alive);
         let health = self.leader_client.writer.health.load();
         leader_state.leader_candidates.observe(&alive, &health, self.leader_client.writer.clock.now(), Instant::now());
-        // Use this node's clock if it is in sync. The state's time stops when too few nodes are up to confirm it, and a
-        // maintenance window would then never end.
+        // Use this node's clock if it is in sync. The time in the replicated state stands still when too few nodes are
+        // up to confirm it, so a maintenance window measured by it might never end.
         let now = self.leader_client.writer.clock.now();
         let now = match self.leader_client.writer.clock_status(now) {
             ClockStatus::InSync(_) => now.max(view.meta.time),
             ClockStatus::Skewed(_) | ClockStatus::Unknown => view.meta.time,
         };
-        // If the cluster is configured to rely on its disaster recovery nodes, changing that set affects which changes
-        // are acknowledged.
+        // Track the set of disaster recovery nodes. If acknowledging a change depends on these nodes, they may only be
+        // added or removed one at a time.
         let recovery = view.recovery();
         let recovery_quorum = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
         let applied = view.applied.0.saturating_add(1);
-        // The state may be ahead of Raft's metrics.
+        // Use the larger count, because Raft's metrics may lag behind the applied state.
         leader_state.recovery_quorum.observe(recovery_quorum.collect(), last.max(applied));
         let entries_on = |node: NodeId| match alive.get(&node) {
             Some(true) if node == own => last,
@@ -258,7 +258,8 @@ impl MembershipManager {
             leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
             nodes,
             desired: view.cluster.voters.clone(),
-            // The oldest epoch is always settled, so it does not count towards the limit.
+            // Allow only a limited number of ring changes whose blobs are still being moved. The count also includes
+            // the last completed ring, hence `>` and not `>=`.
             is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }

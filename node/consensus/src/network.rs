@@ -91,7 +91,7 @@ impl RaftNetwork<TypeConfig> for MemberClient {
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
         let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
         match &answer {
-            // The other node wrote this vote to disk before it answered.
+            // Recording the vote is safe, because the other node wrote it to disk before it answered.
             Ok(answer) => self.network.rollback_checker.record_vote(self.target, answer.head.vote),
             Err(error) => self.network.fence.check_error(self.target, error),
         }
@@ -153,7 +153,8 @@ async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
         let bound = if progress.borrow_and_update().is_complete { INSTALL_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
-            // The body was dropped. Either it was fully sent, or the request has ended and reports its own error.
+            // The request has dropped the body, so no more progress will be reported. If it was fully sent, allow time
+            // for the installation. Otherwise the request reports its own error.
             Ok(Err(_)) => return sleep(INSTALL_TIMEOUT).await,
             Err(_) => return,
         }

@@ -1,8 +1,8 @@
-//! Forced promotion: after the majority is lost, one surviving node collects promises from the others and continues as
-//! the only member. See `docs/protocols.md#losing-the-majority`.
+//! Forced promotion: after the majority is lost, one surviving node (the *candidate*) takes over the cluster as its
+//! only member. This starts a new cluster *epoch*. See `docs/protocols.md#losing-the-majority`.
 //!
 //! 1. [`Consensus::prepare_promotion`] checks that no leader exists or could be elected. Every reachable node then
-//!    promises to leave the old epoch, so no entry that the candidate lacks can be acknowledged afterwards.
+//!    *promises* to take no further part in Raft, so no entry that the candidate lacks can be acknowledged afterwards.
 //! 2. [`Consensus::commit_promotion`] writes the decision to disk. The process restarts, and `sole_member` does the
 //!    rest.
 //! 3. The other nodes are told that they are lost, and rejoin by themselves as new nodes.
@@ -31,19 +31,19 @@ use crate::{
     types::LogId,
 };
 
-/// The result of successfully collecting promises for a promotion.
+/// The other nodes' agreement to a forced promotion, in which this node takes over the cluster without a majority.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PromotionConsent {
-    /// The epoch that this node may start.
+    /// The new cluster epoch that this node may start. Each promotion raises the epoch by one.
     pub epoch: Epoch,
-    /// The last index of this node's log, which is the longest among the promising nodes.
+    /// The last index of this node's log. None of the supporting nodes has a longer log.
     pub last: LogIndex,
     /// The term and the leader that created that last entry.
     pub last_term_and_leader: (u64, NodeId),
-    /// The nodes that gave their promise, including this node.
+    /// The nodes that promised to support the promotion, including this node.
     pub promised_by: BTreeSet<NodeId>,
-    /// How long until the lost nodes' leases have expired, so that they can acknowledge nothing more. `None` if no
-    /// lease guarantees that, and an operator must confirm that they are off.
+    /// How long the lost nodes may still acknowledge changes, until their leases expire. `None` if no lease limits that
+    /// time, so that an operator must confirm that they are off.
     pub fenced_in: Option<Duration>,
 }
 
@@ -54,14 +54,14 @@ pub enum PromotionError {
     HasLeader(NodeId),
     #[error("{answering} of {voters} voters answer: they can elect a leader by themselves")]
     Majority { answering: usize, voters: usize },
-    /// A node has promised to support another candidate. It supports only one per epoch.
+    /// A node has already promised to support the promotion of another node, and can only support one.
     #[error("node {node} has already promised to support the promotion of node {to}")]
     Promised { node: NodeId, to: NodeId },
     #[error("node {node} has {entries} entries that this one lacks")]
     Behind { node: NodeId, entries: u64 },
     #[error("{promised} of {of} nodes promised to support the promotion: more than half must")]
     TooFew { promised: usize, of: usize },
-    /// Another node has already started the epoch.
+    /// Another node has already been promoted.
     #[error("node {0} is in a later epoch")]
     LaterEpoch(NodeId),
     /// The promotion was never prepared, or was withdrawn.
@@ -74,13 +74,14 @@ pub enum PromotionError {
 }
 
 impl Consensus {
-    /// Asks all reachable nodes to promise support for promoting this node. More than half of `among` must agree.
-    /// `by_force` waives that, and also overrides promises to another candidate. The call can be repeated, even after a
-    /// restart.
+    /// Prepares this node to take over the cluster without a majority, by asking all reachable nodes to promise their
+    /// support. More than half of the nodes in `among` must do so. The call can be repeated, even after a restart.
+    ///
+    /// With `by_force`, fewer promises are enough, and earlier promises to another node are overridden.
     ///
     /// # Errors
-    /// [`PromotionError`]. All promises are then released, as far as their nodes are reachable, and this node takes
-    /// part in Raft as before.
+    /// [`PromotionError`]. The reachable nodes are then released from their promises, and this node takes part in Raft
+    /// as before.
     pub async fn prepare_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -89,10 +90,10 @@ impl Consensus {
         self.request_promises(among, by_force, false).await
     }
 
-    /// Like [`Consensus::prepare_promotion`], for a node that has already prepared and has been waiting since.
+    /// Repeats [`Consensus::prepare_promotion`] after a wait, to check that the promotion can still go ahead.
     ///
     /// # Errors
-    /// Also `NotPrepared`, if this node's own promise was withdrawn meanwhile.
+    /// The same errors, and `NotPrepared` if the promotion was withdrawn on this node meanwhile.
     pub async fn reconfirm_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -113,7 +114,8 @@ impl Consensus {
         let answering = match self.check_majority_lost(&others).await {
             Ok(answering) => answering,
             Err(error) => {
-                // An earlier attempt may have left promises on the other nodes, so release them.
+                // An earlier attempt may have collected the other nodes' promises, which keep them out of Raft. Release
+                // them.
                 if has_own_promise() {
                     self.release_promises(epoch, &others).await?;
                 }
@@ -126,8 +128,8 @@ impl Consensus {
                 return Err(PromotionError::Promised { node: own, to });
             }
         }
-        // Skip a node only if it did not answer and is also suspect. A single missed answer is not enough, because it
-        // may have the longest log.
+        // Skip a node only if it did not answer and the failure detector also suspects it. A single missed answer is
+        // not enough, because the node may have the longest log.
         let health = self.peers_health.load();
         let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
         let reachable: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
@@ -135,8 +137,8 @@ impl Consensus {
             true => self.collect_promises(epoch, &reachable, among, by_force).await,
             false => Err(PromotionError::NotPrepared),
         };
-        // If this node's own promise was withdrawn meanwhile, the attempt fails even though other nodes may have
-        // promised.
+        // Check again that the promotion was not withdrawn on this node meanwhile. If it was, the attempt fails even if
+        // the other nodes have promised their support.
         if consent.is_ok() && has_own_promise() {
             return consent;
         }
@@ -157,8 +159,10 @@ impl Consensus {
         Ok(())
     }
 
-    /// Withdraws this node's promise. If this node was the candidate, the other nodes' promises are released too.
-    /// Returns the candidate, or `None` if there was no promise or the promotion is already decided.
+    /// Withdraws this node's promise to support a forced promotion, so that it takes part in Raft again. If this is the
+    /// node to be promoted, the other nodes are released from their promises too.
+    ///
+    /// Returns the node that was to be promoted, or `None` if there was no promise or the promotion is already final.
     ///
     /// # Errors
     /// `Disk` if the promise file cannot be removed.
@@ -175,21 +179,22 @@ impl Consensus {
         Ok(Some(promise.to))
     }
 
-    /// Returns the candidate that this node has promised to support, if any. While there is one, this node takes no
-    /// part in Raft.
+    /// Returns the node whose forced promotion this node has promised to support, if any. While the promise stands,
+    /// this node takes no part in Raft.
     pub fn promised_to(&self) -> Option<NodeId> {
         self.promises.current().map(|promise| promise.to)
     }
 
-    /// Fences this node because of a promotion that it did not know about. The caller must have verified the
-    /// promotion's signature.
+    /// Stops this node from acknowledging changes, because another node was promoted and the cluster continued without
+    /// this one. The caller must have verified the promotion's signature.
     ///
     /// # Errors
-    /// `Disk` if this cannot be saved. The node is then fenced only until its next start.
+    /// `Disk` if this cannot be saved. The node is then stopped only until its next start.
     pub async fn left_behind(&self, promotion: &Promotion) -> Result<(), PromotionError> {
         let (epoch, by) = (promotion.epoch, promotion.node);
-        // The promise written below keeps the node fenced after a restart. A new node at a lost node's address is not
-        // fenced, because it has to replay the old epoch.
+        // A node that is still joining is not affected. It may just have a lost node's address, and must be able to
+        // replay the log from before the promotion. Any other node stores a promise, which keeps it out of Raft even
+        // after a restart.
         if !self.fence.left_behind(by) {
             return Ok(());
         }
@@ -198,7 +203,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Like [`Consensus::left_behind`], but because the member `by` reports that it considers this node lost.
+    /// Stops this node from acknowledging changes, like [`Consensus::left_behind`], because the member `by` considers
+    /// this node lost.
     pub fn reported_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
     }
@@ -239,8 +245,8 @@ impl Consensus {
                 Err(_) => {}
             }
         }
-        // A leader that has lost its majority keeps sending heartbeats to the remaining nodes. It does not name itself
-        // as leader, so it is ignored here.
+        // Ignore a leader that does not name itself as leader. It has lost its majority, but the remaining nodes still
+        // name it because it keeps sending them heartbeats.
         let counts = |leader: NodeId| follows.get(&leader).is_none_or(|own| *own == Some(leader));
         if let Some(node) =
             follows.iter().find_map(|(node, leader)| leader.filter(|leader| counts(*leader)).map(|_| *node))
@@ -259,7 +265,8 @@ impl Consensus {
         }
     }
 
-    /// Collects the other nodes' promises. This node must already have given its own.
+    /// Asks the other nodes to promise support for this node's promotion. This node must already have stored its own
+    /// promise.
     async fn collect_promises(
         &self,
         epoch: Epoch,
@@ -283,7 +290,7 @@ impl Consensus {
                 Err(error) => tracing::debug!(%node, %error, "failed to get a promotion promise from a node"),
             }
         }
-        // Wait for Raft to finish any write that was in progress when this node gave its promise.
+        // Wait for Raft to finish any write that is in progress, so that the end of this node's log is final.
         self.raft.with_raft_state(|_| ()).await.map_err(|_| PromotionError::Stopped)?;
         let last = self.log.last();
         if let Some((longer, node)) = longest.filter(|(longer, _)| Some(*longer) > last) {
@@ -305,8 +312,8 @@ impl Consensus {
         })
     }
 
-    /// Returns how long until the lost nodes' leases have expired. Returns `None` unless more than half of the disaster
-    /// recovery nodes reported a time.
+    /// Returns how long the lost nodes may still acknowledge changes, which is the longest remaining lease time in
+    /// `reported`. Returns `None` unless more than half of the disaster recovery nodes reported a time.
     fn fenced_in(&self, reported: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -315,8 +322,8 @@ impl Consensus {
     }
 
     async fn release_promises(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
-        // Release this node's own promise first, so that the promotion can no longer be decided. If it is already
-        // decided, the other nodes must keep their promises.
+        // Release this node's own promise first, because without it the promotion cannot be made final. If the
+        // promotion is final already, the other nodes must keep their promises.
         let (promises, own) = (self.promises.clone(), self.node);
         self.blocking.run(move || promises.release_if(|promise| promise.to == own)).await?;
         if self.promises.current().is_some_and(|promise| promise.decided.is_some()) {

@@ -37,7 +37,7 @@ pub(crate) struct Recovered {
     pub halt: Halt,
 }
 
-/// Opens the log, the snapshots and the state in `dir`, rebuilding the state if necessary. Blocks.
+/// Opens the log, the snapshots and the state in `dir`, rebuilding the state if necessary. Does blocking I/O.
 pub(crate) fn recover(
     host: &Host,
     dir: &Path,
@@ -62,8 +62,8 @@ pub(crate) fn recover(
     let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
     let number = read_current_generation(host, &pointer)?;
-    // The state must reach the purged part of the log. It must also reach a snapshot beyond the log's end, which
-    // openraft considers installed.
+    // The state must include all purged entries, because they cannot be replayed. If the snapshot is ahead of the log,
+    // the state must include the snapshot too, because openraft considers it installed.
     let min_applied = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
     let mark_error =
         |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
@@ -71,7 +71,7 @@ pub(crate) fn recover(
     let is_clean = markers
         .content(Marker::Clean)
         .is_some_and(|then| store_factory.fingerprint(number).is_ok_and(|now| now == then));
-    // Remove the marker before anything is applied.
+    // Remove the clean-shutdown marker before anything is applied, so that a crash in this run is detected.
     markers.remove(Marker::Clean).map_err(mark_error)?;
     let opened = if is_marked { None } else { open_state(&store_factory, number, min_applied, is_clean, max_level)? };
     let (generation, view, record) = match opened {
@@ -82,8 +82,8 @@ pub(crate) fn recover(
         )?,
     };
     markers.remove(Marker::Damaged).map_err(mark_error)?;
-    // The state may only be ahead of the log through an installed snapshot, and a node that installed one has stored a
-    // vote. Anything else means that the log was lost.
+    // Detect a lost log. The state can only be ahead of an intact log if a snapshot was installed. In that case the
+    // snapshot covers the state, and a vote is stored.
     if let Some(applied) = record.applied
         && record.applied > log.last()
         && (snapshot_end < record.applied || !log.has_vote())
@@ -138,8 +138,8 @@ fn read_current_generation(host: &Host, pointer: &Path) -> Result<u64, StartErro
 
 type OpenedState = (Arc<Generation>, View, AppliedRecord);
 
-/// Opens the state. Returns `None` if it needs a rebuild, because it is damaged or ends before `min_applied`, so that
-/// the log cannot bring it up to date.
+/// Opens the state. Returns `None` if it must be rebuilt: it is damaged, or it ends before `min_applied` and is too old
+/// for the log to bring it up to date.
 fn open_state(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,
@@ -229,7 +229,7 @@ fn rebuild(
     Ok(generation)
 }
 
-/// Deletes all generations except `current`. A failure only wastes disk space.
+/// Deletes all copies (generations) of the state store except `current`. A failure only wastes disk space.
 fn discard_old_generations(store_factory: &dyn StoreFactory, current: u64) {
     let others = store_factory.generations().unwrap_or_default().into_iter().filter(|number| *number != current);
     for number in others {

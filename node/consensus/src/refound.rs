@@ -3,8 +3,8 @@
 //! The result looks like the folder of a member that has installed a snapshot: the state, its snapshot, and a log
 //! purged up to that snapshot. Normal startup therefore needs no special case.
 //!
-//! Invariant: after a crash, the folder holds no cluster, is refused at startup, or holds the complete cluster. The
-//! state takes effect once the generation pointer names it, or once the snapshot and log exist to rebuild it.
+//! Invariant: a crash never leaves a partial cluster that can be started. The restored state only takes effect once the
+//! file `state/current` names it, or once both the snapshot and the log exist, from which startup can rebuild it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,16 +32,17 @@ use crate::{
     types::{LogId, StoredMembers, Vote},
 };
 
-/// The generation of the new state. Until the pointer is written, the empty generation 0 is in effect.
+/// The number of the store that receives the restored state. Until the file `state/current` names it, a start would use
+/// the empty store 0.
 const GENERATION: u64 = 1;
 /// The term assigned to the restored entries. The first start elects a leader in the next term.
 const TERM: u64 = 1;
 
-/// Writes the rows of `from`, transformed by `refounding`, to the folder `dir` (see [`crate::ConsensusParts::dir`]).
-/// The node in `refounding` becomes the only member, and the log continues at the exported index. Any existing state in
-/// `dir` may be overwritten.
+/// Creates a new cluster in the folder `dir` (see [`crate::ConsensusParts::dir`]) from the exported state `from`.
+/// `refounding` adapts the rows, and names the node that becomes the only member. The log continues at the exported
+/// index. Any existing state in `dir` may be overwritten.
 ///
-/// Blocks while the state is written twice and read once.
+/// Does blocking I/O: it writes the whole state twice and reads it once.
 ///
 /// # Errors
 /// [`RefoundError`]. The folder cannot be started after an error.

@@ -58,8 +58,8 @@ pub(crate) async fn start(
         let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
         let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
-        // Drop an undecided promise to this node itself: the attempt ended with the previous process. The other nodes
-        // release theirs in `promotion::promise_cleanup`.
+        // If the previous process was preparing this node's forced promotion but did not make it final, abandon the
+        // attempt. The other nodes notice that in `promotion::promise_cleanup`.
         let released = promises.release_if(|promise| promise.to == node);
         released.map_err(|source| StartError::Io {
             operation: "remove a promise from",
@@ -78,8 +78,8 @@ pub(crate) async fn start(
             );
             let applied = recovered.state.0.applied().record.applied;
             write_promotion_entries(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
-            // Take a new boot id, because the promotion used sequence number 0 and this process's operations also start
-            // at 0.
+            // Take a new boot id, so that this process's first operation does not get the same id as the promotion
+            // command. Both have sequence number 0.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
         Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted))
@@ -105,8 +105,8 @@ pub(crate) async fn start(
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
-        // All other nodes will rejoin with an empty log, and installing a snapshot is much faster than replaying the
-        // log. openraft purges the log afterwards. This fails only if Raft has shut down.
+        // Write a snapshot for the other nodes, which will all rejoin with an empty log. Installing it is much faster
+        // than replaying the log. openraft purges the log afterwards. This fails only if Raft has shut down.
         let _ = raft.trigger().snapshot().await;
     }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
@@ -212,8 +212,9 @@ pub(crate) async fn start(
         drained: Some(drained).into(),
     });
     if is_alone && consensus.view.load().is_founded() {
-        // Advance the state's time, which stood still while the node was off, before anything depends on it. With other
-        // voters this is left to the next tick, so that the node can serve stored content without waiting for them.
+        // The time in the replicated state stood still while the node was off, so advance it before anything uses it.
+        // Only a sole voter does this here. Any other node would have to wait for a majority before it could serve
+        // stored content.
         if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
             tracing::warn!(%error, "failed to advance the state's time at startup");
         }

@@ -1,4 +1,5 @@
-//! The Raft state machine: the only writer of the replicated state, and the only publisher of the view.
+//! The Raft state machine. It is the only writer of the replicated state, and publishes a new read-only `View` of it
+//! after each change.
 //!
 //! Each group of entries is written to the store in one batch, together with the id of its last entry. The store is not
 //! synced, because the log is. After a power loss the log is replayed from the store's last applied entry. The log is
@@ -46,7 +47,8 @@ use crate::{
 };
 
 pub(crate) const POINTER_FORMAT: u8 = 1;
-/// Maximum bytes of log entries applied in one store batch. This bounds the memory of the overlay.
+/// Maximum bytes of log entries applied in one store batch. This bounds the memory for the changes that are collected
+/// until the batch is written.
 const MAX_BATCH_BYTES: usize = 1 << 20;
 
 #[derive(Clone)]
@@ -57,7 +59,7 @@ pub(crate) struct StateMachineInner {
     pub disk: Arc<dyn Disk>,
     pub halt: Halt,
     pub store_factory: Arc<dyn StoreFactory>,
-    /// The path of the file that names the current generation.
+    /// The path of the file that says which copy (generation) of the state store is current.
     pub pointer: PathBuf,
     pub markers: MarkerFiles,
     pub applied_mark: AppliedMark,
@@ -67,7 +69,7 @@ pub(crate) struct StateMachineInner {
     pub applied: Mutex<AppliedState>,
     pub hashes: HashHistory,
     pub builder_context: SnapshotBuilderContext,
-    /// The highest cluster level that this build can apply.
+    /// The highest cluster version (the version of the state's format and rules) that this build supports.
     pub max_level: u16,
 }
 
@@ -94,7 +96,7 @@ impl StateMachineInner {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Syncs the state to disk and marks it as cleanly closed. Blocks. Nothing may be applied afterwards.
+    /// Syncs the state to disk and marks it as cleanly closed. Nothing may be applied afterwards. Does blocking I/O.
     pub(crate) fn close(&self) -> Result<(), StoreError> {
         let applied = self.applied();
         applied.generation.make_durable()?;
@@ -107,8 +109,9 @@ impl StateMachineInner {
     /// Records the last of `entries` as applied, before any client can see their effect.
     fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last() else { return Ok(()) };
-        // Syncing for every entry would double the cost of a change. Sync only for entries that revoke something, such
-        // as a block or a moved tag. A single node never syncs here, because it replays its whole log anyway.
+        // Syncing this record for every entry would double the cost of a change. Sync it only for entries that revoke
+        // something, such as blocking an image or moving a tag. A single node never needs to, because it replays its
+        // whole log at startup.
         let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
         let sync = !is_alone && entries.iter().any(is_obeyed_at_once);
         let operation = "record how far the log is applied";
@@ -118,14 +121,14 @@ impl StateMachineInner {
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<(), SnapshotError> {
         let mut applied = self.applied();
         let generation = restore(&self.store_factory, applied.generation.number().saturating_add(1), file, Some(meta))?;
-        // Refuse a newer state, because this build would apply later entries differently from the other nodes
-        // (invariant 18).
+        // Refuse a state with a newer cluster version, because this build would apply later entries differently from
+        // the other nodes.
         let state = Tables::of(&*generation).meta()?.cluster_version;
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });
         }
-        // Store the snapshot before switching the pointer. A state without its snapshot would look like a lost log at
-        // the next start.
+        // Store the snapshot before making the new state current. At the next start, a state that is ahead of the log
+        // and has no snapshot would be mistaken for a lost log.
         self.snapshots.store_copy(meta, &*file.0)?;
         set_current_generation(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
@@ -146,7 +149,8 @@ fn is_obeyed_at_once(entry: &Entry) -> bool {
     batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().waits_for_all_nodes))
 }
 
-/// Creates and syncs a new generation with the rows of a snapshot. It does not make that generation current.
+/// Loads a snapshot into a new state store with the generation number `number`, and syncs it. The new store does not
+/// become the current one yet.
 pub(crate) fn restore(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,
@@ -162,7 +166,7 @@ pub(crate) fn restore(
     Ok(generation)
 }
 
-/// Removes anything that an earlier attempt left of this generation.
+/// Deletes the state store with the generation number `number`, if an earlier attempt left one behind.
 pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u64) -> Result<(), SnapshotError> {
     let io = |source| SnapshotError::Io { operation: "clear the folder for", path: PathBuf::from("the state"), source };
     if store_factory.generations().map_err(io)?.contains(&number) {
@@ -171,7 +175,7 @@ pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u6
     Ok(())
 }
 
-/// Makes `number` the current generation.
+/// Writes `number` to the file `pointer`, which makes the state store with that generation number the current one.
 pub(crate) fn set_current_generation(
     disk: &dyn Disk,
     pointer: &std::path::Path,

@@ -17,8 +17,8 @@ pub struct ConsensusStatus {
     pub term: u64,
     pub last_log: Option<LogIndex>,
     pub applied: Option<LogIndex>,
-    /// The latest log index applied since this start, and the state hash there. The hash is the same on every node at
-    /// the same index (invariant 9).
+    /// The latest log index applied since this start, and the hash of the state at that index. All nodes must have the
+    /// same hash at the same index.
     pub state_hash: Option<(LogIndex, [u8; 32])>,
     pub health: ConsensusHealth,
     pub log_bytes: u64,
@@ -61,8 +61,8 @@ impl Consensus {
             && (self.leader_contact.elapsed() >= ISOLATED_AFTER || leader_lost_majority() || starts_alone())
     }
 
-    /// Returns whether no leader is heard and at least half of the voters are unreachable. A node that starts in this
-    /// situation reports itself isolated and ready without waiting for [`ISOLATED_AFTER`].
+    /// Returns whether this node hears no leader and at least half of the voters are unreachable. A node that starts in
+    /// this situation counts as isolated at once, so it starts serving without waiting for [`ISOLATED_AFTER`].
     fn lacks_voter_majority(&self, raft: &RaftMetricsSnapshot) -> bool {
         let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();

@@ -16,7 +16,7 @@ pub struct DevArguments {
     /// Number of nodes to run, each as a process; default: as many as the folder already has, or one
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=16))]
     pub nodes: Option<u8>,
-    /// Regions for new nodes, which are assigned in turn
+    /// Regions for new nodes, assigned round-robin
     #[arg(long, value_name = "R1,R2", value_delimiter = ',')]
     pub regions: Vec<String>,
     /// Restart one node of the running `flotilla dev`; if none is running, run the node in this process
@@ -25,7 +25,8 @@ pub struct DevArguments {
     /// Also serve as a Docker Hub mirror on this port of 127.0.0.1, for docker's registry-mirrors; 0 picks a free port
     #[arg(long, value_name = "PORT")]
     pub mirror_port: Option<u16>,
-    /// Send an upstream host to another base URL (repeatable), such as registry-1.docker.io=http://127.0.0.1:15000
+    /// Redirect requests for an upstream host to another base URL (repeatable), such as
+    /// registry-1.docker.io=http://127.0.0.1:15000
     #[arg(long, value_name = "HOST=URL")]
     pub upstream: Vec<String>,
     /// Do not create rules for the public registries

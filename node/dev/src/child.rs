@@ -134,7 +134,7 @@ impl Launch {
     }
 }
 
-/// The state that the supervisor wants a process to be in. It only ever advances.
+/// The state that the supervisor wants a process to be in. It only changes in the order `Run`, `Stop`, `Kill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DesiredState {
     Run,

@@ -17,10 +17,11 @@ use toml::{Table, Value};
 
 use crate::{DevArguments, DevError};
 
-/// Maximum number of nodes. More would overload one machine, and run out of zone letters.
+/// Maximum number of nodes. More would overload one machine. Also, each node gets its own zone, and the zones are named
+/// `a` to `p`.
 pub(super) const MAX_NODES: usize = 16;
-/// Disk space that blobs leave free. It is small because a laptop's disk is often nearly full, and a development
-/// cluster has little state.
+/// How much disk space must stay free when blobs are stored. It is small because a laptop's disk is often nearly full,
+/// and a development cluster needs little space for anything else.
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
@@ -65,9 +66,10 @@ pub(super) fn nodes_found(data: &Path) -> usize {
     last.map_or(0, |last| last + 1)
 }
 
-/// Returns whether the first node creates, or has created, the cluster. If its folder was deleted while other nodes
-/// kept theirs, it must join them instead of creating a second cluster. Its token file marks it as a joiner from then
-/// on.
+/// Returns whether the first node creates, or has created, the cluster.
+///
+/// Normally it does. But if its folder was deleted while other nodes kept theirs, it must join them instead of creating
+/// a second cluster. It then gets a join token file, by which later runs recognize this case.
 fn first_is_founder(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {
@@ -118,7 +120,8 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
         let name = name(index);
         let folder = data.join(&name);
         let previous = PreviousConfig::read(&config_file(&data, &name));
-        // A used folder without a configuration file comes from a single-node run, which used the default region.
+        // If a node has run in this folder but has no configuration file, it ran as a single node. It then used the
+        // default region, and must keep it.
         let standalone_region = is_used(&folder).then(|| DEFAULT_REGION.to_owned());
         let region = previous.region.or(standalone_region).unwrap_or_else(|| regions[index % regions.len()].to_owned());
         let nodes_in_region = nodes.iter().filter(|other| other.region == region).count();
@@ -211,7 +214,7 @@ impl PreviousConfig {
     }
 }
 
-/// Writes each node's configuration file. Blocks.
+/// Writes each node's configuration file. Does blocking I/O.
 ///
 /// # Errors
 /// Fails if an argument is invalid or a file cannot be written.

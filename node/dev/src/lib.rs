@@ -5,8 +5,8 @@
 //! `flotilla serve` with a generated configuration file ([`layout`]), and can also be run by hand. This crate manages
 //! the files `credentials`, `endpoint`, `endpoints` and `control` in the `--data` folder.
 //!
-//! Start at [`run`]. This crate cannot assemble a node: where one has to run in this process, it returns a [`Next`] step
-//! for the binary.
+//! Start at [`run`]. Only the `flotilla` binary can start a node in this process, so [`run`] returns a [`Next`] value
+//! that tells it to do so.
 
 mod arguments;
 mod banner;
@@ -26,12 +26,13 @@ pub use arguments::DevArguments;
 pub use error::DevError;
 pub use rules::{LocalNode, create_defaults as default_rules, import_by_rule};
 
-/// The step that the binary takes after [`run`].
+/// What the `flotilla` binary has to do after [`run`] returns.
 pub enum Next {
     Exit,
-    /// Run the only node, with the steps in [`single`].
+    /// Run a single node in this process, using the helpers in [`single`].
     RunSingle,
-    /// Run one node of a stopped cluster, as `flotilla serve` does.
+    /// Run one node of a development cluster in this process, as `flotilla serve` does. This is the result of
+    /// `--restart` when no `flotilla dev` is running.
     Serve {
         config: PathBuf,
         credentials: PathBuf,

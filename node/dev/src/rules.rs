@@ -68,7 +68,8 @@ pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
     };
     match set.await {
         Ok(()) => Ok(write_private(node.host, &mark, "set\n")?),
-        // A node of the cluster runs an older release. The next start tries again.
+        // The setting is not available yet, because a node of the cluster runs an older release. The next start tries
+        // again.
         Err(ServiceError::Refused(Refusal::TooEarly)) => Ok(()),
         Err(error) => Err(DevError::DefaultRules(error)),
     }
@@ -90,7 +91,8 @@ async fn create(node: &LocalNode<'_>, prefix: &str, upstream_host: &str) -> Resu
         credential_arn: None,
         custom_role_arn: None,
         is_default: true,
-        // Make each rule the mirror rule of its host, so that requests to the mirror can be mapped to it.
+        // Use this rule when a client treats the registry as a mirror of the upstream host, and so sends names without
+        // the rule's prefix.
         options: CacheRuleOptionsUpdate { mirror: Some(true), ..CacheRuleOptionsUpdate::default() },
     };
     node.services.rules.create(permit, rule).await.map(|_| ())

@@ -23,7 +23,8 @@ pub(super) fn create_folder(arguments: &DevArguments) -> Result<(), DevError> {
         .map_err(|error| DevError::Usage(format!("cannot create {}: {error}", arguments.data.display())))
 }
 
-/// Removes the `endpoint` file, so that no client uses the address of a node that does not serve.
+/// Removes the `endpoint` file, from which clients read the node's URL, so that they do not try to reach a node that is
+/// not running.
 pub fn remove_endpoint(data: &Path) {
     let _absent = fs::remove_file(data.join("endpoint"));
 }

@@ -168,7 +168,8 @@ impl Supervisor<'_> {
         stops: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), DevError> {
         for index in 0..self.members.len() {
-            // A node that is neither the founder nor a member is started later, when it has a join token.
+            // Start the node that creates the cluster, and those that have already joined. The others are started
+            // later, when they have a join token.
             let node = &self.members[index].node;
             if node.is_founder || data_folder::has_joined(&node.folder) {
                 self.start(index)?;
@@ -194,7 +195,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Spawns a task that waits for the cluster to have all of its voters. Its result triggers the banner.
+    /// Spawns a task that waits until the cluster has the expected number of Raft voters. When the task ends, the event
+    /// loop prints the startup banner.
     fn await_voters(&self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         let credentials = self.arguments.data.join("credentials");
@@ -231,7 +233,8 @@ impl Supervisor<'_> {
         let launch = Launch { program: self.program.clone(), arguments, index, run: member.run, prefix };
         let pid = launch.start(&self.host, member.desired.subscribe(), &self.events);
         member.pid = pid.map_err(|error| DevError::Usage(format!("cannot start {}: {error}", member.node.name)))?;
-        // Change the state only after a successful spawn, because only a real process sends an exit event.
+        // Mark the node as starting only after a successful spawn. Otherwise the supervisor would wait for an exit
+        // event from a process that never existed.
         member.state = NodeStatus::Starting;
         Ok(())
     }

@@ -36,7 +36,8 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
 }
 
 async fn request_token(client: &Client, node: &str, is_new: bool) -> Result<String, CliError> {
-    // The folder of the previous node with this name was deleted, so that node cannot return.
+    // A member with this name is left over from a node whose folder was deleted. It can never return, so remove it to
+    // free the name.
     if is_new {
         let nodes = client.call::<ListNodes>(&ListNodesInput::default()).await?.nodes;
         if nodes.iter().any(|former| former.node_name == node) {
@@ -47,8 +48,8 @@ async fn request_token(client: &Client, node: &str, is_new: bool) -> Result<Stri
     Ok(client.call::<CreateJoinToken>(&input).await?.token)
 }
 
-/// Returns whether the cluster refused to remove the previous node for now, because it does not see that node as down
-/// yet, or not all nodes are serving.
+/// Returns whether the cluster refused to remove an old member for a temporary reason: it does not see that member as
+/// down yet, or not all nodes are serving.
 fn is_too_early(error: &CliError) -> bool {
     matches!(error, CliError::Call(error) if error.code() == Some("ConflictException"))
 }

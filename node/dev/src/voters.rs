@@ -29,8 +29,8 @@ pub(super) async fn wait_for_voters(url: &str, credentials: &Path, nodes: usize)
     false
 }
 
-/// Returns the number of voters for a cluster of `nodes` nodes. Two nodes have one voter, because with two voters the
-/// loss of either would stop both.
+/// Returns the number of voters for a cluster of `nodes` nodes. A two-node cluster has only one voter, because with two
+/// voters the loss of either node would cost the majority.
 fn expected_voters(nodes: usize) -> usize {
     match nodes {
         0..=2 => 1,

@@ -113,8 +113,8 @@ pub fn main() -> ExitCode {
     main_with_max_level(CLUSTER_VERSION)
 }
 
-/// Like [`main`], but nodes support state levels only up to `max_level`. Upgrade tests use this to imitate an older
-/// release.
+/// Like [`main`], but nodes only support cluster versions (versions of the replicated state's format) up to
+/// `max_level`. Upgrade tests use this to imitate an older release.
 pub fn main_with_max_level(max_level: u16) -> ExitCode {
     let Arguments { client, command } = Arguments::parse_from(command_line(std::env::args_os()));
     match command {
@@ -160,7 +160,7 @@ fn is_permanent(error: &NodeError) -> bool {
             true
         }
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
-        // These errors are permanent, unlike a missing file or an unavailable address, which a retry may find fixed.
+        // A retry cannot fix these errors. Others, such as a missing file or an unavailable address, may be temporary.
         NodeError::Start(StartError::NoPeerPort(_))
         | NodeError::Bind(BindError::NoAddress | BindError::TooFewConnections { .. } | BindError::Host(_)) => true,
         _ => false,

@@ -43,7 +43,7 @@ pub struct AssembledNode {
     pub services: Arc<Services>,
     pub admin: Admin,
     pub blobs: BlobStore,
-    /// The peer port, which is already serving. `None` for a standalone node.
+    /// The port for traffic between nodes, which is already serving. `None` for a standalone node.
     pub port: Option<PeerPort>,
     pub registry: Registry,
     pub storage_max: ByteLen,
@@ -58,11 +58,11 @@ pub struct ProcessContext {
     pub proxies: EnvironmentProxies,
     /// The addresses at which peers and clients reach this node.
     pub addresses: Addresses,
-    /// The highest level of the replicated state that this program supports.
+    /// The highest cluster version (the version of the replicated state's format) that this program supports.
     pub max_level: u16,
 }
 
-/// The node's membership, and the options for creating a cluster if it has none.
+/// How the node starts: its credentials as a cluster member, and the options for creating a cluster if there is none.
 pub struct StartOptions<'a> {
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a Path,
@@ -238,7 +238,8 @@ pub async fn assemble(
     Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
-/// Spawns a task that, once the node has caught up, makes eviction reconsider the blobs that it had to keep until then.
+/// Spawns a task that tells eviction to look at all blobs again once the node has caught up with the log. Until then,
+/// eviction keeps blobs that the state does not know, because they may have just been pushed.
 fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
     host.tasks.spawn("caught up", async move {
@@ -270,8 +271,8 @@ fn replica_progress_source(host: &Host, replicas: &Replicas) -> BacklogSource {
     })
 }
 
-/// Prepares the state of a node without a peer port. Creates a cluster if the folder is empty and `credentials` is
-/// given, and raises the level of a state written by an older release. Returns whether a cluster was created.
+/// Prepares the state of a standalone node. Creates a cluster if the folder is empty and `credentials` is given.
+/// Upgrades the cluster version if an older release wrote the state. Returns whether a cluster was created.
 async fn init_standalone(
     config: &Config,
     host: &Host,
@@ -336,8 +337,9 @@ pub(crate) async fn found_cluster(
     }
 }
 
-/// Upgrades a single-node state written by an older release. Records this program's level for the node, then raises the
-/// cluster's level, which must happen before any newer operation is proposed.
+/// Upgrades a single-node state that an older release wrote. It first records the cluster version that this program
+/// supports in the node's record, then raises the cluster to that version. This must happen before any newer operation
+/// is proposed.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, max_level) = (consensus.view().load(), consensus.max_level());
     if view.meta.cluster_version >= max_level {
@@ -364,8 +366,10 @@ fn limits(config: &Config) -> LimitsConfig {
     limits
 }
 
-/// Completes the `[upstream]` section. Adds the cluster id and this node's addresses for loop detection, the
-/// environment's proxies where the file sets none, and the plain-HTTP hosts in `rules.allowed_upstreams`.
+/// Returns the `[upstream]` section with these additions:
+/// - The cluster id and this node's addresses, for detecting request loops.
+/// - The environment's proxies, where the file sets none.
+/// - The plain-HTTP hosts in `rules.allowed_upstreams`.
 fn upstream_config(config: &Config, cluster: ClusterId, context: ProcessContext) -> UpstreamConfig {
     let mut upstream = config.upstream.clone();
     upstream.hop_header_id = cluster.to_string();

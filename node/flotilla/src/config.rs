@@ -146,10 +146,11 @@ pub struct StorageConfig {
     /// Free disk space that blobs must leave for metadata. Defaults to 5 % of the disk, but at least 4 GiB.
     #[serde(deserialize_with = "optional_size")]
     pub reserve: Option<ByteLen>,
-    /// Seconds for which reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
+    /// Seconds after which a read checks a piece of a blob against its BLAKE3 hash again. In between, reads only check
+    /// a cheaper checksum.
     pub verify_interval_seconds: u64,
-    /// Pulls of a blob within this many seconds count as one use. A blob that is used twice is not displaced by blobs
-    /// that are used once.
+    /// Pulls of a blob within this many seconds count as one use. This matters for eviction, which never removes a blob
+    /// that was used twice to make room for blobs that were used once.
     pub reuse_after_seconds: u64,
     /// Usage, in percent of the capacity, above which cached blobs are evicted in the background. 100 disables
     /// background eviction.

@@ -1,8 +1,8 @@
 //! Establishes a node's membership at startup: it runs standalone, founds a cluster, or joins one.
 //!
-//! A member's credentials are the files `identity/`, `members` and `keyring/`. They are created or received here,
-//! before the node is assembled. After a crash at any step, the next start continues from there: the node's key is
-//! written first and never changes, and the certificate is written last.
+//! A member's credentials are stored in `identity/`, `members` and `keyring/`. They are created or received here,
+//! before the node is assembled. The node's key is written first and never changes, and the certificate is written
+//! last. After a crash at any step, the next start can therefore continue where it stopped.
 
 mod config_drift;
 mod directory;
@@ -151,12 +151,14 @@ pub struct MembershipOptions<'a> {
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a std::path::Path,
     pub init: bool,
-    /// The highest level of the replicated state that this program supports.
+    /// The highest cluster version (the version of the replicated state's format) that this program supports.
     pub max_level: u16,
 }
 
-/// Loads the node's credentials, or obtains them by founding a cluster, joining one, or turning a standalone node into
-/// a cluster's first member. Joining may wait indefinitely. Cancel safe, because each completed step is on disk.
+/// Loads the node's credentials. If it has none, obtains them in one of three ways: by founding a cluster, by joining
+/// one, or by making a standalone node the first member of a cluster.
+///
+/// Joining may wait indefinitely. Cancel safe, because each completed step is on disk.
 ///
 /// # Errors
 /// Any [`StartError`].
@@ -208,7 +210,8 @@ pub async fn establish_membership(
     Ok(Membership { node_credentials: Some(node_credentials), founded: false })
 }
 
-/// A temporary single-node Raft group over the node's own state, used before the node has credentials.
+/// A temporary single-node Raft group on this node's data folder. It lets a node that has no certificate yet read its
+/// state and found a cluster.
 struct BootstrapGroup {
     host: Host,
     consensus: Arc<Consensus>,

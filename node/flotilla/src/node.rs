@@ -41,7 +41,8 @@ use crate::{
     process::{open_files, systemd, telemetry, telemetry::LogLevel},
 };
 
-/// How long to wait for a node whose supervisor died to stop and release the data folder.
+/// How long to wait for a previous node process to release the data folder. Such a process may still be shutting down
+/// after its supervisor was killed.
 const FOLDER_RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
@@ -84,7 +85,7 @@ pub struct RunOptions {
     pub reloader: Option<Reloader>,
     /// Whether to stop when standard input is closed.
     pub until_stdin_ends: bool,
-    /// The highest level of the replicated state that this program supports.
+    /// The highest cluster version (the version of the replicated state's format) that this program supports.
     pub max_level: u16,
 }
 
@@ -122,7 +123,8 @@ impl ReadyNode<'_> {
     }
 }
 
-/// The `ready` callback of [`run`] as a trait object, so that the node's life is compiled once for all callers.
+/// The `ready` callback of [`run`] as a trait object. This keeps the large functions that run a node from being generic
+/// and compiled again for each caller.
 trait OnReady {
     fn call<'a>(&'a self, node: ReadyNode<'a>) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + 'a>>;
 }
@@ -133,8 +135,8 @@ impl<F: AsyncFn(ReadyNode<'_>) -> Result<(), NodeError>> OnReady for F {
     }
 }
 
-/// Runs a node until a signal stops it. Calls `ready` once the node is serving and has either caught up or found itself
-/// isolated.
+/// Runs a node until a signal stops it. Calls `ready` once the node is serving and has either caught up with the leader
+/// or found that it cannot reach one.
 ///
 /// # Errors
 /// A [`NodeError`] if the node cannot start, or the cluster no longer admits it.
@@ -151,7 +153,8 @@ pub fn run(
     open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
-    // Tasks abandoned after a second signal must not keep the process alive.
+    // A second signal skips the orderly shutdown. The tasks that are still running then must not keep the process
+    // alive.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
         NextAction::Exit => Ok(()),
@@ -183,7 +186,8 @@ async fn run_process(
     }
     let max_level = run_options.max_level;
     let mut run_options = run_options;
-    // The node of a killed supervisor may still be stopping, and holding the folder and the ports.
+    // Under a supervisor, wait for the data folder. If the previous supervisor was killed, its node may still be
+    // stopping and holding the folder and the ports.
     let locked_folder = match run_options.until_stdin_ends {
         true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,
@@ -389,7 +393,8 @@ async fn run_node(
     }
 }
 
-/// Waits until the node has caught up or is isolated, for as long as that takes. Cancel safe.
+/// Waits without a timeout until the node has caught up with the leader, or has found that it cannot reach one. Cancel
+/// safe.
 async fn until_ready(consensus: &Consensus) {
     tokio::select! {
         biased;

@@ -28,8 +28,8 @@ pub enum PassphraseError {
     InvalidLength,
 }
 
-/// Returns the form of the configured passphrase that opens the keyring of `folder`, or `None` if no passphrase is
-/// configured.
+/// Returns the passphrase for the keyring of `folder`, or `None` if none is configured. An existing keyring may need a
+/// legacy form of it, such as one with a byte order mark, so this returns the form that opens the keyring.
 ///
 /// # Errors
 /// A [`PassphraseError`] if the passphrase cannot be read. A wrong passphrase is reported later, when the keyring is

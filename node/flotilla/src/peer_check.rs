@@ -22,7 +22,8 @@ use crate::{Config, MemberError, node::NodeError};
 /// The human-readable result of a check. `Err` describes why the connection failed.
 type Finding = Result<String, String>;
 
-/// Checks `address` (`host:port`) as the node configured in the file `config`, or anonymously without one.
+/// Tests the connection to `address` (`host:port`). If the file `config` is given, uses the certificate of the node
+/// that it configures. Otherwise the test is anonymous.
 ///
 /// # Errors
 /// A [`NodeError`] if the check cannot be started.
@@ -33,7 +34,7 @@ pub fn run(config: Option<&Path>, address: &str) -> Result<Finding, NodeError> {
         let host = Host::system();
         let Some(config) = config else { return Ok(check_anonymously(&host, address).await) };
         let folder = config.node.data_dir.join(IDENTITY_FOLDER);
-        // Test for the key first, because a network check must not create one.
+        // Check that the key file exists, because `open_or_create` would otherwise create one.
         let identity = match folder.join("key.pem").is_file() {
             true => {
                 let key = Arc::new(NodeKey::open_or_create(&host, &folder).map_err(identity_error)?);

@@ -6,7 +6,7 @@ use flotilla_state::View;
 
 use crate::ReplicationConfig;
 
-/// The cluster level from which all nodes support sending a blob at a limited rate.
+/// The first cluster version in which all nodes can send a blob at a limited rate.
 const MIN_LEVEL: u16 = 5;
 
 /// Keeps a region's replication and repair copies from other regions within the configured bandwidth. The nodes do not
@@ -38,14 +38,14 @@ impl CrossRegionLimiter {
     pub(crate) async fn acquire(&self, len: ByteLen, holders: &[NodeId]) -> Option<ByteLen> {
         let (bandwidth, throttle) = self.limit.as_ref()?;
         let nodes = self.sharing_nodes(holders)?;
-        // Multiply by the number of nodes, because the throttle has the whole region's rate and this node gets an equal
+        // The throttle runs at the whole region's rate. Charging each byte `nodes` times limits this node to its equal
         // share.
         throttle.acquire(len.0.saturating_mul(nodes)).await;
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }
 
-    /// Returns the number of nodes that share the limit. Returns `None` if one of `holders` is in this region, or the
-    /// cluster's level is too low.
+    /// Returns the number of nodes in this region, which share the limit. Returns `None` if the limit does not apply:
+    /// one of `holders` is in this region, or the cluster version is too old for rate-limited copies.
     fn sharing_nodes(&self, holders: &[NodeId]) -> Option<u64> {
         let view = self.view.load();
         let map = &view.cluster.map;

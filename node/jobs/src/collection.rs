@@ -1,9 +1,11 @@
 //! Garbage collection of blobs (see `docs/protocols.md#deleting-a-blob`). The leader deletes the records of
-//! unreferenced blobs (`records`). Each node deletes the blobs on its disk that have no record, or that other nodes own
-//! instead (`disk`). The two parts are independent, so a node that was down for weeks cleans up by itself.
+//! unreferenced blobs (`records`). Each node deletes the blobs on its disk that have no record, or that now belong on
+//! other nodes (`disk`). The two parts are independent, so a node that was down for weeks cleans up by itself.
 //!
-//! Invariants: no blob is deleted without a read barrier, or while it is referenced, being read, or within the grace
-//! period (invariant 8). A node that still has a deleted blob does not bring it back (invariant 16).
+//! Invariants (numbered as in `docs/invariants.md`):
+//! - A node deletes a blob only after confirming that its state is up to date. It never deletes one that is referenced,
+//!   being read, or within the grace period (invariant 8).
+//! - A node that still has a deleted blob does not bring it back (invariant 16).
 
 mod disk;
 mod records;
@@ -60,7 +62,8 @@ impl Collection {
             tokio::select! {
                 () = drain.begun() => return,
                 () = tokio::time::sleep(interval) => {}
-                // A new ring has settled, so the blobs that this node no longer owns can be deleted.
+                // All blobs have been moved after a change of the hash ring, so this node can delete those that now
+                // belong on other nodes.
                 moved = view.wait_until(has_newly_settled) => if moved.is_none() { return },
             }
             seen = settled_epoch(&view.load());
@@ -89,7 +92,8 @@ impl Collection {
     }
 }
 
-/// Returns the current ring epoch if it is settled.
+/// Returns the version (epoch) of the hash ring, or `None` while blobs are still being moved after a change of the
+/// ring.
 fn settled_epoch(view: &View) -> Option<u64> {
     let map = &view.cluster.map;
     (map.epochs().count() == 1).then(|| map.epoch())

@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use flotilla_base::ByteLen;
 use serde::{Deserialize, Serialize};
 
-/// The `[repair]` section of the configuration: how this node fetches and verifies its required replicas.
+/// The `[repair]` section of the configuration: how this node fetches and verifies the blob copies that it must keep.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RepairConfig {
@@ -14,9 +14,9 @@ pub struct RepairConfig {
     pub concurrent: usize,
     /// Seconds between two full repair runs, unless an event triggers one earlier. Default: 600.
     pub every_seconds: u64,
-    /// Seconds between the starts of two scrubs. Default: 604800, a week.
+    /// Seconds between the starts of two scrubs, which read and verify all blobs on this node. Default: 604800, a week.
     pub scrub_every_seconds: u64,
-    /// Maximum bytes per second that this node reads for a scrub, or to verify its copies while another node is
+    /// Maximum bytes per second that this node reads to verify its blobs, during a scrub or while another node is
     /// drained. Default: 128 MiB.
     pub scrub_bytes_per_second: ByteLen,
 }
@@ -55,8 +55,8 @@ impl Default for ReplicationConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CollectionConfig {
-    /// Seconds for which a blob is kept after it lost its last reference, and after it was written or used. At least
-    /// [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
+    /// Seconds for which an unreferenced blob is kept. They count from when it lost its last reference, was written or
+    /// was used, whichever is latest. At least [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
     pub grace_seconds: u64,
     /// Seconds between two collection runs. Default: 600.
     pub every_seconds: u64,

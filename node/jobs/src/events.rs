@@ -2,8 +2,8 @@
 //! once and in order within each repository. An event that is still undelivered after `retry_seconds` is written to the
 //! dead letter file. If configured, each node also writes all events to a local file (`file`).
 //!
-//! Invariants: an event is delivered or written as a dead letter before the state marks it as done. Memory use is
-//! bounded by one window per rule (invariant 12).
+//! Invariants: an event is delivered or written as a dead letter before the state marks it as done. Only a fixed number
+//! of events per rule is held in memory.
 
 mod dead_letters;
 mod file;
@@ -85,8 +85,8 @@ impl Events {
         let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
         let mut was_leader = false;
         while !drain.is_begun() {
-            // A new leader first passes a read barrier. It then sees the positions that its predecessor recorded, and
-            // sends fewer duplicates.
+            // A new leader first makes sure that it has applied all changes. It then knows how far its predecessor got
+            // with each webhook, and sends fewer duplicates.
             let is_leader = self.group.is_leader() && (was_leader || self.group.barrier().await);
             was_leader = is_leader;
             self.reconcile(is_leader, &mut receivers, &mut tasks);
@@ -96,7 +96,7 @@ impl Events {
                 Some(_) = tasks.join_next() => {}
             }
         }
-        // Wait for the delivery tasks to record their positions.
+        // Wait for the delivery tasks to record which events they have delivered.
         while tasks.join_next().await.is_some() {}
     }
 

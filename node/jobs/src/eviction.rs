@@ -1,5 +1,5 @@
-//! Evicts cached blobs in advance, so that fills rarely wait for disk space. Above the high watermark, blobs are
-//! evicted until the low watermark is reached. The blobs of a cache rule that exceeds its budget are evicted too.
+//! Evicts cached blobs in advance, so that downloads rarely wait for disk space. Above the high watermark, blobs are
+//! evicted until the low watermark is reached. The blobs of a cache rule that exceeds its disk budget are evicted too.
 //! `storage` decides which blobs can be evicted, and in which order.
 
 use std::time::Duration;
@@ -16,7 +16,8 @@ use tokio::time::Instant;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The longer pause after nothing more could be evicted, or after a disk error.
 const BACKOFF: Duration = Duration::from_secs(60);
-/// Minimum pause between two budget checks. It is at least [`PAUSE_FACTOR`] times as long as the last check took.
+/// Minimum pause between two checks of the cache rules' disk budgets. After a slow check, the pause grows to
+/// [`PAUSE_FACTOR`] times the duration of that check.
 const BUDGET_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 /// The time limit of one eviction call, which also bounds how long shutdown waits for it.

@@ -3,9 +3,9 @@
 //! of records, plan with pure functions and then execute the plan. A job can be interrupted anywhere, because the next
 //! run finds the remaining work.
 //!
-//! Invariants:
-//! - A ring epoch settles only after its owners have their durable blobs, and have verified those that a leaving node
-//!   also has (invariants 7 and 17).
+//! Invariants (numbered as in `docs/invariants.md`):
+//! - A change of the hash ring is complete only after each node has the permanent blobs that the new ring assigns to
+//!   it. Each node must also have verified its copies of a leaving node's blobs (invariants 7 and 17).
 //! - A copy comes from a node that has the blob, and is verified like any other download (invariant 2).
 //! - Nothing that is still referenced is deleted (invariant 8).
 //! - Only cache warming contacts an upstream.

@@ -5,7 +5,8 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::BoxFuture;
 use flotilla_state::Op;
 
-/// If this node's clock differs from the voters' by more than this, it cannot be trusted to tell the age of a file.
+/// If this node's clock differs from the voters' clocks by more than this, the node cannot reliably tell the age of a
+/// file.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// The ability to change the replicated state.

@@ -1,5 +1,5 @@
-//! Replica repair and rebalancing: copies the blobs that this node owns but lacks, and finds and replaces damaged
-//! copies. Start at `replicas`, and see `docs/protocols.md#replica-repair`.
+//! Replica repair and rebalancing: copies the blobs that the hash ring assigns to this node and that it lacks, and
+//! finds and replaces damaged copies. Start at `replicas`, and see `docs/protocols.md#replica-repair`.
 
 pub(crate) mod cross_region_repair;
 pub(crate) mod damage;

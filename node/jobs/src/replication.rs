@@ -1,13 +1,13 @@
 //! Copies images into this node's region, because a replication rule names it or because it is a disaster recovery
 //! region. Pending images are in a per-region queue in the replicated state, which survives restarts and leader
-//! changes. One node of the region is responsible for each image: the first live owner of its manifest digest (see
-//! `copies`).
+//! changes. One node of the region is responsible for each image: the first live node that the hash ring gives for its
+//! manifest digest (see `copies`).
 //!
 //! Invariants:
-//! - An image is complete only when the required number of owners in the region have each of its blobs.
+//! - An image is complete only when each of its blobs is on the required number of nodes in the region.
 //! - Each blob crosses between two regions only once.
 //! - No upstream is contacted.
-//! - Memory use is bounded by one page and a few images (invariant 12).
+//! - Memory use is bounded by one page and a few images.
 
 mod backfill;
 mod backlog;
@@ -34,13 +34,14 @@ use crate::{CrossRegionLimiter, RaftGroup, ReplicationConfig};
 
 /// Maximum number of images that one node replicates at once.
 const MAX_CONCURRENT_IMAGES: usize = 8;
-/// Minimum time between two reports. All results from that time are recorded in one log entry.
+/// Minimum time between two proposals that record replication results. All results from that time share one log entry.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two scans of the queue, however many images arrive.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// How soon to scan again after a failed attempt. The image's record says when its next attempt is due.
+/// How soon to scan the queue again after a failed attempt. The scan only retries the image if its record says that it
+/// is due.
 const RESCAN_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 pub struct ReplicationParts {
@@ -193,7 +194,7 @@ fn is_wanted(view: &View, region: &str, image: &WaitingImage, record: &Replicati
     Ok(view.wanted_regions(Some(&image.repository)).contains(region))
 }
 
-/// Returns the status of the backfill that queued the image, if any.
+/// Returns the status of the backfill (a job that replicates existing images) that queued the image, if any.
 fn status_of_backfill(view: &View, record: &ReplicationRecord) -> Result<Option<BackfillStatus>, StoreError> {
     let Some(number) = record.backfill else { return Ok(None) };
     Ok(view.tables().backfill(number)?.map(|backfill| backfill.status))

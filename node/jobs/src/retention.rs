@@ -1,8 +1,10 @@
 //! Deletes unused cached metadata: untagged images that have not been pulled for a long time, and empty cached
-//! repositories. The next pull recreates them. Garbage collection then deletes their blobs.
+//! repositories. Garbage collection then deletes their blobs. A later pull recreates them.
 //!
-//! Invariant: this never deletes an image that was pushed or archived, that an index references, or whose upstream can
-//! no longer be asked (invariant 4). It also never deletes a repository whose settings were customized.
+//! Invariant: the following are never deleted.
+//! - An image that was pushed or archived, or that an index references.
+//! - An image that could not be fetched from its upstream again.
+//! - A repository whose settings were customized.
 
 use std::{sync::Arc, time::Duration};
 
@@ -115,8 +117,8 @@ fn was_applied(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     }
 }
 
-/// Returns whether a cached image has been unused for `retention`. `now` is the state's time, which stops while the
-/// cluster's clocks are unreliable.
+/// Returns whether a cached image has been unused for `retention`. `now` is the time in the replicated state, which
+/// stands still while the cluster's clocks are unreliable.
 fn is_old(image: &ImageRecord, now: Timestamp, retention: Duration) -> bool {
     let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
     image.provenance == Provenance::Cached && now.since(used_at) >= retention
@@ -129,7 +131,8 @@ fn is_abandoned(tables: Tables<'_>, repository: &Name, image: &ImageRecord) -> R
         && !tables.is_child(repository, &image.digest)?)
 }
 
-/// Returns whether a cache rule that is not offline still covers the repository.
+/// Returns whether the repository's content could be fetched again. That requires a cache rule that covers the
+/// repository and is not in offline mode.
 fn can_refetch(view: &View, repository: &Name) -> bool {
     view.rules.resolve(repository).origin.is_some_and(|origin| !view.is_offline(&origin.rule))
 }

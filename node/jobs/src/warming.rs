@@ -1,5 +1,5 @@
-//! Runs the background warming jobs on the leader, so that only one node works on a job at a time. The work itself is
-//! implemented in `service`.
+//! Runs the warming jobs, which fetch lists of images into the cache in advance. They run on the leader, so that only
+//! one node works on a job at a time. The work itself is implemented in `service`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use flotilla_service::Warmings;
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
-/// The pause between two steps. Fills that have started continue during it.
+/// The pause between two rounds of work on the warming jobs. Downloads that have started continue during it.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.

@@ -44,7 +44,8 @@ pub struct Manifest {
     /// The `artifactType` member or, if an image manifest has none, the media type of its config.
     pub artifact_type: Option<MediaType>,
     pub subject: Option<Descriptor>,
-    /// Config and layers, in the order of the manifest; without foreign layers (those with `urls`).
+    /// The config and the layers, in the order of the manifest. Foreign layers, which clients download from their
+    /// `urls`, are left out.
     pub blobs: Vec<Descriptor>,
     /// The child manifests of an index or manifest list.
     pub children: Vec<Descriptor>,

@@ -45,8 +45,8 @@ impl Platform {
         self.variant.as_deref().filter(|variant| !variant.is_empty()).or(default)
     }
 
-    /// Returns the digest and platform of each child of an index that declares a platform. Returns an empty list if
-    /// `bytes` is not an index.
+    /// Returns the digest and platform of each manifest in an index. Manifests without a platform are skipped. Returns
+    /// an empty list if `bytes` is not an index.
     pub fn of_index(bytes: &[u8]) -> Vec<(Digest, Self)> {
         let index = serde_json::from_slice::<Index>(bytes).unwrap_or(Index { manifests: Vec::new() });
         let children = index.manifests.into_iter();

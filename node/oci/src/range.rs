@@ -49,9 +49,9 @@ pub fn parse(header: &str, len: u64) -> RangeRequest {
     }
 }
 
-/// Parses the `Content-Range` of an upload chunk into its first and last byte. Accepts `<first>-<last>` (distribution
-/// spec 1.1, "Pushing a blob in chunks") and HTTP's form. The last byte may be less than the first, which is how some
-/// clients describe an empty chunk.
+/// Parses the `Content-Range` of an upload chunk into the offsets of its first and last byte. Accepts `<first>-<last>`
+/// (distribution spec 1.1, "Pushing a blob in chunks") and HTTP's `bytes <first>-<last>/<length>`. The last offset may
+/// be less than the first, which is how some clients describe an empty chunk.
 pub fn parse_chunk(header: &str) -> Option<(u64, u64)> {
     let text = header.trim();
     let text = text.strip_prefix("bytes").map_or(text, |rest| rest.trim_start_matches([' ', '=']));
@@ -76,8 +76,8 @@ fn resolve(spec: &str, len: u64) -> Result<Option<ByteRange>, Malformed> {
     Ok((start < end).then_some(ByteRange { start, end }))
 }
 
-/// Parses a byte position, or returns `None` for empty text. A number that overflows becomes `u64::MAX`, which is also
-/// beyond any body.
+/// Parses a byte position, or returns `None` for empty text. A number that is too large becomes `u64::MAX`. That has
+/// the same effect, since both are past the end of any body.
 fn position(text: &str) -> Result<Option<u64>, Malformed> {
     if text.is_empty() {
         return Ok(None);

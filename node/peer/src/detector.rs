@@ -29,7 +29,7 @@ use crate::{
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a ping. It is shorter than `PING_INTERVAL`, so a round ends before the next one.
 const DEADLINE: Duration = Duration::from_millis(900);
-/// Number of consecutive missed pings after which a node is suspect.
+/// Number of consecutive missed pings after which a node is suspected to be down.
 const MAX_MISSED_PINGS: u32 = 3;
 /// In a cluster of up to this many nodes, every node pings all others. In a larger cluster only the voters do.
 const FULL_MESH_MAX_NODES: usize = 16;
@@ -190,8 +190,8 @@ async fn next_lost(lost: &mut Option<mpsc::Receiver<NodeId>>) -> Option<NodeId> 
     }
 }
 
-/// Returns the smoothed round-trip time. It falls quickly and rises slowly, because the first ping includes the time to
-/// connect.
+/// Returns the smoothed round-trip time. It falls quickly and rises slowly, to correct the first measurement soon. That
+/// one is too high because it includes the time to connect.
 fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
     match before {
         None => took,
@@ -202,9 +202,10 @@ fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
 
 /// Returns the nodes that this node should ping.
 ///
-/// In a small cluster that is all nodes. A voter also pings all nodes, because as leader it needs the clocks of a
-/// majority. Any other node pings its own region, the voters, and a few nodes of each other region. Different nodes
-/// pick different ones, so that every node is covered.
+/// - In a small cluster, it pings all nodes.
+/// - A voter always pings all nodes, because as leader it needs the clock readings of a majority.
+/// - Any other node pings its own region, the voters, and a few nodes of each other region. Each node picks different
+///   ones, so that every node is covered.
 pub(crate) fn ping_targets(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     let others: Vec<_> = cluster.present().filter(|node| node.id() != own).collect();
     if others.len() < FULL_MESH_MAX_NODES || cluster.voters.set.contains(&own) {

@@ -4,21 +4,22 @@ use flotilla_runtime::BoxFuture;
 
 use crate::{Peer, PeerRefusal};
 
-/// A node's entry in the directory.
+/// What is needed to connect to a node and to authenticate it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryEntry {
     /// The node's `host:port` addresses. They are tried in order and resolved on every dial.
     pub addresses: Vec<String>,
     /// The SHA-256 of the SubjectPublicKeyInfo that the node's certificate must have.
     pub spki: [u8; 32],
-    /// Set if the node is no longer a member. It is then neither admitted nor dialled.
+    /// Set if the node is no longer a member. Connections to it and from it are then refused.
     pub gone: Option<Departure>,
 }
 
 /// The reason why a node is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
-    /// The node was unreachable for too long. It may rejoin under a new id, using its pinned key.
+    /// The node was unreachable for too long. It may rejoin under a new id, by proving that it has the key in its old
+    /// record.
     Lost,
     /// The node was removed permanently.
     Removed,

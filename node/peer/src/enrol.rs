@@ -2,9 +2,9 @@
 //! request and one response on a separate ALPN, so it gives no access to the members' protocols. See
 //! `docs/protocols.md#joining`.
 //!
-//! The client authenticates the server by its authority's fingerprint, which is in the join token, or by its pinned
-//! key. The client proves that it owns its key pair, so a stolen request is useless. The payloads are opaque to this
-//! crate.
+//! A new node authenticates the server by the fingerprint of its certificate authority, which is in the join token. A
+//! member authenticates the server by its known public key. The client proves that it owns its key pair, so a stolen
+//! request is useless. The payloads are opaque to this crate.
 
 mod client;
 mod server;
@@ -31,7 +31,8 @@ const MESSAGE_LIMIT: usize = 4 << 10;
 /// The client's identity, as proven by the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProvenIdentity {
-    /// The node whose record pins the client's key, which is a member or a lost node. `None` for a new node.
+    /// The id under which the cluster has recorded the client's key. That node is a member, or was declared lost.
+    /// `None` for a new node.
     pub node: Option<NodeId>,
     pub spki: [u8; 32],
 }

@@ -13,12 +13,13 @@ pub struct Fault {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FaultKind {
-    /// The other node's release does not know this protocol, or has not mounted it.
+    /// The other node has no handler for this protocol, for example because it runs an older release.
     UnknownProtocol,
     Malformed,
-    /// The caller's cluster epoch is older than the other node's, because a promotion has left the caller behind.
+    /// The cluster has continued without the caller after a forced promotion, which shows in the caller's older cluster
+    /// epoch.
     Fenced,
-    /// The other node did not apply the log up to the caller's index in time.
+    /// The other node did not catch up in time with the log entries that the caller had applied.
     Behind,
     /// The other node has reached a limit. Retry later.
     Busy,

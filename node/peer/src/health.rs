@@ -10,7 +10,7 @@ pub struct HealthSample {
     pub clock: Timestamp,
     /// The current leader as far as the node knows.
     pub leader: Option<NodeId>,
-    /// Whether the node's disk is full, so that it accepts no fills.
+    /// Whether the node's disk is full, so that it cannot store more blobs.
     pub disk_full: bool,
     /// Whether the node is about to stop, so that other nodes should be preferred.
     pub draining: bool,
@@ -20,7 +20,8 @@ pub struct HealthSample {
     pub leader_heard_ms: u64,
     /// The heartbeat interval of the node's `raft.profile`, or 0 if it is not reported.
     pub heartbeat_ms: u64,
-    /// The pauses that upstreams have demanded from the node, up to [`MAX_PAUSES`].
+    /// The upstream registries' requests to back off (429) that this node has received, so that the other nodes can
+    /// obey them too. At most [`MAX_PAUSES`].
     pub pauses: Vec<UpstreamPause>,
 }
 
@@ -29,7 +30,8 @@ pub const MAX_PAUSES: usize = 16;
 /// What the failure detector knows of one other node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerHealth {
-    /// Whether three pings went unanswered or the connection closed. A suspect node is skipped without waiting for it.
+    /// Whether the node seems to be down, because three pings went unanswered or its connection closed. Callers skip
+    /// such a node instead of waiting for it.
     pub suspect: bool,
     /// The smoothed round-trip time, or `None` before the first answer.
     pub rtt: Option<Duration>,
@@ -38,7 +40,8 @@ pub struct PeerHealth {
     pub sample: HealthSample,
 }
 
-/// The health of all watched nodes, published as one value. It affects which node is asked first, but never the ring.
+/// The health of all watched nodes, published as one value. It affects which node is asked first, but never which nodes
+/// are responsible for a blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     peers: BTreeMap<NodeId, PeerHealth>,
@@ -52,7 +55,7 @@ impl Health {
         Self { peers }
     }
 
-    /// Returns whether `node` is suspect. An unknown node is not, because it may have just joined.
+    /// Returns whether `node` seems to be down. Returns `false` for an unknown node, because it may have just joined.
     pub fn is_suspect(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.suspect)
     }

@@ -1,9 +1,10 @@
 //! Node identities: the cluster's certificate authorities, this node's key and certificate, and the verification of
-//! other nodes' certificates. Everything is pure, except [`NodeKey::open_or_create`] and loading and saving a
-//! [`NodeIdentity`], which block.
+//! other nodes' certificates. Only [`NodeKey::open_or_create`] and loading and saving a [`NodeIdentity`] do I/O, which
+//! is blocking.
 //!
-//! Invariant: a certificate alone never admits a node. It only names a node and a cluster. The caller must also compare
-//! the key with the one pinned in the node's record, so a stolen authority key does not give access.
+//! Invariant: a certificate alone never admits a node. It only names a node and a cluster. The caller must also check
+//! that its key is the one recorded (*pinned*) for that node in the replicated state. A stolen authority key therefore
+//! does not give access.
 
 mod authority;
 mod certificate;

@@ -3,11 +3,11 @@
 //!
 //! An *exchange* is one request and its response. Each direction has a small typed *head*, followed by an optional body
 //! of raw bytes. This crate defines no application messages. A [`Protocol`] is declared next to its [`Serve`]
-//! implementation, in the crate that handles it. Assembly mounts them all on the [`Router`] before the network starts
-//! accepting. Start reading at [`Peers`] and [`Router`], and see `docs/protocols.md#connections`.
+//! implementation, in the crate that handles it. At startup, all protocols are mounted on the [`Router`] before the
+//! network starts accepting. Start reading at [`Peers`] and [`Router`], and see `docs/protocols.md#connections`.
 //!
-//! Invariants:
-//! - A request from an older cluster epoch is never dispatched (invariant 15).
+//! Invariants (numbered as in `docs/invariants.md`):
+//! - After a forced promotion, requests from the nodes that it excluded are never dispatched (invariant 15).
 //! - Before a request is served, this node has applied as much of the log as the caller had, unless the protocol opts
 //!   out (invariant 13).
 //! - The size of a head is checked before it is decoded.

@@ -73,7 +73,7 @@ impl MemoryNetwork {
     }
 
     /// Makes the next response body that is longer than `after_bytes` stall forever at that point. The returned channel
-    /// then receives its sender and receiver, so that a test can kill one of them mid-transfer.
+    /// then yields the ids of the sending and the receiving node, so that a test can kill one of them mid-transfer.
     pub fn stall(&self, after_bytes: usize) -> oneshot::Receiver<(NodeId, NodeId)> {
         let (notify, stalled) = oneshot::channel();
         self.state().stall = Some(Stall { after_bytes, notify: Some(notify), received_bytes: BTreeMap::new() });

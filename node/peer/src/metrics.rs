@@ -23,7 +23,7 @@ pub struct PeerMetrics {
     pub(crate) address_retries: Counter,
 }
 
-/// Counts refusals by reason. The node that refuses does the counting.
+/// Counts the connections and requests that this node has refused, by reason.
 #[derive(Clone, Default)]
 pub(crate) struct RefusalCounter(Family<ReasonLabels, Counter>);
 
@@ -108,8 +108,8 @@ impl PeerMetrics {
         self.bytes.get_or_create(&TrafficLabels::new(class, direction)).clone()
     }
 
-    /// Updates the metrics of a connection's path and returns its total of lost packets. Pass that total as
-    /// `lost_before` in the next call for the same connection.
+    /// Updates the round-trip time, MTU and packet loss metrics of a connection. Returns its total number of lost
+    /// packets, which must be passed as `lost_before` in the next call for that connection.
     pub(crate) fn observe_path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
         let labels = PathLabels { peer: peer.to_string(), class: class.label() };
         self.rtt.get_or_create(&labels).set(path.rtt.as_secs_f64());

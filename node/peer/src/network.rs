@@ -7,7 +7,8 @@ use tokio::sync::mpsc;
 
 use crate::{Class, Fault, Kind, PeerError, Router};
 
-/// A request with an encoded head and a raw body. The other fields are checked before the head is decoded.
+/// A request as the transport carries it. `head` is the encoded typed message, and `body` is the raw bytes that follow
+/// it. The other fields are checked before `head` is decoded.
 pub struct Request {
     pub kind: Kind,
     pub class: Class,

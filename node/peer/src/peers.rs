@@ -22,7 +22,8 @@ impl Peers {
         Self { network, view }
     }
 
-    /// Returns a client for a node without a peer port. Every request fails as unreachable.
+    /// Returns a client for a standalone node, which has no connections to other nodes. Every request fails as
+    /// unreachable.
     pub fn none(view: Published<View>) -> Self {
         Self::new(Arc::new(NoNetwork), view)
     }

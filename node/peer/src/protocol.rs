@@ -37,15 +37,16 @@ pub struct Peer {
     pub node: NodeId,
 }
 
-/// One kind of request and response. Each direction has a typed head and a body of raw bytes.
+/// One kind of request and its response. Each consists of a small typed message (the *head*), followed by a body of raw
+/// bytes.
 pub trait Protocol: Send + Sync + 'static {
     const KIND: Kind;
     const CLASS: Class;
-    /// The timeout until the response's head arrives. Bodies only time out when they stop making progress.
+    /// How long the caller waits for the typed part of the response. The body that follows has no deadline, and only
+    /// times out when it stops making progress.
     const DEADLINE: Duration;
-    /// Whether to serve a request only after this node has applied as much of the log as the caller had. This ensures,
-    /// for example, that the receiver knows any cache rule that the caller refers to. Raft's own protocols must not
-    /// wait.
+    /// Whether the receiver must first apply as much of the Raft log as the caller had. It then knows everything that
+    /// the request refers to, such as a new cache rule. Raft's own protocols must not wait.
     const AFTER_SEEN: bool = true;
     type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
     type Response: Serialize + DeserializeOwned + Send + Sync + 'static;

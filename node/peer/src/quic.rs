@@ -2,9 +2,9 @@
 //! that other nodes dial. Bulk data therefore never delays Raft, and a restarted peer always gets a fresh connection.
 //!
 //! A connection goes through these stages:
-//! 1. The TLS handshake checks the authority and the cluster.
-//! 2. Admission checks the pinned key, the membership and the expiry.
-//! 3. Both sides send a greeting.
+//! 1. The TLS handshake checks the certificate's authority and cluster.
+//! 2. Admission checks that the peer is a member, has the key recorded for it, and has an unexpired certificate.
+//! 3. Both sides send a greeting with their identity and log position.
 //! 4. Requests are served, one stream each.
 //! 5. The connection is closed with a code that gives the reason.
 //!
@@ -97,7 +97,8 @@ impl Quic {
         Ok(Self(Arc::new(QuicShared::new(parts, endpoints)?)))
     }
 
-    /// Sets the member directory and the greeting, which enables dialling other nodes. Assembly calls this once.
+    /// Enables dialling other nodes. `directory` lists the members, and `greeting` supplies and checks the data that is
+    /// exchanged when a connection opens. Call this once, at startup.
     pub fn connect(&self, view: Published<View>, directory: Arc<dyn Directory>, greeting: Arc<dyn Greeting>) {
         if self.0.context.set(ClusterContext { view, directory, greeting }).is_ok() {
             let shared = self.0.clone();
@@ -151,9 +152,11 @@ impl Quic {
     }
 }
 
-/// Frees the endpoint's port for an in-process restart by rebinding it to a throwaway socket. Dropping the endpoint is
-/// not enough, because it is in a reference cycle with the greeting. It is rebound twice because quinn keeps the
-/// previous socket until the new one has received data.
+/// Frees the endpoint's port, so that a node restarted in the same process can bind it again.
+///
+/// Dropping the endpoint would not close its socket, because a reference cycle keeps it alive. It is therefore moved to
+/// a throwaway socket. That is done twice, because quinn keeps the previous socket open until the new one has received
+/// data.
 fn release_port(endpoint: &Endpoint) {
     for _ in 0..2 {
         let other = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));

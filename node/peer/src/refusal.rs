@@ -23,7 +23,7 @@ pub enum PeerRefusal {
     /// The node no longer has everything that it once acknowledged, because its disk was lost or rolled back.
     #[error("it has lost data that it had acknowledged")]
     RolledBack,
-    /// The node's greeting was rejected for a reason other than `RolledBack`.
+    /// The node's opening message on the connection was rejected, for a reason other than `RolledBack`.
     #[error("its greeting was not accepted")]
     Unwelcome,
     #[error("it violated the protocol")]
@@ -59,7 +59,7 @@ const ALL: [(PeerRefusal, &str); 16] = [
     (PeerRefusal::Lost, "lost"),
 ];
 
-/// The close code of the first refusal. Lower codes are for closes that are not refusals.
+/// The QUIC close code of the first entry in `ALL`. Lower codes are for closes that are not refusals.
 const FIRST_CODE: u32 = 0x100;
 
 impl PeerRefusal {

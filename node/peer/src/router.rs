@@ -8,15 +8,15 @@ use tokio::time::timeout;
 
 use crate::{Fault, FaultKind, Kind, Peer, Protocol, Request, Response, Serve};
 
-/// The format version of request and response heads.
+/// The format version of the typed part (the head) of requests and responses.
 pub(crate) const FORMAT: u8 = 1;
 
-/// Maximum size of a head. Bulk data goes in the body instead. The largest head is a Raft append, with at most 128 KiB
-/// of entries plus framing.
+/// Maximum size of the typed part (the head) of a request or response. Bulk data goes in the body instead. The largest
+/// head is a Raft append, with at most 128 KiB of entries plus framing.
 pub(crate) const HEAD_LIMIT: ByteLen = ByteLen::kib(512);
 
-/// How long a request waits for this node to apply the log up to the caller's index. If this node is further behind,
-/// the caller should ask another one.
+/// How long a request waits for this node to apply as much of the log as the caller had. If this node is further
+/// behind, the caller should ask another one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Handler = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Response> + Send + Sync>;
@@ -35,7 +35,7 @@ impl Router {
     /// Registers `server` as the handler for protocol `P`.
     ///
     /// # Panics
-    /// Panics if two protocols have the same number. That is a bug in assembly, and shows at the first start.
+    /// Panics if two protocols have the same number. That is a programming error, which shows at the first start.
     #[must_use]
     pub fn mount<P: Protocol>(mut self, server: &Arc<impl Serve<P>>) -> Self {
         let server = server.clone();
@@ -61,9 +61,11 @@ impl Router {
         };
         let view = self.view.load();
         let own = view.seen();
-        // Two kinds of caller are not fenced despite an older epoch. Epoch 0 means that the caller has no state yet. A
-        // caller that is a current member must have joined after the promotion, which marked all other nodes as lost,
-        // and is still replaying the log.
+        // Each forced promotion raises the cluster epoch. Reject a caller with an older epoch, because the cluster has
+        // continued without it. There are two exceptions:
+        // - Epoch 0 means that the caller has no state yet.
+        // - A current member joined after the promotion, and is still replaying the log. All earlier members were
+        //   marked as lost.
         let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
         if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));

@@ -7,18 +7,21 @@ use flotilla_base::NodeId;
 
 use crate::{Owners, RingKey, RingNode, ring::Ring};
 
-/// Number of nodes beyond a key's owners that a read asks. An owner may be gone, and its successor may not have the key
-/// yet.
+/// How many nodes a read asks in addition to a key's owners on the hash ring. They are the next nodes on the ring, and
+/// may have the data if the owners have changed.
 const EXTRA_READ_CANDIDATES: usize = 2;
 
-/// Number of members of a lease. With three, a majority survives the loss of one.
+/// Number of nodes that vote on a lease, which is the exclusive right to ask an upstream for a blob or tag. With three,
+/// a majority survives the loss of one.
 const LEASE_MEMBERS: usize = 3;
 
-/// The rings of all epochs that are in effect, newest first: the current epoch, earlier unsettled epochs, and the last
-/// settled one. An epoch is *settled* once every node has the data that it owns. Until then, data may still be where an
-/// older ring placed it.
+/// The hash rings that say which nodes store which keys.
 ///
-/// The current epoch lists all participating nodes, including those without a share.
+/// Every change of the rings starts a new *epoch*. An epoch is *settled* once every node has the data that it owns in
+/// it. Until then, data may still be where an older ring placed it. So the map keeps every epoch from the current one
+/// back to the last settled one, newest first.
+///
+/// The current epoch lists all participating nodes, including those with weight 0, which own no keys.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     epochs: Vec<EpochRings>,
@@ -27,17 +30,17 @@ pub struct ClusterMap {
 #[derive(Clone, Debug)]
 struct EpochRings {
     epoch: u64,
-    /// All nodes sorted by id, including those without a share.
+    /// All nodes sorted by id, including those with weight 0, which are on no ring.
     nodes: Vec<RingNode>,
-    /// The ring of each region in which some node has a share.
+    /// The ring of each region that has a node with a weight above 0.
     regions: BTreeMap<String, Arc<Ring>>,
     /// The cluster-wide ring. It excludes disaster recovery nodes, unless there are no others.
     cluster: Arc<Ring>,
 }
 
 impl ClusterMap {
-    /// Builds the map from each epoch's nodes, in any order. A founded cluster has at least one epoch. If a node is
-    /// listed twice, its first entry is used.
+    /// Builds the map from the node list of each epoch (version of the rings). The epochs and nodes may be in any
+    /// order. An initialized cluster has at least one epoch. If a node is listed twice, its first entry is used.
     pub fn new(epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
         Self::default().rebuild(epochs)
     }
@@ -80,59 +83,63 @@ impl ClusterMap {
         }
     }
 
-    /// Returns the current epoch, or 0 before the cluster is founded.
+    /// Returns the current epoch, a number that rises with each change of the rings. It is 0 before the cluster is
+    /// created.
     pub fn epoch(&self) -> u64 {
         self.current().map_or(0, |rings| rings.epoch)
     }
 
-    /// Returns all epochs that are in effect, newest first.
+    /// Returns the epochs (ring versions) according to which data may still be placed, newest first.
     pub fn epochs(&self) -> impl Iterator<Item = u64> + '_ {
         self.epochs.iter().map(|rings| rings.epoch)
     }
 
-    /// Returns whether every node has the data that it owns in the current epoch, so that no older ring is in effect.
+    /// Returns whether all data has been moved to its owners on the current rings, so that no older ring matters any
+    /// more.
     pub fn is_settled(&self) -> bool {
         self.epochs.len() <= 1
     }
 
-    /// Returns the nodes of the current epoch sorted by id, including those without a share.
+    /// Returns the current nodes sorted by id, including those with weight 0, which own no keys.
     pub fn nodes(&self) -> &[RingNode] {
         self.current().map_or(&[], |rings| &rings.nodes)
     }
 
-    /// Returns the regions in which some node has a share in the current epoch.
+    /// Returns the regions that currently have a ring, which are those with a node whose weight is above 0.
     pub fn regions(&self) -> impl Iterator<Item = &str> {
         self.current().into_iter().flat_map(|rings| rings.regions.keys().map(String::as_str))
     }
 
-    /// Returns the nodes on the region's ring in the current epoch. The list is empty if no node there has a share.
+    /// Returns the nodes on the region's current ring. The list is empty if no node there has a weight above 0.
     pub fn ring_members(&self, region: &str) -> &[RingNode] {
         self.current().and_then(|rings| rings.regions.get(region)).map_or(&[], |ring| ring.members())
     }
 
-    /// Returns the region of `node`, even if the node has no share.
+    /// Returns the region of `node`, even if the node has weight 0 and so is on no ring.
     pub fn region_of(&self, node: NodeId) -> Option<&str> {
         self.epochs.iter().find_map(|rings| rings.node(node)).map(|node| node.region.as_str())
     }
 
-    /// Returns `wanted`, capped at the number of nodes on the region's ring.
+    /// Returns how many copies of a key the region can store: `wanted`, but at most one per node on its ring.
     pub fn copies(&self, region: &str, wanted: usize) -> usize {
         self.current().map_or(0, |rings| rings.ring(region).members().len().min(wanted))
     }
 
-    /// Returns up to `limit` distinct nodes for `key` in the current epoch, in ring order, starting with one from each
-    /// zone. A region in which no node has a share uses the cluster-wide ring.
+    /// Returns up to `limit` distinct nodes for `key` from the region's current ring. They are in ring order, except
+    /// that every zone gets one node before any zone gets a second. A region that has no ring uses the cluster-wide
+    /// ring.
     pub fn candidates(&self, region: &str, key: RingKey, limit: usize) -> Owners {
         self.current().map_or_else(Owners::default, |rings| rings.ring(region).candidates(key, limit))
     }
 
-    /// Returns the nodes that store the `copies` copies of a key. There are fewer if the region has fewer nodes with a
-    /// share.
+    /// Returns the `copies` nodes that must store a key in this region. Returns fewer if the region's ring has fewer
+    /// nodes.
     pub fn owners(&self, region: &str, key: RingKey, copies: usize) -> Owners {
         self.candidates(region, key, copies)
     }
 
-    /// Returns whether `node` owns the key in its region, in any epoch that is in effect.
+    /// Returns whether `node` is one of the `copies` nodes that store the key in its region. An older ring counts too,
+    /// as long as data is still being moved away from it.
     pub fn is_owner(&self, node: NodeId, key: RingKey, copies: usize) -> bool {
         self.epochs.iter().any(|rings| {
             let ring = rings.node(node).and_then(|node| rings.regions.get(&node.region));
@@ -140,8 +147,10 @@ impl ClusterMap {
         })
     }
 
-    /// Returns the nodes that may have the key according to the rings of all regions and epochs, newest epoch first.
-    /// Nodes that have left the cluster are omitted. Copies that are named in a blob's record are not included.
+    /// Returns the nodes to ask when reading a key. They come from the rings of all regions: first the current rings,
+    /// then older ones whose data may not have moved yet. Nodes that have left the cluster are omitted.
+    ///
+    /// The state's record of a blob may name further nodes with a copy. Those are not included.
     pub fn read_set(&self, key: RingKey, copies: usize) -> Vec<NodeId> {
         let is_present = |node: NodeId| self.current().is_some_and(|rings| rings.node(node).is_some());
         let mut seen = BTreeSet::new();
@@ -153,8 +162,9 @@ impl ClusterMap {
         nodes
     }
 
-    /// Returns the nodes that grant the lease for a key, from the ring of `region` or else the cluster-wide ring. These
-    /// are three nodes, or one if the ring has fewer than three.
+    /// Returns the nodes that vote on the lease for a key, which is the exclusive right to ask an upstream for it.
+    /// These are three nodes, or one if the ring has fewer than three. They come from the ring of `region`, or from the
+    /// cluster-wide ring if `region` is `None`.
     pub fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
         let Some(rings) = self.current() else { return Owners::default() };
         let ring = region.map_or(&rings.cluster, |region| rings.ring(region));
@@ -162,7 +172,7 @@ impl ClusterMap {
         ring.candidates(key, members)
     }
 
-    /// Returns the fraction of its region's keys for which `node` is the first candidate.
+    /// Returns the fraction of the region's keys for which `node` is the first owner on the ring.
     pub fn share(&self, node: NodeId) -> f64 {
         let ring = self.current().and_then(|rings| rings.regions.get(&rings.node(node)?.region));
         ring.map_or(0.0, |ring| ring.share(node))

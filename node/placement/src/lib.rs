@@ -1,11 +1,12 @@
 //! Decides which nodes own which keys, using consistent hashing, and which nodes should vote and lead in Raft.
-//! Everything is a pure function of the node records, so all nodes compute the same owners from the same records, in
-//! any order. A key is 64 bits of a BLAKE3 hash, and the caller decides what is hashed. Start reading at
-//! [`ClusterMap`], and see `docs/protocols.md#the-ring`.
+//!
+//! Everything is a pure function of the node records, and their order does not matter. All nodes therefore compute the
+//! same owners from the same records. A key is 64 bits of a BLAKE3 hash, and the caller decides what is hashed. Start
+//! reading at [`ClusterMap`], and see `docs/protocols.md#the-ring`.
 //!
 //! Invariants:
 //! - The owners of a key are distinct nodes, in distinct zones as long as there are enough zones.
-//! - Asking for more candidates only appends to the list. The first `n` stay the same.
+//! - Looking up more nodes for a key only appends to the list. The first `n` stay the same.
 //! - Adding or removing a node moves only that node's share of the keys.
 //! - Whether a node is alive never changes a ring.
 

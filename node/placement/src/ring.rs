@@ -7,12 +7,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{MAX_OWNERS, Owners, RingKey};
 
-/// Number of virtual nodes per unit of weight. A node's share has a relative standard deviation of 1/√n, so a 10 %
-/// deviation is 4.5 of those. With 1,024, which is enough for two copies on one ring, small zones would sometimes
-/// deviate by more than 10 %.
+/// Number of virtual nodes (points on the ring) per unit of weight. More points spread the keys more evenly.
+///
+/// With 2,048 points, a node's share of the keys has a standard deviation of about 2.2 %, so it is very rarely off by
+/// 10 %. With 1,024 points, that would sometimes happen in small zones.
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
-/// The maximum effective weight. A ring of 32 nodes with this weight has a million points.
+/// The maximum weight of a node; higher weights count as this. It bounds a ring's size: 32 nodes with this weight have
+/// a million points.
 pub const MAX_WEIGHT: u32 = 16;
 
 /// The properties of a node that determine its place on a ring.
@@ -35,11 +37,12 @@ pub(crate) struct Ring {
     zones: Vec<u16>,
     /// The virtual nodes, each as a position and an index into `members`.
     points: Vec<(u64, u16)>,
-    /// Element `n` is the number of zones that have more than `n` members.
+    /// Element `n` is the number of zones that have more than `n` members. A lookup picks one node per zone in each
+    /// round, so this is how many nodes it can pick in round `n`.
     zones_above: [usize; MAX_OWNERS],
 }
 
-/// The candidates picked so far, with their zones.
+/// The nodes that a ring lookup has picked so far, with their zones.
 #[derive(Default)]
 struct Picked {
     owners: Owners,
@@ -47,8 +50,8 @@ struct Picked {
 }
 
 impl Ring {
-    /// Builds a ring. `members` must be distinct, sorted by id, and have a share. Zones with the same name in different
-    /// regions are different zones.
+    /// Builds a ring. `members` must be distinct, sorted by id, and have a weight above 0. Zones with the same name in
+    /// different regions are different zones.
     pub(crate) fn new(members: Vec<RingNode>) -> Self {
         let mut numbers: BTreeMap<(&str, &str), (u16, usize)> = BTreeMap::new();
         let mut zones = Vec::with_capacity(members.len());
@@ -105,7 +108,7 @@ impl Ring {
         true
     }
 
-    /// Returns the fraction of all keys whose first candidate is `node`.
+    /// Returns the fraction of all keys for which a lookup returns `node` first.
     pub(crate) fn share(&self, node: NodeId) -> f64 {
         let mut before = self.points.last().map_or(0, |(position, _)| *position);
         let mut sum = 0.0;

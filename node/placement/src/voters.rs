@@ -15,7 +15,7 @@ pub enum NodeDisposition {
     Staying,
     /// An operator is removing the node, so the number of voters may shrink.
     Leaving,
-    /// The node was unreachable for too long. It loses its vote once another node can replace it.
+    /// The node was unreachable for too long. If it is a voter, it stays one until another node can replace it.
     Lost,
 }
 
@@ -24,8 +24,8 @@ pub struct VoterCandidate {
     pub node: NodeId,
     pub region: String,
     pub zone: String,
-    /// Whether the node is in the cluster's home region. Of two regions, that one gets the majority and can continue
-    /// without the other.
+    /// Whether the node is in the cluster's home region. If the voters are split between two regions, the home region
+    /// gets the majority, so that it can continue without the other.
     pub home: bool,
     pub dr: bool,
     pub alive: bool,
@@ -44,11 +44,12 @@ impl VoterCandidate {
 /// Returns the desired set of voters, which is `current` if nothing should change. `wanted` is 1, 3 or 5. With fewer
 /// nodes, the largest possible odd number is used.
 ///
-/// - Staying voters keep their vote, even during an outage. A voter that is not in `nodes` counts as leaving.
+/// - Voters that are staying in the cluster keep their vote, even during an outage. A voter that is not in `nodes`
+///   counts as leaving.
 /// - New voters must be alive and nearly caught up.
 /// - The spread over regions and zones is improved by one swap at a time.
-/// - Disaster recovery nodes do not vote, unless there are no other nodes, or they already vote and too few other nodes
-///   could replace them.
+/// - Nodes in disaster recovery regions normally do not vote. They do if there are no other nodes. Once they vote, they
+///   keep voting until enough other nodes can replace them.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
     let disposition = |node: &NodeId| nodes.get(node).map_or(NodeDisposition::Leaving, |node| node.disposition);
@@ -91,8 +92,11 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     if set.is_empty() { current.clone() } else { set }
 }
 
-/// Returns whether disaster recovery nodes may vote. They do after a promotion, and the first other node to return must
-/// not replace three of them.
+/// Returns whether nodes in disaster recovery regions may vote.
+///
+/// They become voters when they take over after a disaster. They remain voters until enough other nodes are ready to
+/// replace them. Otherwise the first node to return would replace three voters, and the cluster would tolerate no
+/// failure.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);

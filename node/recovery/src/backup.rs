@@ -58,7 +58,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     })
 }
 
-/// Runs `flotilla restore`. `max_level` is the highest level of the state that this program supports.
+/// Runs `flotilla restore`. `max_level` is the newest version of the state's format that this program supports.
 pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: u16) -> ExitCode {
     run_and_report(client.json, async {
         let folder = BackupFolder::open(&arguments.from)?;
@@ -76,8 +76,9 @@ pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: 
     })
 }
 
-/// Runs `flotilla dr drill`: restores a backup into a temporary folder, serves it, and deletes the folder. The folder
-/// is also deleted after a signal, because it may hold a copy of every pushed image.
+/// Runs `flotilla dr drill`: restores a backup into a temporary folder, starts a node on it, and deletes the folder
+/// afterwards. The folder is deleted even if a signal interrupts the drill, because it may hold a copy of every pushed
+/// image.
 pub fn drill(options: &DrillOptions, client: &ClientOptions, max_level: u16, start_node: StartNode) -> ExitCode {
     let mut scratch = Scratch::default();
     let work = with_progress(async |progress| {

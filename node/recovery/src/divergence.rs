@@ -1,8 +1,8 @@
-//! `flotilla dr divergence`: lists the *void* changes, which a node accepted after the rest of the cluster had
-//! continued without it in a forced promotion.
+//! `flotilla dr divergence`: lists the *void* changes. A node accepted these while it was cut off, but they are lost,
+//! because another node was promoted and continued the cluster without them.
 //!
-//! The changes are read from the former Raft logs that the node set aside when it rejoined. Listing them needs no
-//! running node. Checking whether an image can be replayed (pushed again), and replaying it, does.
+//! When the node rejoined, it set its old Raft log aside. The changes are read from such *former logs*, which needs no
+//! running node. A running node is needed only to replay (push again) an image, or to check whether that is possible.
 
 mod error;
 mod manifests;
@@ -36,7 +36,7 @@ const MAX_LISTED_CHANGES: usize = 10_000;
 
 #[derive(Debug, Serialize)]
 struct Divergence {
-    /// The former logs, in the order in which they were set aside.
+    /// One report for each old Raft log that this node set aside in order to rejoin the cluster, oldest first.
     logs: Vec<FormerLogReport>,
 }
 
@@ -45,16 +45,18 @@ struct Divergence {
 struct FormerLogReport {
     folder: String,
     reason: SetAsideReason,
-    /// The promotion that ended this log. Set only if `reason` is `PROMOTION`.
+    /// The disaster recovery promotion after which the cluster continued without this log. Set only if `reason` is
+    /// `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
     changes: Vec<VoidChange>,
-    /// The time until which this node keeps the layers of the listed images.
+    /// The time until which this node keeps the layers of the listed images, so that they can be pushed again.
     #[serde(skip_serializing_if = "Option::is_none")]
     replayable_until: Option<String>,
     #[serde(skip)]
     manifests: Manifests,
-    /// The index up to which the log was purged, if that removed void changes.
+    /// The index up to which the log was purged. Set only if the purged entries included lost changes, which can then
+    /// no longer be listed.
     #[serde(skip_serializing_if = "Option::is_none")]
     gone_up_to: Option<u64>,
     /// The last listed log index, if more changes follow it.
@@ -65,7 +67,7 @@ struct FormerLogReport {
     trouble: Option<String>,
 }
 
-/// The reason why a log was set aside.
+/// Why the node set an old Raft log aside and rejoined the cluster with a new one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 enum SetAsideReason {
@@ -76,7 +78,8 @@ enum SetAsideReason {
     Unknown,
 }
 
-/// One void change, described in the terms of the audit log.
+/// A change that this node accepted but that the surviving cluster does not have. The fields follow those of the audit
+/// log.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VoidChange {
@@ -87,7 +90,7 @@ struct VoidChange {
     resource: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     digest: Option<String>,
-    /// Whether the image can be replayed. Set only for pushes.
+    /// Whether the image can be pushed again into the current cluster. Set only for pushes.
     #[serde(skip_serializing_if = "Option::is_none")]
     replay: Option<ReplayStatus>,
     #[serde(skip)]
@@ -174,7 +177,8 @@ fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, Dive
 }
 
 impl Divergence {
-    /// Asks the running node which layers are missing, and marks each pushed image as replayable or not.
+    /// Asks the running node which layers are missing, and marks for each lost push whether its image can be pushed
+    /// again.
     async fn check_replayable(&mut self, node: &Client) {
         let layers: BTreeSet<Digest> = self.logs.iter().flat_map(FormerLogReport::layers).collect();
         let missing = replay::missing_layers(node, &layers).await.ok();
@@ -183,7 +187,8 @@ impl Divergence {
 }
 
 impl FormerLogReport {
-    /// Reads as much of the former log in `folder` as possible. An error is recorded in the result.
+    /// Reads as much as possible of the old Raft log that was set aside in `folder`. An error does not fail the call,
+    /// but is stored in the report's `trouble`.
     fn read(disk: &Arc<dyn Disk>, folder: &Path, after: Option<u64>) -> Self {
         let mut log = Self { folder: folder.display().to_string(), ..Self::default() };
         let ending = match divergence_point::read(&**disk, folder) {
@@ -200,7 +205,8 @@ impl FormerLogReport {
             LogEnding::Unknown => (SetAsideReason::Unknown, None),
         };
         (log.reason, log.promotion) = (reason, promotion.as_ref().map(promotion_record));
-        // If the divergence point was not recorded, the operator can supply it with `--after`.
+        // Changes can be listed only if it is known after which entry the log diverged from the cluster. If that was
+        // not recorded, the operator can supply the entry with `--after`.
         let can_list = promotion.is_some() || (after.is_some() && reason != SetAsideReason::Absence);
         if can_list && let Err(error) = log.read_changes(disk, folder, promotion.as_ref(), after) {
             log.trouble = Some(causes(&error));
@@ -248,8 +254,8 @@ impl FormerLogReport {
         self.pushes().filter_map(|push| self.manifests.layers_of(&push.digest)).flatten().collect()
     }
 
-    /// Sets the replay status of each push. `missing` holds the layers that no reachable node has, or is `None` if that
-    /// could not be checked.
+    /// Sets for each push whether its image can be pushed again. `missing` holds the layers that no reachable node has,
+    /// or is `None` if that could not be checked.
     fn check_replayable(&mut self, missing: Option<&BTreeSet<Digest>>) {
         for change in &mut self.changes {
             let Some(push) = &change.pushed else { continue };
@@ -366,12 +372,14 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
     changes
 }
 
-/// Returns whether a command is listed as a change. System commands are omitted, because the surviving cluster repeats
-/// them by itself. The layers of a push are covered by its image.
+/// Returns whether a command is shown in the list of lost changes. Commands that the system issued are omitted, because
+/// the surviving cluster repeats them by itself. Commands for the blobs and manifest parts of a push are omitted,
+/// because the image itself is listed.
 fn is_listed(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
-        // Joins are listed, because the surviving cluster does not know a node that joined on this side.
+        // A join is listed even if the system issued it, because the surviving cluster does not know a node that joined
+        // the cut-off nodes.
         Op::Join(_) => true,
         _ => command.by != PrincipalArn::system(),
     }

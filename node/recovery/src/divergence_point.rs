@@ -1,8 +1,10 @@
-//! Records where a former (set-aside) Raft log diverged from the cluster: the epoch in which it was written, and how
-//! the cluster continued. `flotilla dr divergence` uses this to find the void entries.
+//! A node that rejoins the cluster under a new id sets its old Raft log aside; this is called a *former log*. This
+//! module records where such a log diverged from the cluster's log, so that `flotilla dr divergence` can find the
+//! entries that were lost.
 //!
-//! The record is a file beside the log. It is written when the log is set aside, and completed once the node has
-//! rejoined and received the cluster's state.
+//! The record is a file beside the log. When the log is set aside, the record gets the cluster epoch in which the log
+//! was written. Once the node has rejoined and received the cluster's state, the record also gets the cluster's current
+//! epoch and latest promotion.
 
 use std::path::{Path, PathBuf};
 
@@ -11,8 +13,8 @@ use flotilla_runtime::{Disk, Host, read_file, write_file};
 use flotilla_state::{Promotion, View};
 use serde::{Deserialize, Serialize};
 
-/// The prefix of a former log's folder name. It is followed by the time at which the log was set aside, in
-/// milliseconds.
+/// The prefix of the folder name of an old Raft log that was set aside. It is followed by the time at which that
+/// happened, in milliseconds.
 const FORMER_LOG_PREFIX: &str = "raft.former-";
 const FILE: &str = "parting";
 const FORMAT: u8 = 1;
@@ -28,30 +30,32 @@ pub(crate) enum DivergencePointError {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DivergencePoint {
-    /// The epoch in which the log was written.
+    /// The cluster epoch in which the log was written. The epoch rises with each disaster recovery promotion.
     epoch: Epoch,
     /// The cluster's state when the node rejoined, or `None` until it has.
     rejoined: Option<RejoinedCluster>,
 }
 
-/// The cluster's epoch and latest promotion at the time when the node rejoined.
+/// What the node learned when it rejoined: the cluster's epoch, and the disaster recovery promotion that began that
+/// epoch. Comparing this epoch with the old log's shows whether the cluster continued without that log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RejoinedCluster {
     pub epoch: Epoch,
-    /// The cluster's latest promotion, if there was one.
+    /// The cluster's latest disaster recovery promotion, if there was one.
     pub promotion: Option<Promotion>,
 }
 
-/// The reason why a former log was abandoned.
+/// Why the node abandoned an old Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum LogEnding {
-    /// The cluster continued without this node, through this promotion.
+    /// Another node was promoted for disaster recovery, and the cluster continued without this node.
     Promotion(Promotion),
     /// The node was down for too long, or its disk was rolled back. The cluster has all of the log's committed entries.
     Absence,
     /// The node has not rejoined yet, so the reason is not known.
     NotRejoined,
-    /// Several promotions have happened since, or the record is missing.
+    /// The reason cannot be determined: the log's record is missing, or there have been several disaster recovery
+    /// promotions since.
     Unknown,
 }
 
@@ -69,8 +73,8 @@ impl DivergencePoint {
     }
 }
 
-/// Records the epoch of the current log, just before the log is set aside. A failure is only logged, because it must
-/// not prevent rejoining. Blocks.
+/// Writes the cluster epoch into a file beside the current Raft log. Call this just before the log is set aside for
+/// rejoining. A failure is only logged, because it must not prevent rejoining. Does blocking I/O.
 pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     if let Err(error) = write(host, &folder.join("raft"), &DivergencePoint { epoch, rejoined: None }) {
         tracing::warn!(
@@ -80,7 +84,9 @@ pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     }
 }
 
-/// Completes the records of former logs from `view`. Call this once the node has received the cluster's state.
+/// Stores the cluster's current epoch and latest promotion beside the Raft logs that this node has set aside. That
+/// determines which of their entries were lost. Call this once the node has rejoined and received the cluster's state,
+/// `view`.
 pub async fn end(host: &Host, folder: &Path, view: &View) {
     let promotion = match view.tables().promotion() {
         Ok(promotion) => promotion,
@@ -100,7 +106,8 @@ pub async fn end(host: &Host, folder: &Path, view: &View) {
     }
 }
 
-/// Adds `rejoined` to the record of every former log that lacks it. Blocks.
+/// Stores `rejoined`, what the node learned when it rejoined the cluster, in the [`DivergencePoint`] file of each old
+/// Raft log in `folder`. Files that already have such a value are left unchanged. Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the folder cannot be listed, or a record cannot be read or written.
@@ -113,7 +120,7 @@ pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -
     Ok(())
 }
 
-/// Lists the former logs in a data folder, oldest first. Blocks.
+/// Lists the old Raft logs that were set aside in a data folder, oldest first. Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the folder cannot be listed.
@@ -137,7 +144,8 @@ pub(crate) fn set_aside_at(log: &Path) -> Option<Timestamp> {
     time.parse().ok().map(Timestamp)
 }
 
-/// Reads a former log's record, or returns `None` if it has none. Blocks.
+/// Reads the [`DivergencePoint`] file of the old Raft log in the folder `log`. Returns `None` if there is no such file.
+/// Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the record cannot be read or decoded.

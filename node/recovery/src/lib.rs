@@ -3,8 +3,9 @@
 //! Start at [`backup`] for the first three, and at [`divergence`] for the last. A drill needs a running node, which the
 //! binary supplies as a [`StartNode`].
 //!
-//! The binary also calls this crate while it starts a node: [`root_keys`] creates the root access key of a founded or
-//! restored cluster, and [`divergence_point`] records where a log that was set aside diverged.
+//! The binary also calls this crate while it starts a node. [`root_keys`] creates the root access key of a new or
+//! restored cluster. When a node sets its Raft log aside to rejoin the cluster, [`divergence_point`] records where that
+//! log diverged from the cluster's.
 
 pub mod backup;
 pub mod divergence;

@@ -56,9 +56,9 @@ impl RootKeys {
     }
 }
 
-/// Loads root's keys from `file`, which an operator or an interrupted founding may have written. If the file does not
-/// exist, generates keys and writes them to it. Writing them before the cluster is founded ensures that they are never
-/// lost.
+/// Loads root's keys from `file`. An operator may have written that file, or an earlier, interrupted attempt to found
+/// the cluster. If the file does not exist, generates keys and writes them to it. They are written before the cluster
+/// is founded, so that a crash cannot leave a cluster whose root keys nobody knows.
 ///
 /// # Errors
 /// Any [`RootKeysError`]. An existing file is never overwritten.
@@ -119,8 +119,8 @@ fn generate(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     Ok(RootKeys { id, secret: Secret::from(secret) })
 }
 
-/// Returns `count` random characters from `alphabet`. They are uniform because the length of both alphabets divides
-/// 256.
+/// Returns `count` random characters from `alphabet`. The alphabet's length must divide 256, so that reducing a random
+/// byte modulo that length has no bias.
 fn random_string(host: &Host, count: usize, alphabet: &[u8]) -> String {
     let mut random = vec![0; count];
     host.entropy.fill(&mut random);

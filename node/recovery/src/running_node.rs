@@ -1,4 +1,5 @@
-//! The interface through which a drill starts a node. Only the binary can assemble one.
+//! The interface through which `flotilla dr drill` starts a node. The binary implements it, because only the binary can
+//! assemble a complete node.
 
 use std::{error::Error, net::SocketAddr, pin::Pin, sync::Arc};
 
@@ -7,7 +8,8 @@ use flotilla_runtime::Host;
 use flotilla_storage::{BlobStore, data_folder::DataFolder};
 
 /// Starts a node in this process on a restored data folder. The node must listen on loopback only and make no outgoing
-/// connection: its state names the upstreams and webhooks of a cluster that may still be running.
+/// connection. Otherwise it would contact the upstreams and webhooks of the original cluster, which may still be
+/// running.
 pub type StartNode = fn(host: Host, folder: DataFolder, region: String, speaks: u16) -> StartingNode;
 
 pub type StartingNode = Pin<Box<dyn Future<Output = Result<RunningNode, StartNodeError>>>>;

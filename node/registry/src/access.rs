@@ -75,9 +75,10 @@ impl fmt::Display for PrincipalArn {
 pub struct AccessKey {
     pub id: String,
     pub principal: PrincipalArn,
-    /// The secret key, encrypted under the purpose `access-key`.
+    /// The secret key, encrypted with the label `access-key`, which must also be given to decrypt it.
     pub secret: Encrypted,
-    /// Incremented when the key is disabled or its principal is revoked. Tokens of an earlier generation are invalid.
+    /// A counter that is incremented when the key is disabled or its principal is revoked. That invalidates all tokens
+    /// issued with an earlier value.
     pub generation: u64,
     pub enabled: bool,
     pub created_at: Timestamp,

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
 
-/// A pull through cache rule. The values that the operator sent are stored next to their parsed forms, because replies
-/// must echo them exactly, or Terraform replaces the rule on every apply.
+/// A pull through cache rule. It stores the values as the operator sent them, next to their parsed forms. Replies must
+/// echo them exactly, because otherwise Terraform would replace the rule on every apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRule {
     pub prefix: Prefix,
@@ -27,7 +27,8 @@ pub struct CacheRule {
     pub custom_role_arn: Option<String>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
-    /// Increases with each change of this rule. Results obtained under an older version are checked again.
+    /// Increases with each change of this rule, so that upstream answers obtained before the change can be recognized
+    /// and checked again.
     pub version: u64,
     /// How long a cached tag is served before it is checked against the upstream; `None` uses the cluster's default.
     pub revalidate_after: Option<Duration>,
@@ -39,7 +40,8 @@ pub struct CacheRule {
 /// The options of a rule that AWS's API has no fields for. Stored next to the rule, and deleted with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleOptions {
-    /// Whether the rule mirrors its upstream host, for `?ns=` requests and on the mirror listener.
+    /// Whether clients can use this rule as a registry mirror of its upstream host. They do so by naming that host in
+    /// `?ns=`, or by connecting to the dedicated mirror port.
     pub mirror: bool,
     /// Whether anonymous callers may use the rule even though it has a credential.
     pub anonymous_allowed: bool,
@@ -72,18 +74,19 @@ pub struct Origin {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub repository: Name,
-    /// `None` if no rule covers the repository, or its rule filters the name out. Only stored content can then be
-    /// served, and no code can ask an upstream for it.
+    /// Where to fetch missing content. `None` if no rule covers the repository, or if the rule's filters exclude the
+    /// name. In that case only stored content can be served.
     pub origin: Option<Origin>,
     /// The rule that covers the repository, if its filters exclude the name.
     pub filtered_by: Option<Prefix>,
     /// Set if a rule could fetch the content, but the caller may not import it.
     pub import_denied: Option<ImportDenied>,
-    /// The other repository name for the same origin ([`CacheRules::alias_of`]), if the caller may read it too.
+    /// Another repository name for the same upstream repository, such as `hub/library/nginx` for `hub/nginx`
+    /// ([`CacheRules::alias_of`]). Set only if the caller may read that one too.
     pub alias: Option<Name>,
 }
 
-/// An import that the caller is not permitted to cause.
+/// Records that a cache rule could fetch an image, but the caller lacks the permission to trigger that import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportDenied {
     pub rule: Prefix,
@@ -92,7 +95,8 @@ pub struct ImportDenied {
 }
 
 impl Target {
-    /// Removes the origin, for a caller who lacks the permission `action` that an import needs.
+    /// Restricts the target to stored content, because the caller lacks the permission `action` to import from the
+    /// upstream.
     #[must_use]
     pub fn without_import(self, action: Action) -> Self {
         let import_denied = self.origin.map(|origin| ImportDenied { rule: origin.rule, action }).or(self.import_denied);
@@ -120,7 +124,7 @@ impl CacheRules {
         self.rules.get(prefix)
     }
 
-    /// Attaches the rules' options, and rebuilds the index of mirror rules.
+    /// Attaches the rules' options, and rebuilds the index of the rules that act as registry mirrors.
     #[must_use]
     pub fn with_options(self, options: impl IntoIterator<Item = (Prefix, CacheRuleOptions)>) -> Self {
         let options: BTreeMap<_, _> = options.into_iter().collect();
@@ -153,8 +157,8 @@ impl CacheRules {
         Target { repository: repository.clone(), origin, filtered_by, import_denied: None, alias: None }
     }
 
-    /// Returns `hub/library/nginx` for `hub/nginx` and the reverse, if one rule maps both to the same repository of Docker
-    /// Hub and its filters admit that repository.
+    /// Returns the other spelling of a Docker Hub repository: `hub/library/nginx` for `hub/nginx`, and the reverse.
+    /// Returns `None` unless the same rule covers both names and its filters allow the repository.
     pub fn alias_of(&self, repository: &Name) -> Option<Name> {
         let (rule, rest) = self.covering(repository)?;
         let short = rest.strip_prefix("library/").unwrap_or(rest);
@@ -167,7 +171,8 @@ impl CacheRules {
         alias.parse().ok().filter(|alias| self.origin_of(alias) == Some(origin))
     }
 
-    /// Returns the origin of a repository, ignoring its rule's filters.
+    /// Returns the rule that covers a repository and the repository's name at the upstream, ignoring the rule's
+    /// filters.
     pub fn origin_of(&self, repository: &Name) -> Option<Origin> {
         let (rule, rest) = self.covering(repository)?;
         let name = match &rule.upstream_prefix {

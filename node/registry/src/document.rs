@@ -1,5 +1,7 @@
-//! Documents: configuration records that are few in number and always read in full. A change names the revision that it
-//! is based on. The proposer validates a document's meaning; the state only stores it, and refuses conflicting changes.
+//! Documents: small configuration records, such as users and policies, that are always read and replaced as a whole.
+//!
+//! A change names the revision that it is based on, and the state machine refuses it if the document has changed since.
+//! The state machine does not validate the content; the node that proposes the change does.
 
 mod content;
 mod http_authority;
@@ -41,7 +43,8 @@ use crate::{
 /// Maximum size of a document. It must fit into one log entry, together with the requesting principal.
 pub const MAX_BYTES: usize = 56 << 10;
 
-/// A document of any family. Variants may only be appended, because their numbers are stored in logs and on disks.
+/// A small configuration record of any kind. Variants may only be appended, because their numbers are stored in logs
+/// and on disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Document {
     User(User),
@@ -90,7 +93,7 @@ pub enum Family {
     CacheRulePrefetch,
 }
 
-/// A document's family and its name within it. The name is empty if the family has only one document.
+/// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct DocumentId {
     pub family: Family,
@@ -100,15 +103,15 @@ pub struct DocumentId {
 /// A stored document with its revision and timestamps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentRecord {
-    /// Changes with every write and is never reused, so that a recreated document is not mistaken for one that was read
-    /// earlier.
+    /// Changes with every write. A value is never reused, so a deleted and recreated document cannot be mistaken for
+    /// its predecessor.
     pub revision: u64,
     pub created_at: Timestamp,
     pub changed_at: Timestamp,
     pub document: Document,
 }
 
-/// A type that is stored as the documents of one family.
+/// A type that is stored as one kind (family) of [`Document`].
 pub trait DocumentType: Sized {
     const FAMILY: Family;
 
@@ -189,7 +192,7 @@ impl Document {
         }
     }
 
-    /// Returns the document's encrypted value, if it has one, with the purpose under which it is encrypted.
+    /// Returns the document's encrypted value, if it has one, with the label that is needed to decrypt it.
     pub fn encrypted_mut(&mut self) -> Option<(&'static str, &mut Encrypted)> {
         match self {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
@@ -260,8 +263,8 @@ impl Family {
         }
     }
 
-    /// Returns the maximum number of documents in this family. Creating one reads all of them, and watched families are
-    /// kept in every node's memory.
+    /// Returns the maximum number of documents of this kind. The limits are low because creating one reads all of them,
+    /// and most kinds are kept in every node's memory.
     pub fn limit(self) -> usize {
         match self {
             Self::RegistryPolicy
@@ -284,13 +287,13 @@ impl Family {
         }
     }
 
-    /// Returns whether decisions about requests depend on this family. Every view then keeps its documents in memory.
+    /// Returns whether handling requests depends on documents of this kind. If so, every node keeps them in memory.
     pub fn is_watched(self) -> bool {
         !matches!(self, Self::Stack | Self::LifecyclePreview | Self::SecretPolicy | Self::Warming)
     }
 }
 
-/// The documents of all watched families, by id.
+/// The documents that every node keeps in memory, by id (see [`Family::is_watched`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Documents(BTreeMap<DocumentId, Arc<DocumentRecord>>);
 
@@ -309,7 +312,7 @@ impl Documents {
         self.0.get(&DocumentId::of::<T>(name)).and_then(|record| T::of(&record.document))
     }
 
-    /// Returns the document of a family that has only one.
+    /// Returns the document of a kind that exists only once, such as the registry policy.
     pub fn only<T: DocumentType>(&self) -> Option<&T> {
         self.get("")
     }

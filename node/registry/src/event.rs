@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub use self::envelope::{Detail, Envelope, RegistryIdentity, read_id};
 use crate::{Encrypted, Prefix, ReplicationFailure};
 
-/// The purpose under which the signing secrets of event rules are encrypted.
+/// The label with which the signing secrets of event rules are encrypted. The same label is needed to decrypt them.
 pub const WEBHOOK_PURPOSE: &str = "webhook";
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -60,8 +60,8 @@ pub enum EventKind {
         region: String,
         failure: Option<ReplicationFailure>,
     },
-    /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or finished repairing it. Needs
-    /// state level 7.
+    /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or finished repairing it. Only
+    /// recorded from cluster version 7 on, because older nodes cannot read it.
     BlobIntegrity {
         state: CopyState,
         digest: Digest,
@@ -74,13 +74,14 @@ pub enum EventKind {
     },
 }
 
-/// The state of a blob's copy that was found damaged or missing. Variants are only appended.
+/// The state of a blob's copy that was found damaged or missing. Variants may only be appended, because they are
+/// stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {
     /// The copy has not been replaced yet.
     Damaged,
     Repaired,
-    /// The blob has to be kept, and no node has a good copy.
+    /// The blob cannot be fetched from an upstream again, and no node has a good copy.
     Unrecoverable,
     /// The copy was not replaced, because the next pull fetches it again or nothing needs it.
     Discarded,
@@ -113,7 +114,8 @@ pub struct PullThroughFailure {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRule {
     pub name: String,
-    /// The event types to deliver. An empty list matches everything, here and in the next two filters.
+    /// The event types to deliver. An empty list matches everything, as it does for `repository_prefixes` and
+    /// `severities`.
     pub detail_types: Vec<String>,
     pub repository_prefixes: Vec<String>,
     /// The severities of scan findings to deliver. Events without a severity never match a non-empty list.

@@ -4,7 +4,7 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Digest, MediaType, Tag};
 use serde::{Deserialize, Serialize};
 
-/// A manifest's link to a repository, with the details that the AWS API shows.
+/// The record that a repository contains a manifest, with the details that the AWS API shows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
     pub digest: Digest,

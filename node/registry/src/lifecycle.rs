@@ -38,14 +38,14 @@ enum TagSelection {
     Patterns(Vec<Glob>),
 }
 
-/// The condition under which a selected image is too old, or one too many.
+/// The age or count beyond which a rule acts on the images that it selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Threshold {
     /// All images except this many of the newest.
     CountMoreThan(u32),
     SincePushed(Duration),
     SincePulled(Duration),
-    /// The only condition that applies to archived images.
+    /// Images that have been in the archive for longer than this. No other threshold applies to archived images.
     SinceArchived(Duration),
 }
 

@@ -1,7 +1,8 @@
-//! Maps the name in a client's request to exactly one repository; permissions are checked afterwards. A client that
-//! names another registry's host (with `?ns=`, or on the mirror listener) reaches only what rules fetch from that host.
-//! The host is only a lookup key, never an address to connect to, and locally created repositories are not visible
-//! through it.
+//! Maps the name in a client's request to exactly one repository. Permissions are checked afterwards.
+//!
+//! A client that uses this registry as a mirror names another registry's host, with `?ns=` or by connecting to the
+//! mirror port. It reaches only the repositories that cache rules fetch from that host, and no locally created ones.
+//! The host is only used to look up a rule, never as an address to connect to.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -30,7 +31,8 @@ pub enum MappingError {
     /// Two rules match equally well.
     #[error("cache rules '{}' and '{}' both mirror '{name}' of '{host}'", .rules.0, .rules.1)]
     Ambiguous { host: String, name: String, rules: (Prefix, Prefix) },
-    /// The repository name under the rule's prefix belongs to a rule with a longer prefix.
+    /// The name maps to a repository that is covered by another rule with a longer prefix, so its content would come
+    /// from elsewhere.
     #[error("'{name}' of '{host}' would be repository '{repository}', which does not belong to cache rule '{rule}'")]
     Shadowed { host: String, name: String, repository: String, rule: Prefix },
     /// A caller created a repository with that name, so its content did not come from `host`.
@@ -40,7 +42,7 @@ pub enum MappingError {
     CreatedHere { host: String, name: String, repository: String, rule: Prefix },
 }
 
-/// An index of the mirror rules, by upstream host and then by upstream prefix.
+/// An index of the cache rules that act as registry mirrors, by upstream host and then by upstream prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mirrors(BTreeMap<String, BTreeMap<String, Candidates>>);
 
@@ -88,7 +90,8 @@ impl CacheRules {
     /// on the repository.
     ///
     /// # Errors
-    /// Fails if another registry's name matches no single rule. Never fails for [`Namespace::Own`].
+    /// Fails if the name is of another registry and is not matched by exactly one rule. Never fails for
+    /// [`Namespace::Own`].
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, MappingError> {
         match namespace {
             Namespace::Own => Ok(self.resolve(name)),
@@ -97,7 +100,8 @@ impl CacheRules {
     }
 
     fn map_foreign(&self, host: &str, name: &Name) -> Result<Target, MappingError> {
-        // A client configured with the rule's prefix (containerd's `override_path`) already sends the repository name.
+        // If the name already starts with the prefix of a rule for this host, it is the local repository name.
+        // containerd sends such names when it is configured with `override_path`.
         if let Some(rule) = self.rule_by_local_prefix(host, name) {
             return self.resolve_within_rule(host, name, rule, name.as_str());
         }

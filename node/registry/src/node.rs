@@ -27,8 +27,8 @@ pub enum NodeState {
     Lost,
 }
 
-/// A node's details beyond its [`NodeRecord`]: addresses, certificate and share of the ring. A founding node has none
-/// until it announces itself.
+/// A node's details beyond its [`NodeRecord`]: its addresses, certificate and weight in the hash ring. The first node
+/// of a cluster has no such record until it announces its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
@@ -36,19 +36,19 @@ pub struct Member {
     pub peer_addresses: Vec<String>,
     /// The URLs at which clients reach the node.
     pub http_addresses: Vec<String>,
-    /// The pinned public key: the SHA-256 of the SubjectPublicKeyInfo that the node's certificate must have.
+    /// The SHA-256 of the node's public key (SubjectPublicKeyInfo). A certificate with any other key is refused.
     pub spki: [u8; 32],
     /// The id of the authority that issued the node's certificate.
     pub authority: u64,
     pub serial: u64,
     pub certificate_not_after: Timestamp,
-    /// The node's weight in the ring; 0 means no share.
+    /// The node's weight in the hash ring, which sets its share of the blobs. With 0 it is assigned none.
     pub weight: u32,
     /// Whether the node is in a disaster recovery region.
     pub dr: bool,
     /// Until this time, the node may be down without its blobs being re-replicated.
     pub maintenance_until: Option<Timestamp>,
-    /// The latest ring epoch for which the node has every blob that it owns.
+    /// The latest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to it.
     pub placed: u64,
 }
 

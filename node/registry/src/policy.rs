@@ -6,8 +6,8 @@
 //!
 //! Invariants:
 //! - An explicit Deny wins.
-//! - An unknown operator or key is neither true nor false: a Deny that depends on it denies, and an Allow that depends
-//!   on it does not allow.
+//! - A condition with an unknown operator or key never grants access: a Deny with such a condition applies, and an
+//!   Allow does not.
 
 mod condition;
 mod document;
@@ -33,7 +33,7 @@ pub use request::{ConditionContext, NO_TAGS, Request, ResourceScope, Subject, Su
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Truth {
     No,
-    /// The result depends on something that is not understood.
+    /// The result depends on an unsupported operator or key, or on a value that cannot be determined.
     Unknown,
     Yes,
 }

@@ -16,8 +16,8 @@ pub enum Prefix {
 pub struct InvalidPrefix(pub String);
 
 impl Prefix {
-    /// Returns the part of `name` after the prefix, or `None` if the prefix does not cover it. `prod` covers `prod/x`,
-    /// but neither `prod` nor `production/x`.
+    /// Returns the part of `name` after the prefix, or `None` if the prefix does not cover it. `prod` covers `prod/x`.
+    /// It does not cover `prod` itself or `production/x`.
     pub fn rest<'a>(&self, name: &'a Name) -> Option<&'a str> {
         match self {
             Self::Root => Some(name.as_str()),

@@ -4,13 +4,13 @@ use crate::document::{Documents, Quotas};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// Pulls through a rule may create repositories beyond this quota, so that the cache keeps serving.
+    /// The number of repositories. Pulls through a cache rule may exceed it, so that the cache keeps serving.
     Repositories,
     TagsPerImage,
     LifecycleRules,
     CacheRules,
     Templates,
-    /// Cached images are not counted, so that the cache keeps serving.
+    /// The number of pushed images per repository. Cached images are not counted, so that the cache keeps serving.
     PushedImages,
 }
 
@@ -61,8 +61,8 @@ impl Quota {
         }
     }
 
-    /// Returns the highest value that may be set. Each node keeps all rules and templates in memory, reads all tags of
-    /// an image together, and evaluates a lifecycle policy on all images of a repository at once.
+    /// Returns the highest value that may be set. The limits bound memory use: each node keeps all rules and templates
+    /// in memory, and loads all tags of an image or all images of a repository at once.
     pub fn max(self) -> u64 {
         match self {
             Self::Repositories => 10_000_000,

@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{NodeState, Prefix, document::DocumentId};
 
-/// The reason why the registry refuses a request. `state` returns it from `apply`, `service` from its own checks, and
-/// each API maps it to its error codes in one table. Variants may only be appended, because refusals are stored and
-/// sent between nodes.
+/// The reason why the registry refuses a request. Both the state machine and the `service` crate return it, and each
+/// API maps it to its own error codes. Variants may only be appended, because refusals are stored and sent between
+/// nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error("repository '{0}' does not exist")]
@@ -36,12 +36,13 @@ pub enum Refusal {
     /// A conflicting change: the tag, rule, repository or other record is no longer as the proposer read it.
     #[error("the record changed concurrently")]
     Moved,
-    /// Staged parts of a manifest have expired or never arrived, and must be staged again.
+    /// A large manifest is sent through the Raft log in several parts, and some have expired or never arrived. They
+    /// must be sent again.
     #[error("parts of manifest {0} are missing")]
     PartsMissing(Digest),
     #[error("manifest {0} does not match its digest, or is not a valid manifest")]
     BadManifest(Digest),
-    /// The blob is being garbage collected. It must be uploaded again before it can be linked.
+    /// The blob is being garbage collected. It must be uploaded again before a repository can use it.
     #[error("blob {0} is being collected")]
     Condemned(Digest),
     #[error("a cluster is already founded here")]
@@ -50,7 +51,8 @@ pub enum Refusal {
     TimeStep,
     #[error("setting '{0}' is unknown, or its value is invalid")]
     BadSetting(String),
-    /// A newer process of the same node has already proposed, or the operation's reply is no longer stored.
+    /// The operation can no longer be checked for being a duplicate. Either its node has restarted and proposed since,
+    /// or its stored result has been discarded.
     #[error("the operation comes from an earlier run of its node, or is too old")]
     StaleOperation,
     #[error("secret '{0}' does not exist")]
@@ -59,7 +61,7 @@ pub enum Refusal {
     SecretExists(String),
     #[error("secret '{0}' is scheduled for deletion")]
     SecretDeleted(String),
-    /// A secret's value is only ever sent to one upstream.
+    /// The secret is already used for another upstream. Its value is only ever sent to that one.
     #[error("secret '{secret}' belongs to upstream '{host}'")]
     SecretPinned { secret: String, host: String },
     #[error("robot '{0}' does not exist")]
@@ -85,7 +87,7 @@ pub enum Refusal {
     NodeTransition { node: NodeId, from: NodeState, to: NodeState },
     #[error("node {0} is the last one with a share of the data")]
     LastNode(NodeId),
-    /// Too many ring changes are waiting for nodes to fetch the blobs that they own.
+    /// Nodes are still moving blobs for too many earlier changes of the hash ring.
     #[error("{0} changes of the ring are not settled yet, try again later")]
     RingBusy(u64),
     /// The token never existed, or was revoked.
@@ -105,7 +107,7 @@ pub enum Refusal {
     NoAuthority(u64),
     #[error("authority {0} exists already")]
     AuthorityExists(u64),
-    /// Two different BLAKE3 roots were reported for one SHA-256 digest, so some node's data is corrupt.
+    /// Two different BLAKE3 hashes were reported for one SHA-256 digest, so some node's data is corrupt.
     #[error("blob {0} already has a different BLAKE3 root")]
     RootDiffers(Digest),
     #[error("{0} does not exist")]

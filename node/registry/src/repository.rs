@@ -12,8 +12,8 @@ use crate::{Glob, Prefix};
 pub struct Repository {
     pub name: Name,
     pub created_at: Timestamp,
-    /// A number that increases with every repository created. It distinguishes a recreated repository from its
-    /// predecessor, so that data read from the old one is not applied to the new.
+    /// A number that no other repository gets, even one that is later created with the same name. It keeps changes
+    /// meant for a deleted repository from being applied to its successor.
     pub incarnation: u64,
     /// The rule that created the repository; `None` if a caller created it.
     pub cached_by: Option<Prefix>,

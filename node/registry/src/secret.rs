@@ -7,13 +7,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::Encrypted;
 
-/// The stage of the version that is in use.
+/// The stage label that marks the version of a secret that is in use.
 pub const CURRENT: &str = "AWSCURRENT";
 
-/// The stage of the previous version.
+/// The stage label that marks the previous version of a secret.
 pub const PREVIOUS: &str = "AWSPREVIOUS";
 
-/// The purpose under which values are encrypted.
+/// The label with which secret values are encrypted. The same label is needed to decrypt them.
 pub const PURPOSE: &str = "secret";
 
 /// Maximum number of versions of one secret, as in AWS. Versions without a stage are dropped first, oldest first.
@@ -69,8 +69,8 @@ pub struct Deletion {
     pub purge_at: Timestamp,
 }
 
-/// One interpretation of a secret's name or ARN. An ARN can have two, because a name may itself end in something like a
-/// suffix.
+/// One way to read a secret's name or ARN. An ARN can be read in two ways, because a final `-abc123` may be the random
+/// suffix that AWS adds, or part of the name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretId {
     pub name: String,
@@ -113,8 +113,8 @@ impl SecretValue {
 }
 
 impl Secret {
-    /// Adds a version, moving its stages away from the versions that have them. The first version always becomes
-    /// current. Returns `false` if the secret would exceed [`MAX_BYTES`].
+    /// Adds a version. Its stage labels are removed from any other versions that have them. The first version always
+    /// becomes current. Returns `false` if the secret would exceed [`MAX_BYTES`].
     #[must_use]
     pub fn add(&mut self, version: SecretVersion) -> bool {
         let mut stages = version.stages.clone();

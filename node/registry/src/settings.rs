@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 pub struct Settings {
     /// The cluster's single 12-digit AWS account id.
     pub account_id: String,
-    /// The region used where there is no caller's region: in `/v2` replies and in events.
+    /// The region to report where the caller names none, as in `/v2` replies and in events.
     pub home_region: String,
     pub repository_creation: RepositoryCreation,
     /// The account settings that have no field of their own, by name.

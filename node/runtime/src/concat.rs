@@ -4,10 +4,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 
-/// Minimum result size that uses the pool. Allocators map fresh memory for each buffer of this size, and a page fault
-/// every 4 KiB costs more than the copy.
+/// Results of at least this size use a pooled buffer. For such sizes the allocator maps fresh memory each time, and the
+/// page faults, one every 4 KiB, cost more than the copy itself.
 const MIN_POOLED_BYTES: usize = 128 << 10;
-/// The capacity of each pooled buffer. Pages that are never written cost nothing.
+/// The capacity of each pooled buffer. Unused capacity takes no physical memory, because its pages are never touched.
 const POOLED_CAPACITY: usize = 512 << 10;
 /// Maximum number of idle buffers in the pool.
 const MAX_IDLE_BUFFERS: usize = 32;

@@ -15,8 +15,8 @@ mod memory;
 #[cfg(any(test, feature = "test-support"))]
 pub use memory::{Fault, MemoryDisk};
 
-/// The file system operations that the node's storage uses. They block, so call them only inside [`crate::Blocking`] or
-/// while the node starts.
+/// The file system operations that the node's storage uses. They do blocking I/O, so call them only inside
+/// [`crate::Blocking`] or while the node starts.
 pub trait Disk: Send + Sync + 'static {
     /// Opens an existing file for reading and writing.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn File>>;

@@ -2,7 +2,8 @@ use std::sync::Arc;
 
 use crate::{Blocking, Clock, Disk, Entropy, RealDisk, Tasks};
 
-/// All of a node's sources of non-determinism, except the network. Cheap to clone.
+/// A node's access to its machine: the clock, randomness, threads, disk and tasks. A simulation replaces them to make
+/// the node deterministic. The network is not included. Cheap to clone.
 #[derive(Clone)]
 pub struct Host {
     pub clock: Clock,

@@ -31,7 +31,7 @@ pub struct RotationLimits {
     pub total: ByteLen,
 }
 
-/// The writer of a rotating log. Its methods block, so call them only inside [`crate::Blocking`].
+/// The writer of a rotating log. Its methods do blocking I/O, so call them only inside [`crate::Blocking`].
 pub struct RotatingLog {
     disk: Arc<dyn Disk>,
     path: PathBuf,
@@ -103,7 +103,8 @@ impl RotatingLog {
             }
         };
         if let Err(error) = file.write_at(self.len_bytes, text) {
-            // If truncating fails too, the next append overwrites the partial text, unless the process exits first.
+            // Remove any partly written text. A failure to do so is ignored: the next append overwrites that text,
+            // unless the process exits first.
             let _ = file.set_len(self.len_bytes);
             return Err(error);
         }
@@ -170,8 +171,8 @@ impl RotatingLog {
 }
 
 impl RotatingLogSnapshot {
-    /// Calls `visit` for each line, newest file first, reading each file from its start. Before each file, calls
-    /// `wants` with its modification time, and stops if that returns `false`.
+    /// Calls `visit` for each line. Files are read from the newest to the oldest, and each file from its start. Before
+    /// each file, `wants` is called with the file's modification time; reading stops if it returns `false`.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -181,7 +182,8 @@ impl RotatingLogSnapshot {
         mut visit: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         if let Some((file, len)) = &self.active {
-            // The file may have been rotated since the snapshot. If its path is missing, treat the file as recent.
+            // The file may have been renamed by a rotation since the snapshot, so its path may be missing. It was then
+            // written recently, so use the latest possible time.
             let modified = self.disk.stat(&self.path).map_or(Timestamp(u64::MAX), |found| found.modified);
             if !wants(modified) {
                 return Ok(());

@@ -8,16 +8,16 @@ use tokio::{
 
 /// The action that a signal requests.
 pub enum SignalRequest {
-    /// Stop, because of the named cause: SIGTERM, SIGINT, or the end of a watched standard input. The first request
-    /// drains the node, and a second ends the process immediately.
+    /// Stop the node. The text names the cause: SIGTERM, SIGINT, or the end of a watched standard input. The first
+    /// request starts a graceful shutdown, and a second ends the process immediately.
     Stop(&'static str),
     /// Reload the configuration (SIGHUP).
     Reload,
 }
 
 pub struct Signals {
-    /// The SIGHUP handler, if one was requested. Without it, closing the terminal ends the process, as `flotilla dev`
-    /// needs.
+    /// The SIGHUP handler, if one was requested. `flotilla dev` installs none, so that closing the terminal ends the
+    /// process.
     hangup: Option<Signal>,
     terminate: Signal,
     interrupt: Signal,

@@ -8,8 +8,8 @@ use futures_core::Stream;
 
 pub type BoxFuture<'a, T> = futures_core::future::BoxFuture<'a, T>;
 
-/// A stream of bytes from a client, a peer or an upstream. It is the only body type below the HTTP layer, and costs one
-/// allocation per body and one virtual call per chunk.
+/// A stream of bytes from a client, a peer or an upstream. All code below the HTTP server uses this one type for
+/// bodies. It costs one allocation per body and one virtual call per chunk.
 pub struct ByteStream(Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>);
 
 /// The error for a stream that ended before all of its bytes arrived.

@@ -6,8 +6,8 @@ use std::{
     task::{Context, Poll, Waker},
 };
 
-/// Freezes or kills the tasks of a simulated node, as a signal would a process: at any await point, and without notice.
-/// Clones share one gate.
+/// Freezes or kills all tasks of a simulated node, to imitate `SIGSTOP` and `SIGKILL`. A task can be stopped at any
+/// await point, and gets no warning. Clones control the same tasks.
 #[derive(Clone, Debug, Default)]
 pub struct TaskGate(Arc<Mutex<State>>);
 

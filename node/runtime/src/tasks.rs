@@ -7,8 +7,8 @@ use tracing::Instrument;
 use crate::TaskGate;
 use crate::{BoxFuture, Trail};
 
-/// How long shutdown waits for tasks, such as fills syncing their data and counters being proposed. Partial blobs also
-/// survive if this expires.
+/// How long shutdown waits for tasks to finish, such as downloads that are syncing their data to disk and tasks that
+/// are saving usage counters. Partly downloaded blobs are kept even if this time runs out.
 pub const TASKS_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Spawns and tracks a node's tasks, so that shutdown can signal them and wait for them. All tasks must be spawned
@@ -44,7 +44,8 @@ impl Tasks {
         Self { gate: Some(gate), ..Self::default() }
     }
 
-    /// Spawns a task. It inherits the caller's [`Trail`], because it works on the same request.
+    /// Spawns a task. It works on the same request as the caller, so it inherits the caller's [`Trail`] (the clusters
+    /// that the request has passed through).
     pub fn spawn(&self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(name, Box::pin(task));
     }

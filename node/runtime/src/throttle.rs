@@ -12,7 +12,8 @@ pub struct Throttle {
     free_at: Mutex<Instant>,
 }
 
-/// Maximum unused time that accumulates while idle, and can then be spent in one burst.
+/// While the throttle is idle, it saves up at most this much time's worth of bytes, which can then be sent in one
+/// burst.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Throttle {
@@ -26,7 +27,8 @@ impl Throttle {
         self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reserves the time that `bytes` take at the configured rate, and returns when that reservation starts.
+    /// Books the next free period that is long enough to transfer `bytes` at the configured rate, and returns when it
+    /// starts.
     fn reserve(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
@@ -37,19 +39,18 @@ impl Throttle {
         at
     }
 
-    /// Reserves time for `bytes`, and waits until the reservation starts. If the future is cancelled, the time stays
-    /// reserved.
+    /// Waits until `bytes` may be transferred. They count against the rate even if the future is cancelled.
     pub async fn acquire(&self, bytes: u64) {
         sleep_until(self.reserve(bytes)).await;
     }
 
-    /// Charges `bytes` that were already transferred, without waiting. [`Throttle::wait_until_free`] waits for their
-    /// time to pass.
+    /// Counts `bytes` that were already transferred against the rate, without waiting. Call
+    /// [`Throttle::wait_until_free`] before transferring more.
     pub fn spend(&self, bytes: u64) {
         self.reserve(bytes);
     }
 
-    /// Waits until all reserved time has passed. Cancel safe.
+    /// Waits until the rate allows more bytes, given all that were counted so far. Cancel safe.
     pub async fn wait_until_free(&self) {
         let free_at = *self.lock();
         sleep_until(free_at).await;

@@ -51,7 +51,7 @@ use crate::{
     proposer::Proposer,
 };
 
-/// The keyring purpose under which access keys are encrypted in the replicated state.
+/// The label that tells the keyring which derived key to use for encrypting access keys in the replicated state.
 pub const ACCESS_KEY_PURPOSE: &str = "access-key";
 
 /// Lifetime of a `docker login` token, the same as for ECR's `GetAuthorizationToken`.
@@ -124,8 +124,8 @@ pub struct Access {
 pub struct SignedIn {
     pub principal: PrincipalArn,
     pub scope: Scope,
-    /// The access key's id and generation. `None` for anonymous callers and for sessions that were not started with a
-    /// key.
+    /// The id and generation of the access key. The generation changes when the key is disabled, which invalidates its
+    /// tokens. `None` for anonymous callers and for sessions that were not started with a key.
     key: Option<(String, u64)>,
     session: Option<Arc<Session>>,
     /// When the token or its principal expires, whichever comes first.
@@ -162,7 +162,8 @@ impl SignedIn {
         Self { principal, scope: Scope::Everything, key, session: Some(Arc::new(session)), ends_at }
     }
 
-    /// Returns the same principal acting through a temporary session, which ends when the principal's own key does.
+    /// Returns this identity with a temporary session attached. The session stays valid only as long as the identity's
+    /// access key does.
     pub(crate) fn in_session(self, session: Session) -> Self {
         Self { session: Some(Arc::new(session)), ..self }
     }
@@ -210,10 +211,11 @@ impl Access {
     }
 
     /// Returns the principal and the secret for verifying a SigV4 signature, or `None` if the key is unknown or
-    /// disabled. A key is reported as unknown only after a read barrier.
+    /// disabled. Before it reports a key as unknown, this node catches up with the leader.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] if the barrier fails, because this node may just not have seen the key yet.
+    /// [`ServiceError::Unavailable`] if it cannot catch up, because the key may exist without this node having seen it
+    /// yet.
     pub async fn signing_key(&self, access_key_id: &str) -> Result<Option<(PrincipalArn, Secret)>, ServiceError> {
         let KeyLookup::Active(ActiveKey { key, .. }) = self.find_key(access_key_id).await? else { return Ok(None) };
         let secret = self.decrypt_secret(&key)?;
@@ -242,8 +244,8 @@ impl Access {
         signed_in
     }
 
-    /// Returns whether a login sent to a mirror is meant for another registry. dockerd sends its Docker Hub login to
-    /// every mirror. Only the user name is checked, not the password.
+    /// Returns whether the user name of a login belongs to another registry. This happens when the cluster is used as a
+    /// registry mirror, because dockerd sends its Docker Hub login to every mirror. The password is not checked.
     ///
     /// # Errors
     /// As [`Access::signing_key`].
@@ -255,7 +257,8 @@ impl Access {
         Ok(foreign)
     }
 
-    /// Counts a login whose format alone shows that it is meant for another registry.
+    /// Counts a login that is meant for another registry in the sign-in metrics. Call it directly if the login's format
+    /// already shows this.
     pub fn count_foreign(&self) {
         self.metrics.foreign.inc();
     }
@@ -269,7 +272,8 @@ impl Access {
         self.issue(Purpose::Login, signer, LOGIN_TOKEN_TTL, Body::Login)
     }
 
-    /// Returns the identity that signed the call, including the key or session that its tokens are tied to.
+    /// Returns the identity that signed the call. It includes the access key or session, so that a token issued for
+    /// this identity can be revoked together with them.
     async fn signer(&self, caller: &Caller) -> Result<SignedIn, ServiceError> {
         if let Some(session) = &caller.session {
             return Ok(SignedIn::clone(session));
@@ -285,7 +289,7 @@ impl Access {
     /// token is used, not here.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before the cluster is founded.
+    /// [`ServiceError::Unavailable`] if the cluster has not been created yet.
     pub fn bearer_token(&self, signed_in: SignedIn, grants: Vec<Grant>) -> Result<IssuedToken, ServiceError> {
         self.issue(Purpose::Bearer, signed_in, BEARER_TOKEN_TTL, Body::Bearer(grants))
     }
@@ -295,7 +299,7 @@ impl Access {
     /// caller may not see.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before the cluster is founded.
+    /// [`ServiceError::Unavailable`] if the cluster has not been created yet.
     pub fn page_token(&self, caller: &Caller, operation: &str, after: &str) -> Result<String, ServiceError> {
         let body = Body::Page { operation: operation.to_owned(), after: after.to_owned() };
         let signed_in = SignedIn { principal: caller.principal.clone(), ..SignedIn::anonymous(Scope::Everything) };
@@ -353,10 +357,12 @@ impl Access {
         let Some(cache_key) = self.sign_in_cache.cache_key(credential) else {
             return self.authenticate(credential, source).await;
         };
-        // Read the log index before any lookup, so that the result is never older than the index it is cached under.
+        // The result is cached under this log index. Read the index before looking up the credential, or an outdated
+        // result could be cached under a newer index.
         let applied = self.view.load().applied;
         match self.sign_in_cache.get(&cache_key, applied, self.clock.now()) {
-            // The source address is not part of the cached result, so check it again.
+            // Anonymous access depends on the source address, which the cached result does not cover. So check the
+            // address again.
             Some(signed_in) if signed_in.principal.is_anonymous() => self.anonymous(source, signed_in.scope),
             Some(signed_in) => Ok(signed_in),
             None => {
@@ -460,7 +466,7 @@ impl Access {
     }
 
     async fn find_key(&self, id: &str) -> Result<KeyLookup, ServiceError> {
-        // Reject a malformed id right away, without a barrier or a quorum.
+        // A malformed id cannot exist, so there is no need to catch up with the leader before rejecting it.
         if !KEY_ID_LENGTHS.contains(&id.len()) || !id.bytes().all(|c| c.is_ascii_uppercase() || c.is_ascii_digit()) {
             return Ok(KeyLookup::Absent);
         }

@@ -47,7 +47,7 @@ use crate::{Caller, Parts, Permit};
 /// Maximum number of records waiting to be written, a few seconds' worth on a busy node.
 const MAX_QUEUED_RECORDS: usize = 8_192;
 
-/// The period after which each caller's quota of refusal lines is reset.
+/// The length of the window in which each caller's refused requests are limited to a fixed number of log lines.
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The `[audit]` section of the configuration.
@@ -177,7 +177,8 @@ impl Audit {
         PendingChange { audit: self, entry }
     }
 
-    /// Starts the record of a change that the node itself proposes. Routine bookkeeping is not recorded.
+    /// Starts the audit record of a change that the node proposes on its own behalf. Nothing is recorded for routine
+    /// changes such as counter updates.
     pub(crate) fn begin_node_change(&self, op: &Op) -> PendingChange<'_> {
         let known = self.logs.as_ref().and_then(|_| subject::of_node(op));
         let entry = known.map(|(log, action)| {
@@ -235,7 +236,8 @@ impl Audit {
         }
     }
 
-    /// Writes one summary line for each caller that exceeded its quota of refusal lines in the last minute.
+    /// Ends the current one-minute window. For each caller that had too many refused requests to log individually,
+    /// writes one line with the number that were left out.
     fn summarize_refusals(&self) {
         let counted = self.queue().refusals.end_window();
         for (caller_key, count) in counted {

@@ -28,7 +28,8 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
         }
     }
 
-    /// Updates the key's value without allocating, or inserts the value that `create` returns, if any.
+    /// Calls `update` on the key's value, without allocating. If the key is missing and the batch has room, inserts the
+    /// value that `create` returns, if any.
     pub(crate) fn update_or_insert<Q>(&self, key: &Q, update: impl FnOnce(&mut V), create: impl FnOnce() -> Option<V>)
     where
         K: Borrow<Q>,
@@ -55,7 +56,8 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
     }
 }
 
-/// Calls `flush` after each pause of `interval`. When the node begins to stop, the pause ends early for a last call.
+/// Calls `flush` repeatedly, pausing for `interval` before each call. When the node begins to shut down, calls it one
+/// last time without finishing the pause.
 pub(crate) async fn flush_periodically<F: Future<Output = ()>>(
     drain: Drain,
     interval: Duration,

@@ -19,8 +19,8 @@ pub struct Caller {
     /// Whether the connection is safe from eavesdropping.
     pub private: bool,
     pub request: RequestId,
-    /// The region in the signature's credential scope, which is only echoed in responses and tested by policies. `None`
-    /// on `/v2`.
+    /// The region in the SigV4 credential scope. It is used only in responses and in policy conditions. `None` for
+    /// requests to the OCI API (`/v2`).
     pub region: Option<String>,
     /// The key that identifies this call across the client's retries.
     pub idempotency: Option<IdempotencyKey>,

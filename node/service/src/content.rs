@@ -1,4 +1,4 @@
-//! Use cases for the registry's content: repositories, images, layers, referrers, image blocks, lifecycle policies and
+//! Services for the registry's content: repositories, images, layers, referrers, blocked images, lifecycle policies and
 //! replication.
 
 pub(crate) mod blocks;

@@ -18,7 +18,7 @@ use crate::{
     limits::{Limit, Limited},
 };
 
-/// The error of a use case. Each API maps it to its own error codes in one table.
+/// The error type of all services in this crate. Each API maps it to its own error codes in one table.
 #[derive(Debug, thiserror::Error)]
 pub enum ServiceError {
     #[error(transparent)]
@@ -33,7 +33,7 @@ pub enum ServiceError {
     Invalid { member: &'static str, why: String },
     #[error(transparent)]
     Push(PushError),
-    /// The manifest is not stored, and every source of the repository confirmed that it does not exist.
+    /// The manifest is not stored, and the repository's upstream, if it has one, confirmed that it does not exist.
     #[error("'{reference}' is not in repository '{repository}'")]
     NoManifest { repository: Name, reference: Reference },
     #[error("blob {digest} is not in repository '{repository}'")]
@@ -78,7 +78,8 @@ pub enum ServiceError {
     /// There is no quorum, the node is stopping, or the outcome of a write is unknown.
     #[error("unavailable, retry")]
     Unavailable { retry_after: Duration },
-    /// The change cannot be acknowledged, because the disaster recovery regions are unreachable or behind.
+    /// The change cannot be acknowledged. The regions that must also store it for disaster recovery are unreachable or
+    /// lag behind.
     #[error(transparent)]
     Apart(DisasterRecoveryError),
     #[error("upstream did not deliver")]

@@ -55,7 +55,8 @@ pub struct EventPage {
     pub events: Vec<(u64, Envelope)>,
     /// The number of the first event on the next page.
     pub next: u64,
-    /// Number of requested events that have already been discarded.
+    /// Number of requested events that are missing from this page, because the bounded event log has already discarded
+    /// them.
     pub missed: u64,
 }
 
@@ -185,7 +186,8 @@ impl Events {
         Some(((**record).clone(), EventRule::of(&record.document)?.clone()))
     }
 
-    /// Finds an event rule. Reports a missing rule only after a read barrier (invariant 13).
+    /// Finds an event rule. Before reporting it as missing, this node catches up with the leader, because the rule may
+    /// have just been created (invariant 13 in `docs/invariants.md`).
     async fn existing(&self, name: &str) -> Result<(DocumentRecord, EventRule), ServiceError> {
         if let Some(stored) = self.record(name) {
             return Ok(stored);

@@ -1,5 +1,5 @@
-//! Identity management: users, roles, robots, access keys, temporary sessions, stored policies and the token format.
-//! Authorization decisions are made in `access`.
+//! Identity management: users, roles, robots (pull-only machine accounts), access keys, temporary sessions, stored
+//! policies and the token format. Authorization decisions are made in `access`.
 
 pub(crate) mod policies;
 pub(crate) mod principals;

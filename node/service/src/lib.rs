@@ -1,10 +1,12 @@
-//! The registry's use cases: pulls, pushes, cache rules, secrets, templates, repositories, images and access control.
-//! The APIs and the background jobs call them. Start reading at [`Services`], which holds them all, then at [`Pull`].
+//! The registry's application logic: pulls, pushes, cache rules, secrets, templates, repositories, images and access
+//! control. The APIs and the background jobs call it. Start reading at [`Services`], which holds all services, then at
+//! [`Pull`].
 //!
 //! Invariants:
-//! - A function that serves a caller takes a [`Permit`], which only [`Access`] creates. No API can therefore skip the
-//!   permission check, and all APIs deny the same requests (invariant 10).
-//! - A refusal by the replicated state is never overridden here.
+//! - A function that serves a caller takes a [`Permit`], the result of a successful permission check. Only [`Access`]
+//!   creates permits. No API can therefore skip the check, and all APIs deny the same requests (invariant 10 in
+//!   `docs/invariants.md`).
+//! - If the replicated state machine refuses a change, this crate never overrides the refusal.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

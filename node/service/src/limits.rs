@@ -105,10 +105,12 @@ impl Limits {
     /// Charges for one cache miss and, if `makes_repository`, for the new repository.
     ///
     /// # Errors
-    /// [`Limited`] if either limit is reached, or while the payer is still in debt for earlier bytes.
+    /// [`Limited`] if either limit is reached, or if earlier downloads have used up the payer's limit on upstream
+    /// bytes.
     pub(crate) fn charge_miss(&self, payer: &Payer, makes_repository: bool) -> Result<(), Limited> {
         let now = self.now();
-        // Check all limits together on a copy, so that the longest wait is reported and a refused miss costs nothing.
+        // Charge a copy of the buckets, and keep it only if every limit allows the miss. A refused miss then costs
+        // nothing, and reports the longest wait among the limits.
         let refused = self.with_buckets(payer, now, |buckets| {
             let mut paid = *buckets;
             let limits = [Limit::Misses, Limit::NewRepositories, Limit::UpstreamBytes].into_iter();
@@ -138,15 +140,16 @@ impl Limits {
         self.take(payer, Limit::Revalidations)
     }
 
-    /// Charges for bytes that an upstream starts to send. This never fails, because the miss was already allowed, but
-    /// it can put the payer into debt.
+    /// Charges for a blob that an upstream has started to send. This never fails, because the request was already
+    /// allowed. If it exceeds the byte limit, the payer's next cache misses have to wait.
     pub(crate) fn charge_bytes(&self, payer: &Payer, bytes: ByteLen) {
         let rate = self.rate(payer, Limit::UpstreamBytes);
         let now = self.now();
         self.with_buckets(payer, now, |buckets| buckets[Limit::UpstreamBytes as usize].force_take(rate, bytes.0, now));
     }
 
-    /// Returns whether the payer would keep at least half of its limits after these misses and bytes. Charges nothing.
+    /// Returns whether the payer's token buckets would still be at least half full after these misses and bytes.
+    /// Charges nothing.
     pub(crate) fn leaves_half(&self, payer: &Payer, misses: u64, bytes: ByteLen) -> bool {
         let (now, costs) = (self.now(), [(Limit::Misses, misses), (Limit::UpstreamBytes, bytes.0)]);
         self.with_buckets(payer, now, |buckets| {

@@ -9,7 +9,7 @@ use flotilla_storage::{BlobStore, Keyring};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
 
-/// The lower-layer components that the use cases depend on.
+/// The lower-layer components that the services of this crate depend on.
 #[derive(Clone)]
 pub struct Parts {
     pub node: NodeIdentity,

@@ -1,11 +1,12 @@
 //! Completes cached images: fetches the blobs of each imported image, and the wanted platforms of each imported index.
 //!
-//! A host that already has an image's layers asks for its manifest only. Without a prefetch, that image could not be
-//! pulled in an outage. A prefetch also runs ahead of a client that downloads three layers at a time.
+//! A client that already has an image's layers asks only for its manifest. Without a prefetch, the cache would lack the
+//! layers, and other clients could not pull the image during an upstream outage. A prefetch also speeds up pulls,
+//! because clients download only three layers at a time.
 //!
-//! The remaining work is not recorded anywhere: an image needs a prefetch as long as one of its blobs has no link. An
-//! evicted blob keeps its link, so eviction and prefetching do not undo each other. [`sweep`] finds unfinished work
-//! after a restart.
+//! The remaining work is not recorded anywhere. An image needs a prefetch as long as one of its blobs has no link (the
+//! record that the repository has the blob). An evicted blob keeps its link, so it is not prefetched again. [`sweep`]
+//! finds unfinished work after a restart.
 
 mod admission;
 mod completeness;
@@ -34,18 +35,19 @@ use crate::{
     warming::warm::wait_until_stored,
 };
 
-/// Maximum number of images that this node is prefetching or waiting to retry. The sweep picks up any further ones
-/// later.
+/// Maximum number of images that this node is prefetching or waiting to retry. Further images are skipped until the
+/// periodic scan in [`sweep`] finds them.
 const MAX_IMAGES: usize = 2_048;
-/// Maximum number of blobs and manifests of one image that are fetched at once. The upstream's own limit usually allows
-/// fewer.
+/// Maximum number of blobs and manifests of one image that are fetched at once. The limit on concurrent requests per
+/// upstream is usually lower.
 const MAX_FETCHES_PER_IMAGE: usize = 24;
-/// Maximum number of blobs that are prefetched at once, over all images. Each takes a fill slot that clients need too.
+/// Maximum number of blobs that are prefetched at once, over all images. Each takes one of the node's download slots,
+/// which clients' pulls need too.
 const MAX_BLOBS: usize = 48;
 /// The pause before the second attempt. It doubles with each further one, for about eight minutes in all.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
 const MAX_ATTEMPTS: u32 = 9;
-/// How long the sweep skips an image after its prefetch has ended.
+/// How long after the end of an image's prefetch the periodic scan ([`sweep`]) does not start another one.
 const SWEEP_COOLDOWN: Duration = Duration::from_secs(3600);
 
 pub struct Prefetch {
@@ -123,7 +125,8 @@ impl Prefetch {
     }
 
     async fn listen(self: Arc<Self>, mut events: mpsc::Receiver<PullEvent>) {
-        // Recording a platform is a Raft write, which must not hold up the start of a prefetch.
+        // Record the platforms of pulled images in a separate task. That needs a Raft write, which must not delay the
+        // start of other prefetches.
         let (pulls, mut pulled) = mpsc::channel::<(Name, Digest)>(MAX_IMAGES);
         let recorder = self.clone();
         self.spawn(async move {
@@ -161,7 +164,8 @@ impl Prefetch {
         });
     }
 
-    /// Returns `None` if the repository's rule is gone, offline or does not prefetch.
+    /// Returns the repository and its upstream for a prefetch. Returns `None` if the cache rule was deleted, is offline
+    /// or has prefetching turned off.
     fn target(&self, repository: &Name) -> Option<Target> {
         let target = self.pull.target(repository);
         let mode = options::of_rule(&self.view.load(), &target.origin.as_ref()?.rule).mode;
@@ -194,7 +198,8 @@ impl Prefetch {
             let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
             self.pull.prefetch_manifest(caller, target, &child).await?;
             drop(admitted);
-            // Importing the child also starts its prefetch, but a child that was already stored is not imported again.
+            // A newly imported child starts its own prefetch, but one that was already stored does not. So start it
+            // here.
             self.begin(caller.clone(), repository.clone(), child);
             Ok(())
         });

@@ -7,18 +7,18 @@ use flotilla_state::{IdempotencyKey, Op, Outcome, Promotion};
 
 use crate::{Audit, Caller, Parts, Permit, ServiceError};
 
-/// A node whose clock differs from the voters' median by more than this issues nothing that carries a timestamp (see
-/// `docs/operations.md`).
+/// Maximum difference between this node's clock and the median of the voters' clocks. Beyond it, the node refuses work
+/// that depends on the time, such as issuing tokens (see `docs/operations.md`).
 const MAX_CLOCK_OFFSET: Duration = Duration::from_secs(30);
 /// The suggested retry delay while the clock is wrong. The value is a guess, because an operator has to fix the clock.
 const WRONG_CLOCK_RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// The only way for use cases to change the replicated state. It attributes each change to a principal, audits it, and
-/// makes client retries idempotent.
+/// Proposes changes to the replicated state; all services in this crate go through it. It attributes each change to a
+/// principal, audits it, and makes client retries idempotent.
 #[derive(Clone)]
 pub struct Proposer {
     consensus: Arc<Consensus>,
-    /// The audit log. `None` during startup, before the use cases exist.
+    /// The audit log. `None` during startup, before the log has been opened.
     audit: Option<Arc<Audit>>,
 }
 
@@ -67,15 +67,18 @@ impl Proposer {
     }
 
     /// Like [`Proposer::propose`], but without the call's idempotency key. Use it in these cases:
-    /// - The request contains a secret. The key includes a hash of the request, which would be stored.
-    /// - The change generates a secret. A retry would get the first attempt's success together with a new secret that
-    ///   was never stored. Without the key, the client gets a conflict instead.
-    /// - One call proposes several changes, which must not be taken for retries of each other.
+    /// - The request contains a secret. The key includes a hash of the request, and that hash would be stored in the
+    ///   log.
+    /// - The change generates a secret. With the key, a retry would be reported as successful, but would return a new
+    ///   secret that was never stored. Without the key, the retry gets a conflict.
+    /// - One call proposes several changes. With the same key, the later ones would be mistaken for retries of the
+    ///   first.
     pub async fn propose_without_key(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
         self.propose_with_key(permit, None, op).await
     }
 
-    /// Proposes a change on the node's own behalf, such as an import, a link or a counter update.
+    /// Proposes a change that is attributed to the node rather than to a caller, such as importing an image or updating
+    /// a counter.
     pub async fn propose_as_node(&self, op: Op) -> Result<Outcome, ServiceError> {
         let change = self.audit.as_ref().map(|audit| audit.begin_node_change(&op));
         let outcome = self.consensus.propose(&PrincipalArn::system(), None, op).await;
@@ -103,8 +106,8 @@ impl Proposer {
         }
     }
 
-    /// Records a forced promotion in the audit log. A promotion is decided locally, so it does not pass through
-    /// `propose`.
+    /// Writes an audit record for a promotion, in which an operator forces a surviving node to take over after a
+    /// disaster. A promotion bypasses Raft, so `propose` cannot audit it.
     pub fn audit_promotion(&self, permit: Permit<'_>, promotion: &Promotion) {
         if let Some(audit) = &self.audit {
             let op = Op::Promote(Box::new(promotion.clone()));
@@ -112,15 +115,17 @@ impl Proposer {
         }
     }
 
-    /// Records that `promotion` has left this node behind, which takes the node out of Raft.
+    /// Records that the cluster has continued without this node, because another node was promoted in a disaster
+    /// recovery. This node then stops taking part in Raft.
     pub async fn left_behind(&self, promotion: &Promotion) {
         if let Err(error) = self.consensus.left_behind(promotion).await {
             tracing::error!(error = causes(&error), "failed to persist that this node was left behind by a promotion");
         }
     }
 
-    /// Waits until this node has applied every change that any node acknowledged before the call. Call it before
-    /// reporting that something does not exist (invariant 13).
+    /// Performs a read barrier: waits until this node has applied every change that any node acknowledged before the
+    /// call. Call it before reporting that something does not exist, because this node may just not have seen it yet
+    /// (invariant 13 in `docs/invariants.md`).
     pub async fn barrier(&self) -> Result<LogIndex, ServiceError> {
         let barrier = self.consensus.read_barrier().await;
         barrier.map_err(|unavailable| ServiceError::Unavailable { retry_after: unavailable.retry_after })

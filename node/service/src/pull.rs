@@ -1,14 +1,16 @@
 //! Serves manifests and blobs, from the cache or by pulling them through from an upstream.
 //!
-//! Invariants:
-//! - A repository serves a blob or manifest only if it has a link to it, or a proof that will become a link (invariant
-//!   6).
+//! Invariants (the numbers refer to `docs/invariants.md`):
+//! - A repository serves a blob or manifest only if the state records that the repository has it (a *link*), or its own
+//!   upstream has just shown that it has it (a *proof*). A proof is then recorded as a link (invariant 6).
 //! - An upstream failure never fails a pull of cached content (invariant 4).
-//! - "Not found" is only reported after a read barrier, and after the upstream has confirmed it (invariant 13).
-//! - A tag moves only from the version that was read before the upstream was contacted (invariant 14).
+//! - "Not found" is only reported after this node has caught up with the leader, and after the upstream has confirmed
+//!   it (invariant 13).
+//! - An import moves a tag only if the tag has not changed since the upstream was contacted (invariant 14).
 //!
-//! [`Pull`] is the entry point. It maps names, falls back to aliases, and leaves the rest to these parts, each of which
-//! owns its caches and uses only parts that are listed after it:
+//! [`Pull`] is the entry point. It maps names to repositories, and falls back to a repository's second name (its
+//! alias). It leaves the rest to the parts below. Each part owns its caches, and uses only parts that are listed after
+//! it:
 //!
 //! - [`ListFetcher`] lists tags and referrers.
 //! - [`ManifestResolver`] resolves tags and digests to manifests.
@@ -73,12 +75,12 @@ use crate::{
     Parts, Permit, RequestedContent, ServiceError, content::blocks::Blocks, limits::Limits, proposer::Proposer,
 };
 
-/// Capacity of each in-memory cache of negative results, proofs and lengths. An evicted entry costs another upstream
-/// request.
+/// Capacity of each in-memory cache of upstream answers, such as "not found" or a blob's length. An evicted entry costs
+/// another upstream request.
 const CACHE_CAPACITY: usize = 16_384;
 
-/// Maximum number of hosts for which mapping warnings are throttled. Each host is logged once per interval, not for
-/// every pull of a fleet.
+/// If pulls for a registry host cannot be mapped to a repository, a warning is logged at most once per interval and
+/// host. This is the maximum number of hosts that are remembered for that purpose.
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -125,22 +127,25 @@ impl Pull {
         self.blobs.link(repository, digest)
     }
 
-    /// Returns whether the blob had to be durable but no copy of it is left.
+    /// Returns whether the blob is lost for good: it was pushed or replicated and so had to be kept, but no node has a
+    /// copy.
     pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         self.blobs.is_unrecoverable(target, digest).await
     }
 
-    /// Waits until recently pulled blobs are linked, so that the next start need not ask the upstream about them again.
-    /// Call this at shutdown, after the tasks were asked to finish and before consensus stops. The wait for links is
-    /// limited to [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// Waits until recently pulled blobs are recorded in the replicated state, so that the next start need not ask the
+    /// upstream about them again. That wait is limited to [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    ///
+    /// Call this at shutdown, after the tasks were asked to finish and before consensus stops.
     pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
         self.manifests.flush().await;
     }
 
-    /// Waits until no other node reads from this node or waits for one of its leases. Call it at shutdown, after the
-    /// tasks were asked to finish. Nodes that are cut off would have to detect the failure first, and then fetch the
-    /// rest of their blob again.
+    /// Waits until no other node depends on this one, either to read a blob or for the result of an upstream request.
+    ///
+    /// Call it at shutdown, after the tasks were asked to finish. Otherwise those nodes would first have to detect that
+    /// this node is gone, and then fetch the rest of their blobs again.
     pub async fn until_free(&self) {
         self.context.transfer.wait_until_idle().await;
     }
@@ -170,7 +175,8 @@ impl Pull {
         self.context.metrics.denied(kind);
     }
 
-    /// Resolves a local repository name to its target, which includes the origin if a cache rule covers the name.
+    /// Returns the [`Target`] for a local repository name. If a cache rule covers the name, the target includes the
+    /// upstream to fetch from.
     pub fn target(&self, name: &Name) -> Target {
         self.context.target(name)
     }
@@ -214,8 +220,8 @@ impl Pull {
         })
     }
 
-    /// Returns the updated target if a pull failed with "not found" while no cache rule covered the repository, and a
-    /// rule covers it by now.
+    /// Returns a new target with which to retry a pull that failed with "not found". This applies only if no cache rule
+    /// covered the repository when the pull began, but one does now.
     pub fn newly_covered_target(&self, target: &Target, absence: &ServiceError) -> Option<Target> {
         let is_absence = matches!(
             absence,
@@ -230,8 +236,9 @@ impl Pull {
     /// Serves a manifest, from the cache or from the upstream.
     ///
     /// # Errors
-    /// `NoManifest` only if every source of the repository confirmed it (invariant 13). Upstream failures and `Limited`
-    /// occur only for manifests that are not cached (invariant 4).
+    /// `NoManifest` only if the up-to-date state lacks the manifest, and so does the repository's upstream, if it has
+    /// one. Upstream failures and `Limited` occur only for manifests that are not cached. These are invariants 13 and 4
+    /// in `docs/invariants.md`.
     pub async fn manifest(
         &self,
         permit: Permit<'_>,
@@ -267,7 +274,8 @@ impl Pull {
     /// pulls: a fetch that has started continues.
     ///
     /// # Errors
-    /// `NoBlob` only if the repository's own upstream confirmed it, or after a read barrier (invariant 13).
+    /// `NoBlob` only if the repository's own upstream confirmed it, or after this node has caught up with the leader
+    /// (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
@@ -301,7 +309,8 @@ impl Pull {
     /// Lists at most `limit` tags after `after`. Tags of archived images are left out, because they cannot be pulled.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`. The upstream's failure or `Limited`, if the repository does not exist here.
+    /// `Refused(NoRepository)`. An upstream failure or `Limited` is returned only if the repository does not exist
+    /// here; otherwise its stored tags are listed.
     pub async fn tag_list(
         &self,
         permit: Permit<'_>,
@@ -315,8 +324,8 @@ impl Pull {
     /// Returns the upstream's referrers of `subject`. The index is empty for a repository that has no upstream.
     ///
     /// # Errors
-    /// The upstream's failure, `Limited` or `Filtered`, if nothing is known about the subject's referrers. An empty index
-    /// would tell the client that the image is not signed.
+    /// If the upstream's list is unavailable and nothing is cached, returns the upstream's failure, `Limited` or
+    /// `Filtered`. Returning an empty index instead would wrongly tell the client that the image is not signed.
     pub async fn referrers(
         &self,
         permit: Permit<'_>,

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - An acknowledged blob is recorded in the state and stored on two nodes (or on one, if there is no other).
-//! - A repository has a blob only through a link. A push creates a link from uploaded bytes, from another link that the
-//!   caller may read, or for a caller who may read everything (`adopt`).
+//! - A repository serves a blob only if it has a *link*, which is a record in the state. A push creates a link in three
+//!   ways: by uploading the bytes, by mounting the blob from a repository that the caller may read, or by adopting a
+//!   stored blob (`adopt`). Adopting requires permission to read everything.
 //! - No part of an upload is visible before its digest has matched.
 //!
 //! An upload belongs to the node where it began. The upload id names that node, so any node can accept a request for
@@ -131,7 +132,7 @@ impl Push {
         self.run_step(permit, repository, upload, UploadStep::Cancel, ByteStream::empty()).await.map(|_| ())
     }
 
-    /// Appends the last bytes, verifies the digest, and links the blob to the repository. Returns the blob's length.
+    /// Appends the last bytes, verifies the digest, and adds the blob to the repository. Returns the blob's length.
     ///
     /// # Errors
     /// [`PushError`]. After [`PushError::Mismatch`] the upload is deleted.

@@ -9,7 +9,7 @@ use crate::{
     Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
-/// All use cases of one node. This type only wires them together.
+/// All services of one node, which the APIs and background jobs call. This type only wires them together.
 pub struct Services {
     pub access: Arc<Access>,
     pub principals: Principals,
@@ -35,7 +35,7 @@ pub struct Services {
     pub audit: Arc<Audit>,
 }
 
-/// Configuration of the use cases.
+/// The configuration of all services.
 #[derive(Clone, Debug, Default)]
 pub struct ServicesConfig {
     pub access: AccessConfig,

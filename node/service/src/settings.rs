@@ -1,5 +1,5 @@
-//! Use cases for the registry's settings: cache rules, creation templates, upstream secrets, registry-wide
-//! configuration and applied stacks.
+//! Services for the registry's settings: cache rules, creation templates, upstream secrets, registry-wide
+//! configuration, and the resource lists (stacks) of `flotilla apply`.
 
 pub(crate) mod configuration;
 pub(crate) mod rules;

@@ -37,7 +37,8 @@ use crate::{
     meta::Counters,
 };
 
-/// A fatal error that stops the node. A `Refusal` is not one: it is a normal reply, the same on every node.
+/// A fatal error that stops the node. A refused operation is not fatal: its `Refusal` is a normal reply, and is the
+/// same on every node.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
     #[error("the state's store failed")]
@@ -57,7 +58,8 @@ pub fn apply(overlay: &mut Overlay<'_>, entry: &[u8]) -> Result<Vec<Reply>, Appl
     apply_at_level(overlay, entry, CLUSTER_VERSION)
 }
 
-/// Like [`apply()`], but behaves as a program that supports only the levels up to `supported_level`.
+/// Like [`apply()`], but behaves like an older program that supports cluster versions (levels) only up to
+/// `supported_level`.
 ///
 /// # Errors
 /// Same as [`apply()`].
@@ -84,8 +86,8 @@ pub fn apply_at_level(overlay: &mut Overlay<'_>, entry: &[u8], supported_level: 
     Ok(replies)
 }
 
-/// Fails if this program does not support `level`. The node must stop rather than refuse the operation, or its state
-/// would diverge from the others'.
+/// Fails, and so stops the node, if this program does not support the cluster version `level`. Merely refusing the
+/// operation would be wrong: newer nodes apply it, so this node's state would diverge from theirs.
 fn check_level(level: u16, supported_level: u16) -> Result<(), ApplyError> {
     if level > supported_level {
         return Err(ApplyError::Unknown(u8::try_from(level).unwrap_or(u8::MAX)));
@@ -99,7 +101,7 @@ struct Applier<'o, 'b> {
     overlay: &'o mut Overlay<'b>,
     meta: Meta,
     counters: Counters,
-    /// The highest level that this program supports.
+    /// The highest cluster version that this program supports.
     supported_level: u16,
 }
 
@@ -154,7 +156,7 @@ impl Applier<'_, '_> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
-            // If it is the only command in its entry, `advance_time` has already applied it.
+            // `advance_time` has already applied this operation, provided that it is the only command in its log entry.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
             Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),

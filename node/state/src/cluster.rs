@@ -23,7 +23,8 @@ pub struct Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterNode {
     pub record: NodeRecord,
-    /// `None` for a founding node that has not announced itself yet.
+    /// The node's addresses, key and weight. `None` for the node that founded the cluster, until it first announces its
+    /// addresses.
     pub member: Option<Member>,
 }
 
@@ -45,7 +46,7 @@ impl Cluster {
         self.nodes.values().filter(|node| !node.record.state.is_gone())
     }
 
-    /// Returns the nodes that count for disaster recovery.
+    /// Returns the active and draining nodes that are marked as disaster recovery nodes.
     pub fn for_recovery(&self) -> impl Iterator<Item = &ClusterNode> {
         self.nodes.values().filter(|node| node.is_for_recovery())
     }
@@ -81,8 +82,8 @@ impl ClusterNode {
         self.record.state == NodeState::Draining
     }
 
-    /// Returns whether the node counts for disaster recovery. A joining node does not, because it has not caught up
-    /// yet.
+    /// Returns whether the node is marked as a disaster recovery node, and is active or draining. A joining node does
+    /// not count, because it has not caught up yet.
     pub fn is_for_recovery(&self) -> bool {
         let takes_part = matches!(self.record.state, NodeState::Active | NodeState::Draining);
         takes_part && self.member.as_ref().is_some_and(|member| member.dr)

@@ -34,7 +34,8 @@ use crate::{
 /// Maximum size of an encoded log entry. On a slow link, a larger append would delay heartbeats and depose the leader.
 pub const COMMAND_LIMIT: ByteLen = ByteLen::kib(64);
 
-/// Maximum size of one part of a staged manifest, so that the part and its header fit into one entry.
+/// Maximum size of one part of a manifest that is split over several log entries. The part and its header must fit into
+/// one entry.
 pub const PART_LIMIT: ByteLen = ByteLen::kib(48);
 
 /// Maximum number of BLAKE3 roots in one operation.
@@ -55,7 +56,7 @@ pub(crate) const COMMAND_VERSION: u8 = 1;
 /// One log entry: commands that the leader batched and stamped with one time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommandBatch {
-    /// The leader's clock, never earlier than state time.
+    /// The leader's clock when it made the batch. It is never earlier than the time already recorded in the state.
     pub at: Timestamp,
     /// The commands, which succeed or fail independently.
     pub commands: Vec<Command>,
@@ -66,16 +67,16 @@ pub struct CommandBatch {
 pub struct Command {
     /// Identifies the operation, so that a retry gets the stored reply instead of being applied again.
     pub id: OpId,
-    /// The proposing process has received the replies to all its operations below this sequence number, so they can be
-    /// deleted.
+    /// The proposing process has received the replies to all its operations below this sequence number. The stored
+    /// copies of those replies can be deleted.
     pub acked_below: u64,
     pub by: PrincipalArn,
     pub idempotency: Option<IdempotencyKey>,
     pub op: Op,
 }
 
-/// Identifies one client call across its retries. Within 15 minutes of state time, a successful call with the same key
-/// gets the same outcome again.
+/// Identifies one client call across its retries. After the call has succeeded, a retry within 15 minutes (by the
+/// state's clock) gets the same outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct IdempotencyKey {
     /// The `amz-sdk-invocation-id` header, at most 64 bytes.
@@ -89,9 +90,10 @@ pub struct IdempotencyKey {
 pub enum Op {
     /// Founds the cluster. This is its first command, and succeeds only once.
     Found(Box<Founding>),
-    /// Advances state time and deletes expired data. Proposed every minute.
+    /// Advances the state's clock and deletes expired data. Proposed every minute.
     Tick,
-    /// Advances state time by more than an hour. Needs the clocks of a majority of the nodes, none of them behind `to`.
+    /// Advances the state's clock by more than an hour. `clocks` must come from a majority of the nodes, and none of
+    /// them may be behind `to`.
     AdvanceTime {
         to: Timestamp,
         clocks: Vec<(NodeId, Timestamp)>,
@@ -139,8 +141,8 @@ pub enum Op {
         remove: Vec<String>,
     },
 
-    /// Stages one part, of at most [`PART_LIMIT`], of a manifest that is too large for one entry. Parts expire after 10
-    /// minutes of state time.
+    /// Stores one part of a manifest that is too large for one log entry, for a later operation to assemble. A part has
+    /// at most [`PART_LIMIT`] bytes, and expires after 10 minutes.
     PutManifestPart {
         digest: Digest,
         index: u16,
@@ -202,7 +204,7 @@ pub enum Op {
     RevokeJoinToken {
         id: String,
     },
-    /// Uses a token that needs an operator's approval, and records the pending request.
+    /// Records a node's request to join, for an operator to approve. This consumes one use of the node's join token.
     RequestJoin(Box<JoinRequest>),
     RefuseJoin {
         spki: [u8; 32],
@@ -221,7 +223,7 @@ pub enum Op {
         serial: u64,
         not_after: Timestamp,
     },
-    /// Updates a node's addresses and supported level when it starts.
+    /// Updates a node's addresses and the highest cluster version that it supports. Sent when the node starts.
     Announce {
         node: NodeId,
         peer_addresses: Vec<String>,
@@ -240,7 +242,7 @@ pub enum Op {
         node: NodeId,
         weight: u32,
     },
-    /// Reports that a node stores every blob that it owns in this ring epoch.
+    /// Reports that a node has all the blobs that version `epoch` of the hash ring assigns to it.
     Placed {
         node: NodeId,
         epoch: u64,
@@ -250,29 +252,30 @@ pub enum Op {
         set: BTreeSet<NodeId>,
         base_version: u64,
     },
-    /// Records the BLAKE3 roots of up to [`MAX_ROOTS`] complete blobs. A blob's first root is final, and a different
-    /// one is refused.
+    /// Records the BLAKE3 root hashes of up to [`MAX_ROOTS`] complete blobs. The first hash recorded for a blob is
+    /// final, and a different one is refused.
     RecordRoots(Vec<(Digest, [u8; 32])>),
-    /// Records that all owners of these blobs have them, so that their temporary copies are no longer needed. At most
-    /// [`MAX_BLOBS`].
+    /// Records that these blobs have reached all the nodes that must keep them, so that their temporary copies are no
+    /// longer needed. Takes at most [`MAX_BLOBS`] blobs.
     PlaceBlobs(Vec<Digest>),
-    /// Marks unreferenced blobs for deletion from every disk. Each of the at most [`MAX_BLOBS`] blobs is checked
-    /// separately.
+    /// Marks up to [`MAX_BLOBS`] unreferenced blobs for deletion from every disk. A blob that does not qualify is
+    /// skipped.
     Condemn(Vec<Digest>),
-    /// Deletes the records of condemned blobs and of unreferenced cached ones. Each of the at most [`MAX_BLOBS`] blobs
-    /// is checked separately.
+    /// Deletes the records of up to [`MAX_BLOBS`] unreferenced blobs that are either marked for deletion or only
+    /// cached. A blob that does not qualify is skipped.
     ForgetCached(Vec<Digest>),
 
     // The following operations need cluster version 4.
-    /// Imports an image under a tag that did not exist, if [`crate::Tables::deletions`] still returns
-    /// `expect_deletions`.
+    /// Imports an image under a new tag. Refused if the tag's deletion counter ([`crate::Tables::deletions`]) is no
+    /// longer `expect_deletions`, so that a tag that was deleted in the meantime does not come back.
     ImportNewTag {
         import: Box<ImportImage>,
         expect_deletions: u64,
     },
 
     // The following operations need cluster version 5.
-    /// Stores a document, if it still has `expect_revision`. Revision 0 creates a new document.
+    /// Stores a document (a small record such as a user or a policy), if it still has `expect_revision`. Revision 0
+    /// creates a new document.
     PutDocument {
         expect_revision: u64,
         document: Box<Document>,
@@ -308,17 +311,19 @@ pub enum Op {
     PushImage(Box<PushImage>),
     /// Records up to [`MAX_EVENTS`] events that no other operation emits, such as upstream failures.
     RecordEvents(Vec<EventKind>),
-    /// Advances an event rule's position: every event numbered under `below` was delivered or given up on.
+    /// Advances an event rule's delivery position. Every event with a number less than `below` has been delivered or
+    /// abandoned.
     DeliverEvents {
         rule: String,
         below: u64,
     },
     /// Records the last use of up to [`MAX_KEY_USES`] access keys. Each node proposes this at most once a minute.
     RecordKeyUses(Vec<(String, KeyUse)>),
-    /// Removes up to [`MAX_BLOBS`] links to blobs that no image refers to.
+    /// Removes up to [`MAX_BLOBS`] blobs from their repositories, unless an image refers to them.
     UnlinkBlobs {
         links: Vec<(Name, Digest)>,
-        /// Links younger than this are kept, because their manifest may still arrive.
+        /// A blob that was linked to the repository more recently than this is kept, because its manifest may still
+        /// arrive.
         older_than: Duration,
     },
     /// Records a region's progress on up to [`crate::MAX_REPLICATIONS`] queued images. Each report is checked
@@ -331,7 +336,8 @@ pub enum Op {
         number: u64,
     },
     ExtendBackfill(Box<BackfillPage>),
-    /// Starts a new epoch with one node. Never proposed: the promoted node writes it directly into its own log.
+    /// Starts a new cluster epoch in which one node continues alone, for disaster recovery. This is never proposed:
+    /// that node writes it directly into its own log.
     Promote(Box<Promotion>),
     /// Restores a deleted image. The outcome lists it and the children that were restored with it.
     RestoreImage {
@@ -344,8 +350,8 @@ pub enum Op {
     ReplicateListed(Box<ListedImages>),
 
     // The following operations need cluster version 6.
-    /// Deletes a tag like [`Op::DeleteImages`], except that an image which an index refers to can lose its last tag,
-    /// and is kept.
+    /// Deletes a tag like [`Op::DeleteImages`], with one difference. If an index refers to the image, even its last tag
+    /// can be deleted, and the image stays without tags.
     DeleteTag {
         repository: Name,
         tag: Tag,
@@ -414,7 +420,8 @@ pub enum Outcome {
     ImagesDeleted(Vec<ImageDeletion>),
     Secret(Box<Secret>),
     Robot(Box<Robot>),
-    /// The node as recorded. Its id differs from the proposed one if its key pair had already joined.
+    /// The node as it was recorded. If a node with the same key pair had already joined, this is that node, and its id
+    /// may differ from the proposed one.
     Joined(Box<ClusterNode>),
     /// The digests of the blobs or images that the operation affected, in request order.
     Blobs(Vec<Digest>),

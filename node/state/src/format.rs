@@ -18,8 +18,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::WaitingImage;
 
-/// The applied index, the state hash and the record of `consensus`. Local to each node, and therefore not covered by
-/// the state hash.
+/// The applied log index, the state hash, and a record that the `consensus` crate stores for itself. These are local to
+/// each node, so the state hash does not cover them.
 pub const BOOKKEEPING: Table = Table(0);
 /// Single rows under fixed keys: `meta`, `counters`, `promotion` and `events`.
 pub(crate) const META: Table = Table(1);
@@ -41,7 +41,7 @@ pub(crate) const IMAGES: Table = Table(8);
 pub(crate) const MANIFESTS: Table = Table(9);
 /// digest → version byte, then the manifest verbatim
 pub(crate) const MANIFEST_BYTES: Table = Table(10);
-/// digest, index → `StagedPart`
+/// manifest's digest, part number → `StagedPart`
 pub(crate) const STAGED_PARTS: Table = Table(11);
 /// digest → `BlobRecord`
 pub(crate) const BLOBS: Table = Table(12);
@@ -69,7 +69,7 @@ pub(crate) const RULE_OPTIONS: Table = Table(22);
 pub(crate) const SECRETS: Table = Table(23);
 /// name → `Robot`
 pub(crate) const ROBOTS: Table = Table(24);
-/// name → nothing
+/// name → nothing. A row hides the repository from anonymous callers.
 pub(crate) const PRIVATE_REPOSITORIES: Table = Table(25);
 /// id → `Authority`
 pub(crate) const AUTHORITIES: Table = Table(26);
@@ -79,7 +79,7 @@ pub(crate) const JOIN_TOKENS: Table = Table(27);
 pub(crate) const JOIN_REQUESTS: Table = Table(28);
 /// node → `Member`
 pub(crate) const MEMBERS: Table = Table(29);
-/// ring epoch → the nodes with a share in it. Empty until the ring first changes.
+/// ring epoch (a version of the hash ring) → the nodes with a share in that ring. Empty until the ring first changes.
 pub(crate) const RINGS: Table = Table(30);
 /// A single row under the key `voters`.
 pub(crate) const VOTERS: Table = Table(31);
@@ -88,7 +88,7 @@ pub(crate) const BLOB_ROOTS: Table = Table(32);
 /// first two bytes of BLAKE3 of name and tag → number of deleted tags with that hash
 pub(crate) const DELETIONS: Table = Table(33);
 
-/// number of the family, name → `DocumentRecord`
+/// document's family (its kind, as a number), name → `DocumentRecord`
 pub(crate) const DOCUMENTS: Table = Table(34);
 /// number → `Event`
 pub(crate) const EVENTS: Table = Table(35);
@@ -108,7 +108,7 @@ pub(crate) const REPLICATIONS: Table = Table(41);
 pub(crate) const REPLICATION_QUEUE: Table = Table(42);
 /// number → `Backfill`
 pub(crate) const BACKFILLS: Table = Table(43);
-/// number, name, digest → `Option<ReplicationFailure>`
+/// backfill's number, name, digest → `Option<ReplicationFailure>`
 pub(crate) const BACKFILL_RESULTS: Table = Table(44);
 /// name, digest → `DeletedImage`
 pub(crate) const DELETED_IMAGES: Table = Table(45);
@@ -116,7 +116,8 @@ pub(crate) const DELETED_IMAGES: Table = Table(45);
 pub(crate) const DELETED_MANIFESTS: Table = Table(46);
 /// time, name, digest → nothing. Indexes [`DELETED_IMAGES`] by deletion time.
 pub(crate) const DELETED_BY_TIME: Table = Table(47);
-/// digest, host → nothing. An upstream that the operator added has delivered this blob's bytes.
+/// digest, host → nothing. A row means that this upstream host has sent the blob's bytes. Built-in hosts are not
+/// recorded.
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);
@@ -238,8 +239,8 @@ pub(crate) fn tag_key(name: &Name, tag: &Tag) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], tag.as_str().as_bytes()].concat()
 }
 
-/// Returns the key of a tag's deletion counter. Tags share counters to bound the number of rows. A collision only makes
-/// an import retry.
+/// Returns the key of a tag's deletion counter. The key is a short hash, so tags share counters and the number of rows
+/// is bounded. Sharing is harmless: at worst, deleting one tag makes the import of another retry.
 pub(crate) fn deletions_key(name: &Name, tag: &Tag) -> Vec<u8> {
     let hash = blake3::hash(&tag_key(name, tag));
     hash.as_bytes()[..2].to_vec()

@@ -10,12 +10,12 @@ use crate::{BlobRecord, Meta, format::*};
 pub enum BackupRow {
     Meta(Meta),
     Settings(Settings),
-    /// An image record: a manifest's membership in a repository.
+    /// The record that a repository contains an image.
     Image,
     /// A manifest's digest and exact bytes.
     Manifest(Digest, Bytes),
     Blob(Digest, BlobRecord),
-    /// A link from a repository to a blob.
+    /// The record that a repository contains a blob.
     Link(Name, Digest),
     /// Any other row.
     Other,

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// node.
 pub const CLUSTER_VERSION: u16 = 7;
 
-/// The state's own metadata. Versions are counters rather than log indexes, because a promotion or a restore disturbs
-/// log indexes.
+/// The state's own metadata. Versions come from counters instead of log indexes, because log indexes can repeat after a
+/// disaster recovery or a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// `None` until the cluster is founded.
@@ -27,8 +27,8 @@ impl Meta {
         self.cluster_version >= 4
     }
 
-    /// Whether all nodes accept only a final 2xx as proof of a blob, and record which operator-added hosts have
-    /// delivered it.
+    /// Whether all nodes use the strict check that an upstream has a blob: only a final 2xx response counts, not a
+    /// redirect. Nodes then also record which hosts have sent each blob, except for built-in hosts.
     pub fn has_strict_proofs(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -73,7 +73,8 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether every node can read upload ids that contain their repository's incarnation.
+    /// Whether upload ids are bound to their repository's incarnation, which changes when the repository is deleted and
+    /// created again. Nodes below cluster version 6 cannot read such ids.
     pub fn binds_uploads(&self) -> bool {
         self.cluster_version >= 6
     }

@@ -8,16 +8,19 @@ use crate::Op;
 /// How consensus must treat an operation. [`Op::properties`] has one row for each operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpProperties {
-    /// Returns the cluster version that introduced the operation. It must not be proposed below that version, because
-    /// some nodes may not know it.
+    /// The cluster version that introduced the operation. The operation must not be proposed below that version,
+    /// because some nodes may not know it.
     pub level: u16,
-    /// Returns whether the proposer waits until every reachable node has applied the operation. This is needed for
-    /// operations that revoke or replace something, so that no node allows it after the call has returned (invariant
-    /// 10). Additions need no wait, because a node asks the leader before it reports that something is missing.
+    /// Whether the proposer waits until every reachable node has applied the operation.
+    ///
+    /// Operations that revoke or replace something need this, so that none of those nodes still uses the old value
+    /// after the call has returned (invariant 10 in `docs/invariants.md`). Additions need no wait, because a node asks
+    /// the leader before it reports that something is missing.
     pub waits_for_all_nodes: bool,
-    /// Returns whether a client relies on the operation surviving the loss of its region. Such an operation is
-    /// acknowledged only as the disaster recovery settings allow (`docs/protocols.md#losing-the-majority`). The other
-    /// operations are housekeeping that nodes would repeat, or concern nodes that are unreachable.
+    /// Whether a client relies on the operation surviving the loss of a region. If so, the disaster recovery settings
+    /// decide when it may be acknowledged (`docs/protocols.md#losing-the-majority`).
+    ///
+    /// This is `false` for housekeeping that nodes would simply repeat, and for operations about unreachable nodes.
     pub must_survive_region_loss: bool,
 }
 
@@ -52,7 +55,8 @@ impl Op {
             Self::DeleteRepository { .. } => (1, true, true),
             Self::PutMutability { .. } => (1, true, true),
             Self::PutScanOnPush { .. } => (1, false, true),
-            // Policy conditions can depend on resource tags.
+            // Wait for all nodes, because policy conditions can depend on resource tags, so changing a tag can revoke
+            // access.
             Self::TagRepository { .. } => (1, true, true),
             Self::PutManifestPart { .. } => (1, false, false),
             Self::ImportImage(import) => (1, import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0), false),
@@ -70,7 +74,8 @@ impl Op {
             Self::RetireAuthority { .. } => (3, true, true),
             Self::PutJoinToken(_) => (3, false, true),
             Self::RevokeJoinToken { .. } => (3, true, true),
-            // Joins also change how many nodes of a region must be reachable.
+            // Joins must survive the loss of a region too, because they change how many nodes of a region must be
+            // reachable.
             Self::RequestJoin(_) => (3, false, true),
             Self::RefuseJoin { .. } => (3, false, true),
             Self::Join(_) => (3, false, true),
@@ -95,7 +100,8 @@ impl Op {
             Self::ArchiveImage { .. } => (5, true, true),
             Self::CreateRepositoryOnPush { .. } => (5, false, true),
             Self::PushBlob(_) => (5, false, true),
-            // A new tag would need no wait, but whether a push moves an existing tag is only known once it is applied.
+            // Wait for all nodes whenever there is a tag. Only moving an existing tag needs the wait, but whether the
+            // tag exists is not known until the push is applied.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
             Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
             Self::RecordEvents(_) => (5, false, false),

@@ -17,8 +17,8 @@ use crate::{
     },
 };
 
-/// Buffered writes over an unchanging base store. Commands read their own writes through it, and the result is
-/// committed as one batch together with the record of `consensus`.
+/// Buffered writes on top of a store that does not change meanwhile. Commands read through the overlay, so they see
+/// their own writes. At the end, all writes are committed as one batch.
 pub struct Overlay<'a> {
     base: &'a dyn Rows,
     batch: Batch,
@@ -34,14 +34,16 @@ pub struct Changes {
     pub settings: bool,
     /// Whether nodes, rings, desired voters or authorities changed.
     pub cluster: bool,
-    /// Whether a document of a watched family changed (see [`flotilla_registry::document::Family::is_watched`]).
+    /// Whether a document changed that is kept in memory for deciding requests, such as a policy (see
+    /// [`flotilla_registry::document::Family::is_watched`]).
     pub documents: bool,
     /// Whether any repository record changed, which includes its policy.
     pub repositories: bool,
     pub events: bool,
     /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
-    /// Blobs that may need new copies: they were pushed, linked for the first time, or given another home region.
+    /// Blobs that may need new copies. They were pushed, were linked to their first repository, or must now be kept in
+    /// another region.
     pub blobs: Vec<Digest>,
 }
 
@@ -55,9 +57,9 @@ impl<'a> Overlay<'a> {
         Ok(Self { base, batch: Batch::default(), changes: Changes::default(), hash })
     }
 
-    /// Returns the batch to commit, including the `applied` index, together with the changed parts of the view and the
-    /// new state hash. `extra` is a record that `consensus` stores in the same batch (its membership); see
-    /// [`crate::Tables::consensus_record`].
+    /// Returns the batch to commit, the parts of the state that changed, and the new state hash. The batch also stores
+    /// the `applied` index and `extra`, in which the `consensus` crate keeps its Raft membership (see
+    /// [`crate::Tables::consensus_record`]).
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
         let Self { mut batch, changes, hash, .. } = self;
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));

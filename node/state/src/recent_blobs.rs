@@ -1,5 +1,5 @@
-//! The blobs that recent log entries pushed, linked or made durable, so that repair can find them without scanning all
-//! records. Kept in memory only; not part of the replicated state.
+//! The blobs that may need new copies because of recent log entries, such as pushes. The repair job reads this list
+//! instead of scanning all blob records. It is kept in memory only, and is not part of the replicated state.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -13,7 +13,7 @@ const MAX_DIGESTS: usize = 16_384;
 
 #[derive(Clone)]
 pub struct RecentBlobs {
-    /// The batches cover every entry after this index.
+    /// `batches` has the blobs of every log entry after this index. Those of earlier entries are unknown.
     complete_after: LogIndex,
     /// Each batch's last log index and its blobs, oldest first.
     batches: VecDeque<(LogIndex, Arc<[Digest]>)>,

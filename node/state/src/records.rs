@@ -26,15 +26,17 @@ pub struct ManifestRecord {
     pub references: u64,
 }
 
-/// Minimum state time for which a blob must be unreferenced before `apply` lets it be collected. The proposer waits
-/// longer, as configured. This minimum catches a reference that came and went between the proposer's read and the
-/// commit, because no proposal takes this long.
+/// How long a blob must have been unreferenced before `apply` lets it be garbage collected.
+///
+/// The proposing node waits for the longer, configured grace period. But a reference may be added and removed again
+/// between that node's read and the commit. This minimum catches that case, because no proposal takes this long.
 pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 
 /// A blob's metadata: size, reference counts and placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRecord {
-    /// `None` until the blob is linked. A size in a manifest is only a claim, and is not recorded.
+    /// The blob's size; `None` until the blob is linked to a repository. A size in a manifest is only a claim, and is
+    /// not recorded.
     pub size: Option<ByteLen>,
     /// Number of repositories linked to the blob, plus the restorable deleted images that need it.
     pub links: u64,
@@ -50,14 +52,15 @@ pub struct BlobRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// Evictable content. Its locations are not recorded; nodes are asked instead.
+    /// The blob is only cached, and may be evicted. Its locations are not recorded, so a reader asks the nodes instead.
     Cached,
-    /// The nodes that had the blob when it was acknowledged. Tracked until its owners have it.
+    /// The nodes that had the blob when it was acknowledged. They are tracked until the blob has reached the nodes that
+    /// must keep it (its owners).
     Copies(Vec<NodeId>),
     Placed,
 }
 
-/// A blob's membership in a repository.
+/// The record that a repository contains a blob. Without it, the repository does not serve the blob.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRecord {
     pub size: ByteLen,
@@ -89,18 +92,21 @@ pub struct EventRange {
     pub next: u64,
 }
 
-/// A part of a manifest that is waiting to be imported.
+/// One part of a manifest that is too large for one log entry. It is stored until a later operation assembles the
+/// manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StagedPart {
     pub(crate) arrived_at: Timestamp,
     pub(crate) bytes: Bytes,
 }
 
-/// Deduplication state for the latest process of a node that has proposed operations.
+/// The state used to detect retried operations from one node. It covers only the latest run of the node's process that
+/// proposed anything.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProposerSession {
     pub(crate) boot: BootId,
-    /// Operations with a lower sequence number were acknowledged or forgotten, and are refused as stale.
+    /// Operations with a lower sequence number are refused as stale. Their replies have been deleted, so a retry could
+    /// not be recognised.
     pub(crate) floor: u64,
     /// Number of stored replies.
     pub(crate) kept: u64,
@@ -134,8 +140,8 @@ impl BlobRecord {
         self.links > 0 || self.cached_references > 0 || self.pushed_references > 0
     }
 
-    /// Returns whether the blob must be kept, because a push or replication of it was ever acknowledged. Other blobs
-    /// can be fetched from their upstream again.
+    /// Returns whether the blob must be kept permanently. That is the case once a push or a replication of it has been
+    /// acknowledged. Any other blob can be fetched from its upstream again.
     pub fn is_durable(&self) -> bool {
         self.pushed_references > 0 || !self.homes.is_empty() || self.placement != Placement::Cached
     }

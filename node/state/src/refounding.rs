@@ -24,8 +24,8 @@ pub struct Refounding {
     pub cluster: ClusterId,
     /// The new cluster's only node, which owns all content.
     pub node: NodeRecord,
-    /// A new root access key, given if the old cluster's keys are lost. Everything encrypted with those keys is then
-    /// dropped.
+    /// A new root access key. It is set only if the old cluster's encryption keys are lost, in which case everything
+    /// that they encrypted is dropped.
     pub root_key: Option<AccessKey>,
 }
 
@@ -40,7 +40,8 @@ impl Refounding {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS => None,
             ACCESS_KEYS | KEY_USES if keys_are_lost => None,
-            // The first node that needs an HTTP authority creates a new one.
+            // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. The first
+            // node that needs one creates a new one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
             SECRETS if keys_are_lost => {
                 let secret: Secret = decode_row(table, &row)?;
@@ -51,7 +52,7 @@ impl Refounding {
                 let (cluster, cluster_epoch) = (Some(self.cluster), Epoch(1));
                 Some(encode_row(&Meta { cluster, cluster_epoch, ring_epoch: 1, ..meta }))
             }
-            // The promotion record refers to nodes of the old cluster.
+            // Drop the record of the last disaster recovery promotion, because it refers to nodes of the old cluster.
             META if key == KEY_PROMOTION => None,
             SETTINGS => {
                 let settings: Settings = decode_row(table, &row)?;
@@ -62,7 +63,8 @@ impl Refounding {
         })
     }
 
-    /// Reassigns a blob's home regions and temporary copies to the new node, because the old nodes are gone.
+    /// Updates a blob's record for the new cluster. The new node's region replaces the regions that had to keep the
+    /// blob, and the new node replaces the nodes that had temporary copies.
     fn blob(&self, record: BlobRecord) -> BlobRecord {
         let homes = if record.homes.is_empty() { Vec::new() } else { vec![self.node.region.clone()] };
         let placement = match record.placement {
@@ -72,11 +74,11 @@ impl Refounding {
         BlobRecord { homes, placement, ..record }
     }
 
-    /// Writes the new node, the new root key and the bookkeeping rows. `record` is the record of `consensus`. Blocks
-    /// while it hashes every row of `store`.
+    /// Writes the new node, the new root key and the bookkeeping rows. `record` is stored for the `consensus` crate to
+    /// read. Does blocking I/O, and hashes every row of `store`.
     ///
     /// # Errors
-    /// Fails if the store does.
+    /// Fails if the store cannot be read or written.
     pub fn finish(&self, store: &dyn Store, applied: LogIndex, record: &[u8]) -> Result<(), StoreError> {
         let mut batch = Batch::default();
         batch.put(NODES, node_key(self.node.id), encode_row(&self.node));

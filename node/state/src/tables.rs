@@ -34,7 +34,8 @@ const WALK_ROWS: usize = 64;
 /// Rows read per page when hashing. Small, because rows can be 4 MiB manifests.
 const HASHED_ROWS: usize = 64;
 
-/// Typed queries over any source of rows: the store, an overlay during `apply`, or a frozen store for a snapshot.
+/// Typed queries over any source of rows: the store, the pending writes during `apply`, or a point-in-time copy of the
+/// store for a snapshot.
 ///
 /// Listings are paged: they return at most `limit` rows (and never more than 1,001) after a given key, in key order.
 #[derive(Clone, Copy)]
@@ -54,7 +55,7 @@ impl<'a> Tables<'a> {
         self.row(BOOKKEEPING, KEY_APPLIED)
     }
 
-    /// Returns the record that `consensus` last stored with a batch.
+    /// Returns the opaque record that the `consensus` crate last stored with a batch. It holds the Raft membership.
     pub fn consensus_record(&self) -> Result<Option<Bytes>, StoreError> {
         let row = self.0.get(BOOKKEEPING, KEY_CONSENSUS)?;
         row.map(|row| decode_verbatim(BOOKKEEPING, &row)).transpose()
@@ -159,8 +160,9 @@ impl<'a> Tables<'a> {
         self.row(TAGS, &tag_key(repository, tag))
     }
 
-    /// Returns the deletion counter that this tag shares with others. It survives the deletion of the repository. While
-    /// it is unchanged, the tag cannot have been created and deleted again.
+    /// Returns the tag's deletion counter, which grows whenever the tag is deleted. If two reads give the same value,
+    /// the tag was not deleted in between. Several tags share one counter, and it survives the deletion of the
+    /// repository.
     pub fn deletions(&self, repository: &Name, tag: &Tag) -> Result<u64, StoreError> {
         Ok(self.row(DELETIONS, &deletions_key(repository, tag))?.unwrap_or_default())
     }
@@ -263,7 +265,8 @@ impl<'a> Tables<'a> {
     }
 
     /// Returns the rows whose keys begin with `prefix`, starting after the key `prefix` + `after`. The prefix is
-    /// stripped from the returned keys. Returns fewer than `limit` (capped at [`MAX_LISTED_ROWS`]) only at the end.
+    /// stripped from the returned keys. `limit` is capped at [`MAX_LISTED_ROWS`], and a shorter result means that there
+    /// are no more rows.
     pub(crate) fn scan_prefix(
         &self,
         table: Table,

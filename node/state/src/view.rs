@@ -28,7 +28,7 @@ pub struct View {
     pub settings: Arc<Settings>,
     /// Nodes and rings. The same `Arc` is reused until one of them changes.
     pub cluster: Arc<Cluster>,
-    /// The documents that decisions about requests depend on.
+    /// The documents (small records such as users and policies) that are needed to decide on requests.
     pub documents: Arc<Documents>,
     /// The log index at which a repository was last created, changed or deleted. Repository data read at or after it is
     /// still current.
@@ -107,7 +107,8 @@ impl View {
         Ok(next)
     }
 
-    /// Returns the epoch and applied index of this view. [`Tables`] may be ahead of it.
+    /// Returns the cluster epoch and the applied log index of this view. Queries through [`Tables`] may already see
+    /// later entries.
     pub fn seen(&self) -> AppliedPosition {
         AppliedPosition { epoch: self.meta.cluster_epoch, index: self.applied }
     }

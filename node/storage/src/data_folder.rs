@@ -68,7 +68,7 @@ pub struct DataFolder {
 }
 
 impl DataFolder {
-    /// Locks the data folder, creating it if necessary. Blocks.
+    /// Locks the data folder, creating it if necessary. Does blocking I/O.
     ///
     /// # Errors
     /// Any [`FolderError`]. Nothing is changed if another process holds the lock.
@@ -81,7 +81,7 @@ impl DataFolder {
     }
 
     /// Locks a folder for a restore. The folder must be empty or hold an unfinished restore. No node can use it until
-    /// [`DataFolder::finish_restore`] is called. Blocks.
+    /// [`DataFolder::finish_restore`] is called. Does blocking I/O.
     ///
     /// # Errors
     /// Any [`FolderError`], in particular [`FolderError::NotEmpty`].
@@ -108,7 +108,7 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// Durably removes the `restoring` marker, so that a node can start on the folder. Blocks.
+    /// Durably removes the `restoring` marker, so that a node can start on the folder. Does blocking I/O.
     ///
     /// # Errors
     /// [`FolderError::Io`].
@@ -202,7 +202,7 @@ fn write_record(host: &Host, path: &Path, record: &NodeFile) -> Result<(), Folde
     write_file(&*host.disk, &path, &bytes).map_err(|source| FolderError::Io { operation: "write", path, source })
 }
 
-/// Atomically and durably replaces a file that only its owner can read. Blocks.
+/// Atomically and durably replaces a file that only its owner can read. Does blocking I/O.
 ///
 /// # Errors
 /// [`FolderError::Io`].

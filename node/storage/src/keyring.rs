@@ -37,8 +37,8 @@ use wrap::WrappedKeyring;
 
 /// The file format that holds only the keys. The newest key is the active one.
 const FILE_VERSION: u8 = 1;
-/// The file format that also names the active key. It is written only while a newer key is being distributed, so that
-/// older releases can read the file again afterwards.
+/// The file format that also names the active key. It is written only during a key rotation, while the newest key is
+/// not active yet. Afterwards the file returns to the first format, which older releases can read.
 const ROTATING_FILE_VERSION: u8 = 2;
 /// The file format that wraps one of the other two, encrypted with a passphrase.
 const WRAPPED_FILE_VERSION: u8 = 3;
@@ -51,8 +51,9 @@ const FILE_LIMIT: ByteLen = ByteLen::kib(64);
 const DERIVATION: &str = "flotilla 2026-11 keyring: key of a purpose";
 /// The permission bits for group and others.
 const GROUP_OTHER_BITS: u32 = 0o077;
-/// Maximum increment from one key id to the next. Increments are random, so that ids are unlikely to collide when two
-/// nodes generate a key at once, or a key is lost with the only node that had it.
+/// Maximum increment from one key id to the next. Increments are random, so that two keys are unlikely to get the same
+/// id. That could otherwise happen when two nodes generate a key at once, or when a key is lost with the only node that
+/// had it.
 const MAX_ID_STEP: u32 = 1 << 16;
 /// How far the id of an added key may exceed the newest local id. This prevents a node from exhausting the id space.
 const MAX_ID_AHEAD: u32 = 64 * MAX_ID_STEP;
@@ -138,7 +139,7 @@ impl Keyring {
     }
 
     /// Loads or creates the keyring in the folder `dir`, and merges another node's keys into it. Existing keys are
-    /// kept, so that an enrolment can be repeated.
+    /// kept, so that an attempt to join the cluster can be repeated.
     ///
     /// # Errors
     /// Same as [`Keyring::open_or_create`]. Fails with [`KeyringError::ConflictingKey`] for the keys of another
@@ -247,8 +248,7 @@ impl Keyring {
     }
 
     /// Catches up with the keyring of another node, which the caller must trust. Keys newer than the local active key
-    /// are added. An older key is kept only if both nodes still have it, whichever of them is behind. Blocks until the
-    /// change is durable.
+    /// are added. An old key is dropped if either node has already dropped it. Blocks until the change is durable.
     ///
     /// # Errors
     /// [`KeyringError::NoKey`] or [`KeyringError::Io`].

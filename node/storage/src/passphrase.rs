@@ -4,8 +4,8 @@ use flotilla_base::{Secret, text};
 
 /// A passphrase, with the legacy forms that existing keys may be encrypted with.
 ///
-/// Earlier versions used the raw bytes of the file, including a byte order mark and carriage returns. Keyrings and
-/// backups that they wrote must open with that file, and also with a clean copy of it.
+/// A legacy form is the passphrase file's raw bytes, including any byte order mark and carriage returns. Keyrings and
+/// backups encrypted in that way must open with the original file, and also with a copy that lacks those bytes.
 #[derive(Debug)]
 pub struct Passphrase {
     /// The form that new keys are encrypted with.

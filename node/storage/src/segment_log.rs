@@ -95,13 +95,13 @@ pub struct SegmentLog {
     dir: PathBuf,
     config: SegmentLogConfig,
     slots: Slots,
-    /// The segments, contiguous and in order. Only the last can be empty, after a failed append.
+    /// The segments, contiguous and in order. Only the last one can be empty, which happens after a failed append.
     segments: VecDeque<Segment>,
     poisoned: bool,
 }
 
 impl SegmentLog {
-    /// Opens or creates the log in `dir`, and discards a torn append.
+    /// Opens or creates the log in `dir`. Discards an append that a crash left incomplete.
     ///
     /// # Errors
     /// [`LogError::Corrupt`] if acknowledged data is damaged.
@@ -125,8 +125,8 @@ impl SegmentLog {
                 let reason = "the next segment is not contiguous with this one";
                 return Err(LogError::Corrupt { path: path.clone(), offset: segment.len_bytes(), reason });
             }
-            // The last segment can be entirely purged if a snapshot was ahead of the log, or empty if its first append
-            // was interrupted.
+            // Even the last segment can be obsolete. It is entirely purged if a snapshot was ahead of the log, and
+            // empty if its first append was interrupted.
             if segment.is_empty()
                 || purge_point.is_some_and(|purge_point| segment.next().0 <= purge_point.0.saturating_add(1))
             {
@@ -145,7 +145,8 @@ impl SegmentLog {
     /// Appends entries, whose indexes must be contiguous and follow the last entry. They are durable on return.
     ///
     /// # Errors
-    /// [`LogError::Gap`] and [`LogError::TooLong`] leave the log unchanged. Any other error poisons it.
+    /// [`LogError::Gap`] and [`LogError::TooLong`] leave the log unchanged. After any other error, the log refuses
+    /// writes until it is reopened.
     pub fn append(&mut self, entries: &[(LogIndex, Bytes)]) -> Result<(), LogError> {
         let Some((start, _)) = entries.first() else { return Ok(()) };
         self.writable()?;
@@ -175,7 +176,7 @@ impl SegmentLog {
     /// Removes the entries from index `from` onwards. The removal is durable on return.
     ///
     /// # Errors
-    /// Any error poisons the log.
+    /// After any error, the log refuses writes until it is reopened.
     pub fn truncate(&mut self, from: LogIndex) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.truncate_segments(from);
@@ -198,7 +199,7 @@ impl SegmentLog {
     /// last index when a snapshot replaces the entire log.
     ///
     /// # Errors
-    /// Any error poisons the log.
+    /// After any error, the log refuses writes until it is reopened.
     pub fn purge(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.purge_segments(upto, purged);
@@ -253,11 +254,11 @@ impl SegmentLog {
         Ok(entries)
     }
 
-    /// Replaces a slot's value, durably. Saving [`Slot::Purged`] does not change the purge point set by
-    /// [`SegmentLog::purge`].
+    /// Durably replaces one of the small values stored beside the log. Saving [`Slot::Purged`] does not change which
+    /// entries count as purged: only [`SegmentLog::purge`] does.
     ///
     /// # Errors
-    /// Any error poisons the log.
+    /// After any error, the log refuses writes until it is reopened.
     pub fn save(&mut self, slot: Slot, value: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.slots.save(&*self.disk, slot, value);

@@ -1,8 +1,8 @@
 //! Implements `base::store` on sled 0.34, for state that can be rebuilt.
 //!
 //! This module works around these limitations of sled:
-//! - sled has no snapshot reads, and a scan can see half a batch. Reads and writes therefore share one `RwLock`, and a
-//!   frozen view saves the old value of each key that is overwritten while the view exists (`frozen`).
+//! - sled has no snapshot reads, and a scan can see half a batch. Reads and writes therefore share one `RwLock`. While
+//!   a snapshot (a *frozen view*) exists, each write first saves the values that it overwrites (`frozen`).
 //! - sled's `flush` uses `sync_file_range`, which does not flush a volatile disk cache. [`Sled::make_durable`] adds an
 //!   `fdatasync` on a separate descriptor.
 //! - Values above 128 KiB go to files that are never reclaimed, so values are split at 16 KiB (`rows`).
@@ -13,7 +13,7 @@
 //! - A store stays locked briefly after it is closed, and opening a locked store fails like opening a damaged one
 //!   (`await_lock`).
 //!
-//! Lock order: the tree's lock, then a view's before-images.
+//! Lock order: first the `RwLock`, then the lock on a frozen view's saved values.
 
 mod compact;
 mod frozen;
@@ -37,7 +37,8 @@ use frozen::{BeforeImages, FrozenView};
 /// The size of sled's page cache. The hot part of the replicated state is smaller, and the operating system caches the
 /// rest.
 const CACHE_BYTES: u64 = 48 << 20;
-/// Maximum bytes of before-images (overwritten values) saved for one frozen view.
+/// Maximum bytes of overwritten values that are saved for one snapshot of the store. Beyond this, the snapshot becomes
+/// unreadable.
 const MAX_BEFORE_IMAGE_BYTES: usize = 64 << 20;
 
 /// How long to wait for a file lock. The background threads of a closed store can hold it for seconds on a busy disk.
@@ -55,9 +56,10 @@ struct Inner {
     frozen_bytes: usize,
 }
 
-/// The state that is protected by the same lock as the tree.
+/// The state inside the `RwLock` that every read and write of the sled tree takes.
 struct LockedState {
-    /// The frozen views, for which a write must first save the old values.
+    /// The open snapshots of the store. Before a write changes a key, it saves the old value in each of them, so that
+    /// they keep reading that value.
     views: Vec<Weak<BeforeImages>>,
     /// The total size of all keys and values.
     live_bytes: u64,

@@ -106,9 +106,11 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// Returns whether the error says only that the issuer is unknown or that the certificate is an authority. webpki
-/// checks the validity period before it reports either error, so the certificate has not expired. A test below guards
-/// that order.
+/// Returns whether the error only says that the issuer is unknown or that the certificate is an authority. Both are
+/// acceptable for a certificate that is trusted directly.
+///
+/// Such an error also shows that the certificate has not expired, because webpki checks the validity period first. A
+/// test below guards that order.
 fn is_chain_error(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,

@@ -1,5 +1,5 @@
-//! The node-to-node part of the data plane: granting leases, finding the nodes that store a blob, and choosing the node
-//! to request it from.
+//! The node-to-node part of the data plane. It finds the nodes that store a blob, chooses the node to request it from,
+//! and grants leases (the right to ask an upstream on behalf of the cluster).
 
 pub(crate) mod failure_reason;
 pub(crate) mod frames;
@@ -49,8 +49,8 @@ pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// Returns the ring position that determines the members of a lease. A blob's lease uses the blob's own position, so
-/// the node that fills the blob is also a member of its lease.
+/// Returns the position on the hash ring that selects the nodes that vote on the lease for `key`. A blob's lease uses
+/// the blob's own position, so the node that downloads the blob is also one of the voters.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),
@@ -58,7 +58,7 @@ pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     }
 }
 
-/// This node's handle on the cluster: its peers, their health, and the local lease table. Cheap to clone.
+/// This node's handle on the cluster: its peers, their health, and the leases that it has granted. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub node: NodeId,
@@ -68,8 +68,8 @@ pub(crate) struct Cluster {
     pub view: Published<View>,
     lease_table: Arc<Mutex<LeaseTable>>,
     hints: HolderHints,
-    /// Number of things that other nodes need this node to finish: response bodies they are reading, and unreleased
-    /// leases.
+    /// Number of live [`Obligation`]s. There is one for each response body that another node is reading, and for each
+    /// lease that this node has not released.
     obligations: watch::Sender<usize>,
 }
 
@@ -106,7 +106,8 @@ impl Cluster {
         let _ = self.obligations.subscribe().wait_for(|obligations| *obligations == 0).await;
     }
 
-    /// Passes each ring change to the lease table, until the node stops.
+    /// Passes each change of the hash ring to the lease table, because the ring decides which leases this node votes
+    /// on. Runs until the node stops.
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
@@ -128,7 +129,7 @@ impl Cluster {
         self.lease_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a claim from this node's own lease table.
+    /// Casts this node's own vote on a request for a lease.
     pub(crate) fn claim_locally(&self, request: &ClaimRequest) -> ClaimAnswer {
         let (nodes, now) = (self.nodes(), Instant::now());
         let mut members = self.lease_table();
@@ -166,9 +167,10 @@ impl Cluster {
         node != self.node && self.health.load().is_suspect(node)
     }
 
-    /// Returns the region head for a blob, which is the node to request it from first. That is the first ring candidate
-    /// in this region that is alive, accepts fills and is not in `avoid`. Returns `None` if that is this node, or if
-    /// there is none.
+    /// Returns the blob's region head: the node that fetches the blob for this region, and so is asked first. It is the
+    /// first node in the region's ring order that is alive, accepts new downloads and is not in `avoid`.
+    ///
+    /// Returns `None` if this node is the head itself, or if no node qualifies.
     pub(crate) fn region_head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
         self.first_candidate(digest, avoid).filter(|head| *head != self.node)
     }
@@ -184,7 +186,8 @@ impl Cluster {
         candidates.iter().find(|node| takes_fills(*node) && !avoid.contains(node))
     }
 
-    /// Returns the other nodes of this region that are alive and accept fills, in the order in which to try them.
+    /// Returns the other nodes of this region that are alive and accept new downloads, in the order in which to try
+    /// them.
     pub(crate) fn other_candidates(&self, digest: &Digest) -> Vec<NodeId> {
         let mut avoid = vec![self.node];
         while avoid.len() <= MAX_CANDIDATES
@@ -195,13 +198,13 @@ impl Cluster {
         avoid.split_off(1)
     }
 
-    /// Returns the blob's owners in this node's region.
+    /// Returns the blob's owners in this region: the nodes that must keep a copy according to the hash ring.
     pub(crate) fn owners(&self, digest: &Digest) -> Vec<NodeId> {
         let nodes = self.nodes();
         nodes.map.owners(self.region(&nodes.map), blob_key(digest), COPIES).as_slice().to_vec()
     }
 
-    /// Returns whether this node owns the blob, so that the cluster relies on its copy.
+    /// Returns whether the hash ring assigns the blob to this node, so that the cluster relies on its copy.
     pub(crate) fn is_owner(&self, digest: &Digest) -> bool {
         self.owners(digest).contains(&self.node)
     }
@@ -212,7 +215,8 @@ impl Cluster {
         Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100))
     }
 
-    /// Notifies the blob's other owners that this node has the blob or is fetching it, so that they copy it.
+    /// Tells the blob's other owners (the nodes that must keep it) to copy it from this node, which has it or is
+    /// fetching it.
     pub(crate) fn notify_owners(&self, digest: &Digest, len: ByteLen) {
         let others: Vec<NodeId> =
             self.owners(digest).into_iter().filter(|node| *node != self.node && !self.is_suspect(*node)).collect();
@@ -222,7 +226,7 @@ impl Cluster {
         let (peers, request) = (self.peers.clone(), AttachRequest { digest: *digest, len });
         self.host.tasks.spawn("attach", async move {
             for node in others {
-                // An owner that misses this notification gets its copy from repair later.
+                // If this notification is lost, the repair job copies the blob to that node later.
                 if let Err(error) = peers.call::<Attach>(node, &request).await {
                     tracing::debug!(%node, %error, "failed to notify an owner of a fill");
                 }

@@ -24,10 +24,11 @@ use crate::{
     replicas::handover::Verifier,
 };
 
-/// Maximum number of other nodes to try for a blob that cannot be stored here, before falling back to its origin.
+/// Maximum number of other nodes to try for a blob that cannot be stored here, before streaming it directly from the
+/// upstream.
 const MAX_PASS_THROUGH_NODES: usize = 2;
 
-/// The state shared by `Transfer`, fills and readers.
+/// The state shared by `Transfer`, its running downloads and its readers.
 pub(crate) struct Core {
     pub host: Host,
     pub blobs: BlobStore,
@@ -37,8 +38,8 @@ pub(crate) struct Core {
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub failures: FailureCache,
-    /// Blobs that an untrusted origin has recently sent completely. Other nodes may copy them before the link is
-    /// recorded.
+    /// Blobs that an untrusted upstream has recently sent in full, which proves that it has them. Until that proof is
+    /// in the replicated state, this lets other nodes copy those blobs from here.
     pub delivered: TtlCache<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
@@ -47,17 +48,17 @@ pub(crate) struct Core {
     pub metrics: Metrics,
 }
 
-/// A source of a fill's bytes.
+/// Where a download gets its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
-    /// A partial file left by an earlier fill.
+    /// A partial file left by an earlier download.
     Disk,
     Peer(NodeId),
     Origin(Origin),
 }
 
 impl Core {
-    /// Returns the running fill of `digest`, if any.
+    /// Returns the running download of `digest`, if any.
     pub(crate) fn fill_of(&self, digest: &Digest) -> Option<Arc<Fill>> {
         let flight = self.fills.follow(digest)?;
         let fill = flight.borrow();
@@ -71,7 +72,8 @@ impl Core {
         !origins.is_empty() && origins.iter().all(is_on_host)
     }
 
-    /// Adds another node as a follower of a local fill. Returns `None` if the fill is about to end.
+    /// Registers another node as a reader of a download that runs on this node. Returns `None` if the download is about
+    /// to end.
     pub(crate) fn attach(&self, fill: Arc<Fill>, request: &WantRequest) -> Option<Follower> {
         Follower::attach(fill, &request.origins, request.class, self.orphans.clone())
     }
@@ -119,9 +121,9 @@ impl Core {
 
     /// Streams a blob to a client without storing it, and verifies it on the way.
     ///
-    /// The bytes come from another node if possible, and otherwise from `origin`. If the origin still has to prove that
-    /// it has the blob, they come only from `origin`. `opened` is a download from that origin that a fill had already
-    /// started but could not store.
+    /// The bytes come from another node if possible, and otherwise from the upstream repository `origin`. If that
+    /// upstream still has to prove that it has the blob, they come only from there. `opened` is an unread response from
+    /// that upstream, left by a download that could not store it.
     pub(crate) async fn pass_through(
         self: &Arc<Self>,
         wanted: &BlobRequest,
@@ -139,8 +141,8 @@ impl Core {
             Some(site) => match (self.pass_through_limiter.try_acquire(&site, wanted.class), opened) {
                 (Some(permit), opened) => (Some(permit), opened),
                 (None, opened) => {
-                    // Close the download first, so that it does not occupy an upstream slot while waiting for a
-                    // pass-through slot.
+                    // No pass-through slot is free. Close the open download before waiting for one, so that it does not
+                    // count against the upstream's concurrency limit meanwhile.
                     drop(opened);
                     (
                         Some(self.pass_through_limiter.acquire(&site, wanted.class).await.ok_or(TransferError::Busy)?),

@@ -7,10 +7,10 @@ use flotilla_upstream::UpstreamError;
 
 use crate::OriginError;
 
-/// An error from opening or fetching a blob. It is `Clone` because all followers of a fill get the same error.
+/// An error from opening or fetching a blob. It is `Clone` because all readers of a shared download get the same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TransferError {
-    /// No node has the blob, and either it has no origin or every origin answered 404 or 410.
+    /// No node has the blob. Either there is no upstream to ask, or every upstream answered 404 or 410.
     #[error("blob {0} was not found")]
     NotFound(Digest),
     #[error("the bytes received for blob {0} do not match its digest")]
@@ -21,15 +21,16 @@ pub enum TransferError {
     Storage(#[source] Arc<StorageError>),
     #[error("the upstream request failed")]
     Upstream(#[source] Arc<UpstreamError>),
-    /// The node is already running its maximum number of fills.
+    /// The node is already running its maximum number of downloads.
     #[error("too many blobs are being fetched")]
     Busy,
     #[error("the node is stopping")]
     Stopping,
-    /// The blob was cached for a repository whose upstream is no longer known.
+    /// The blob is no longer cached and cannot be fetched again, because its repository's upstream is no longer known.
     #[error("blob {0} is no longer cached, and no cache rule says where it came from")]
     Lost(Digest),
-    /// The client read a pass-through blob too slowly while other clients waited for its upstream slot.
+    /// The blob was streamed without being stored, and the client read it too slowly while other clients waited for
+    /// their turn at the same upstream.
     #[error("the client is reading blob {0} too slowly")]
     SlowClient(Digest),
 }
@@ -47,8 +48,8 @@ impl TransferError {
         }
     }
 
-    /// Returns whether the upstream request was refused as a loop between caches. This depends on the route of the
-    /// request that started the fill, so it does not apply to the other followers.
+    /// Returns whether the upstream request was refused as a loop between caches. That depends on the route of the
+    /// request that started the download, so other requests that share the download may still succeed.
     pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }
@@ -56,8 +57,8 @@ impl TransferError {
     /// Converts an error from an upstream's response body. `source` names the upstream if the error does not.
     pub(crate) fn from_body(digest: &Digest, source: &str, error: StreamError) -> Self {
         match error.0.downcast::<UpstreamError>() {
-            // A 404 in the middle of a body counts as a failure, not as a missing blob, because part of the blob was
-            // there.
+            // Report a 404 in the middle of a body as a truncated body. The blob is not missing, because the upstream
+            // has already sent part of it.
             Ok(error) if !error.is_definite_absence() => Self::from_upstream(digest, *error),
             _ => Self::short_body(source),
         }

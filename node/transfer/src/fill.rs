@@ -18,27 +18,29 @@ use tokio::sync::watch;
 
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
-/// How long a fill with followers continues after the node begins to stop. The listeners drain first, so a fill that is
-/// still running is either nearly done or stuck.
+/// How long a download that still has readers continues after the node begins to stop. Client connections are drained
+/// first, so a download that is still running is either nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
 
-/// Maximum number of other nodes' partial copies that a fill remembers.
+/// Maximum number of other nodes' partial copies that a download remembers as possible sources.
 const MAX_OFFERS: usize = 16;
 
-/// The state of a running blob download, shared between the task that runs it and its followers. Followers watch its
-/// progress and contribute their origins.
+/// The state of a *fill*: a running download of a blob into the store. It is shared between the task that runs it and
+/// its *followers*, the clients and nodes that read the blob meanwhile. Each follower adds its *origins*, the upstream
+/// repositories from which it may fetch the blob.
 ///
-/// Invariant: no follower can join a closed fill. Otherwise it could wait for an origin that is never tried.
+/// Invariant: no follower can join once the fill is closed. Otherwise it could wait for an origin that is never tried.
 pub(crate) struct Fill {
     pub digest: Digest,
-    /// The blob's length, if it was known when the fill started, for example from a link.
+    /// The blob's length, if it was known when the download started, for example from the replicated state.
     pub len: Option<ByteLen>,
-    /// The untrusted origin that this fill is restricted to, if any. That origin must prove that it has the blob by
-    /// sending all of it. The fill then uses no other bytes, not even a partial file from an earlier fill.
+    /// The untrusted upstream repository that this download is restricted to, if any. That upstream must prove that it
+    /// has the blob by sending all of it. The download then uses no other bytes, not even a partial file from an
+    /// earlier download.
     pub bound_origin: Option<Origin>,
     /// The rate in bytes per second at which other nodes should send the blob while no client is waiting for it.
     rate_limit: Option<ByteLen>,
-    /// The highest priority of any follower so far.
+    /// The highest priority of any request that has joined this download so far.
     class: watch::Sender<Priority>,
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
@@ -49,18 +51,20 @@ pub(crate) struct Fill {
     lease_status: watch::Sender<FillLeaseStatus>,
     /// The nodes that requested the rest of the blob, each with the length of the partial copy it already has.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// An unread download that there was no room to store. The first follower with the same origin takes it.
+    /// An unread upstream response that there was no room to store. The first waiting request for the same upstream
+    /// repository takes it and streams it to its client.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<FillState>,
 }
 
-/// Whether a fill holds the lease. Other nodes use this to decide if they can follow the fill without a deadlock.
+/// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster. Other nodes use
+/// this to decide whether they can wait for the download without a deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,
-    /// The fill holds the lease, so its followers do not depend on any other node's fill.
+    /// The download holds the lease, so its readers do not depend on a download on any other node.
     Holder,
-    /// The fill gets its bytes from another node, without a lease.
+    /// The download gets its bytes from another node, without a lease.
     Follower,
 }
 
@@ -68,15 +72,15 @@ pub(crate) enum FillLeaseStatus {
 pub(crate) enum FillStage {
     /// No source has answered yet.
     Deciding,
-    /// The store has a partial file of known length, which followers can read.
+    /// The store has a partial file of known length, which can be read while it grows.
     Streaming,
     Complete,
-    /// The blob cannot be stored, so each follower streams it separately.
+    /// The blob cannot be stored, so each waiting request streams it separately.
     PassThrough(PassThroughReason),
-    /// The fill failed. `Some` is the error for all followers. With `None`, each follower gets the error of its own
-    /// origin.
+    /// The download failed. With `Some`, every waiting request gets that error. With `None`, each gets the error of its
+    /// own upstream.
     Failed(Option<TransferError>),
-    /// The fill was stopped early, usually because it had no followers. Its partial file is kept.
+    /// The download was stopped early, usually because nobody was reading it. Its partial file is kept.
     Paused,
 }
 
@@ -97,7 +101,7 @@ enum OriginStatus {
     Failed(TransferError),
 }
 
-/// The reason why a fill is stopped early.
+/// The reason why a download is stopped early.
 pub(crate) enum StopReason {
     Paused,
     Draining,
@@ -137,7 +141,8 @@ impl Fill {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a follower and adds its origins. Returns `false` if the fill is about to end.
+    /// Registers a reader of this download, and adds the upstream repositories that it may use to the possible sources.
+    /// Returns `false` if the download is about to end.
     pub(crate) fn attach(&self, origins: &[Origin], class: Priority) -> bool {
         let mut shared = self.lock();
         if shared.closed {
@@ -214,7 +219,8 @@ impl Fill {
         self.lease_status.subscribe()
     }
 
-    /// Returns up to `limit` of the followers' origins, with the failed ones last.
+    /// Returns up to `limit` of the upstream repositories that this download's readers have added, with the failed ones
+    /// last.
     pub(crate) fn origins(&self, limit: usize) -> Vec<Origin> {
         let shared = self.lock();
         let (failed, open): (Vec<_>, Vec<_>) =
@@ -230,13 +236,14 @@ impl Fill {
         *self.class.borrow()
     }
 
-    /// Resolves when a client is waiting for the fill, so that it is no longer just a prefetch. Cancel safe.
+    /// Resolves when a client is waiting for the download, so that it is no longer just a prefetch. Cancel safe.
     pub(crate) async fn wait_for_client(&self) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.class.subscribe().wait_for(|class| *class > Priority::Background).await;
     }
 
-    /// Returns the fill's priority in the upstream's queue. It rises when a follower with a higher priority joins.
+    /// Returns the download's priority in the queue for the upstream. It rises when a request with a higher priority
+    /// joins.
     pub(crate) fn shared_priority(&self) -> SharedPriority {
         SharedPriority::following(&self.class)
     }
@@ -250,19 +257,19 @@ impl Fill {
         self.followers.send_modify(|followers| *followers += 1);
     }
 
-    /// Unregisters a follower. Returns `true` if that leaves a running fill without followers.
+    /// Unregisters a reader. Returns `true` if the download is still running and now has no readers.
     pub(crate) fn detach(&self) -> bool {
         let shared = self.lock();
         self.followers.send_modify(|followers| *followers = followers.saturating_sub(1));
         !shared.closed && *self.followers.borrow() == 0
     }
 
-    /// Returns whether the fill is running without followers.
+    /// Returns whether the download is running although nobody is reading it.
     pub(crate) fn is_orphan(&self) -> bool {
         !self.lock().closed && *self.followers.borrow() == 0
     }
 
-    /// Asks a fill without followers to stop. Returns `false` if it has a follower again or is already closed.
+    /// Asks a download without readers to stop. Returns `false` if it has a reader again or is already ending.
     pub(crate) fn pause(&self) -> bool {
         let mut shared = self.lock();
         if shared.closed || *self.followers.borrow() > 0 {
@@ -273,8 +280,8 @@ impl Fill {
         true
     }
 
-    /// Stops a fill from an untrusted origin, in favour of a requester that may not use its bytes. Its followers
-    /// continue with their own downloads.
+    /// Stops a download from an untrusted upstream, because another request needs the blob and may not use these bytes.
+    /// The current readers continue with downloads of their own.
     pub(crate) fn preempt(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -286,13 +293,13 @@ impl Fill {
         self.lock().preempted
     }
 
-    /// Resolves when the fill must stop early, because it was paused or the node is stopping. Cancel safe.
+    /// Resolves when the download must stop early, because it was paused or the node is stopping. Cancel safe.
     pub(crate) async fn stopped(&self, drain: Drain) -> StopReason {
         let (mut paused, mut followers) = (self.paused.subscribe(), self.followers.subscribe());
         let drained = async {
             drain.begun().await;
-            // The fill stops whether the followers left or the grace period ran out. The wait cannot fail, because
-            // `self` holds the sender.
+            // Ignore the result: the download stops whether its readers have left or the time has run out. The channel
+            // cannot close, because `self` holds the sender.
             let _ = tokio::time::timeout(DRAIN_GRACE, followers.wait_for(|followers| *followers == 0)).await;
         };
         tokio::select! {
@@ -301,12 +308,12 @@ impl Fill {
         }
     }
 
-    /// Returns the first origin that has not failed, preferring origins that are not slow.
+    /// Returns the first upstream repository that has not failed, preferring those that are not slow.
     pub(crate) fn usable_origin(&self, failures: &FailureCache) -> Option<Origin> {
         self.first_usable(&mut self.lock(), failures)
     }
 
-    /// Like [`Fill::usable_origin`], but closes the fill if no origin is left.
+    /// Like [`Fill::usable_origin`], but if none is left, no further request can join this download.
     pub(crate) fn next_origin(&self, failures: &FailureCache) -> Option<Origin> {
         let mut shared = self.lock();
         let next = self.first_usable(&mut shared, failures);
@@ -338,8 +345,8 @@ impl Fill {
         self.set_origin_status(origin, OriginStatus::Confirmed);
     }
 
-    /// Marks an origin as slow, so that an untried origin is used next. Returns `false`, and changes nothing, if there
-    /// is no untried origin.
+    /// Marks an upstream repository as slow, so that an untried one is used next. Returns `false`, and changes nothing,
+    /// if there is no untried one.
     pub(crate) fn demote_slow(&self, slow: &Origin) -> bool {
         let mut shared = self.lock();
         let other =
@@ -368,20 +375,21 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Returns the pass-through reason for this fill's followers. For an untrusted origin it is always `Unproven`,
-    /// which keeps them from getting bytes from any other source.
+    /// Returns the reason under which this download's readers stream the blob without storing it. If the download is
+    /// restricted to an untrusted upstream, that is always `Unproven`, which keeps them from getting bytes from any
+    /// other source.
     pub(crate) fn pass_through_reason(&self, reason: PassThroughReason) -> PassThroughReason {
         if self.bound_origin.is_some() { PassThroughReason::Unproven } else { reason }
     }
 
-    /// Returns whether a fill for an untrusted origin has ended without the blob. Any bytes in the store are then from another
-    /// source, and its followers must not read them.
+    /// Returns whether this download was restricted to an untrusted upstream and has ended without the blob. Any bytes
+    /// in the store are then from another source, so this download's readers must not get them.
     pub(crate) fn is_abandoned_proof(&self) -> bool {
         self.bound_origin.is_some()
             && matches!(*self.stage.borrow(), FillStage::PassThrough(_) | FillStage::Failed(_) | FillStage::Paused)
     }
 
-    /// Sets the final stage and closes the fill to new followers.
+    /// Sets the final stage, and keeps further requests from joining the download.
     pub(crate) fn end(&self, stage: FillStage) {
         self.lock().closed = true;
         self.stage.send_replace(stage);
@@ -400,8 +408,8 @@ impl Fill {
         self.stage.subscribe()
     }
 
-    /// Waits until the fill leaves [`FillStage::Deciding`] and returns the new stage. Returns `None` if the fill's task
-    /// ends first, which closes `flight`.
+    /// Waits until the download leaves [`FillStage::Deciding`] and returns the new stage. Returns `None` if the
+    /// download's task ends first, which closes the channel `flight`.
     pub(crate) async fn wait_until_decided(&self, mut flight: watch::Receiver<Option<Arc<Self>>>) -> Option<FillStage> {
         let mut stage = self.stage();
         let gone = async { while flight.changed().await.is_ok() {} };
@@ -412,8 +420,8 @@ impl Fill {
         }
     }
 
-    /// Returns a failed fill's error for a follower with this origin. Returns `None` if the origin was not tried, in
-    /// which case the follower should retry.
+    /// Returns the error that a failed download reports to a request for the upstream repository `origin`. Returns
+    /// `None` if that repository was not tried, in which case the request should retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::NotFound(self.digest)) };
         self.lock().sources.iter().find_map(|(known, status)| match status {
@@ -423,14 +431,14 @@ impl Fill {
     }
 }
 
-/// A guard that registers a client or another node as a follower of a fill.
+/// A guard that registers a client or another node as a reader of a running download (a fill).
 pub(crate) struct Follower {
     fill: Arc<Fill>,
     orphans: Arc<OrphanedFills>,
 }
 
 impl Follower {
-    /// Registers a follower. Returns `None` if the fill is about to end.
+    /// Registers a reader of the download. Returns `None` if the download is about to end.
     pub(crate) fn attach(
         fill: Arc<Fill>,
         origins: &[Origin],
@@ -460,8 +468,8 @@ impl Drop for Follower {
     }
 }
 
-/// The fills that are running without followers. They continue because the blob may be requested again soon, but their
-/// number is limited so that they do not crowd out other work.
+/// The downloads that are running although nobody is reading them. They continue because the blob may be requested
+/// again soon, but their number is limited so that they do not crowd out other work.
 pub(crate) struct OrphanedFills {
     limit: usize,
     fills: Mutex<Vec<Arc<Fill>>>,
@@ -473,7 +481,7 @@ impl OrphanedFills {
         Self { limit, fills: Mutex::default(), paused }
     }
 
-    /// Adds a fill, and pauses the oldest one if there are too many.
+    /// Adds a download that has lost its last reader, and pauses the oldest one if there are too many.
     fn add(&self, fill: &Arc<Fill>) {
         let mut fills = self.fills.lock().unwrap_or_else(PoisonError::into_inner);
         fills.retain(|known| !Arc::ptr_eq(known, fill) && known.is_orphan());

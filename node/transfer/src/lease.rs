@@ -14,8 +14,8 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Downloading a blob from an untrusted host, to prove that the host has it. Nodes below level 6 do not know this
-    /// key.
+    /// Downloading a blob from an untrusted host, to prove that the host has it. Nodes that do not support level 6 of
+    /// the state format do not know this key.
     Delivery(String, Digest),
 }
 
@@ -34,7 +34,7 @@ impl fmt::Display for LeaseKey {
 /// versions, never on the lease.
 pub trait Lease: Send + Sync + 'static {
     /// Waits until this node holds the lease, or another node is known to hold it. Cancel safe: dropping the future
-    /// releases any grants.
+    /// releases any votes that it has received.
     fn claim<'a>(&'a self, key: &'a LeaseKey) -> BoxFuture<'a, Result<Box<dyn LeaseGuard>, HeldBy>>;
 }
 
@@ -44,17 +44,19 @@ pub trait LeaseGuard: Send + Sync {
     /// a body, so a process that was suspended stops by itself. On a single-node cluster the lease never expires.
     fn is_valid(&self) -> bool;
 
-    /// Returns whether a majority granted the lease. If no majority was available, the holder continues without one.
+    /// Returns whether a majority granted the lease. If no majority was available, the work goes ahead anyway and this
+    /// returns `false`.
     fn has_majority(&self) -> bool {
         true
     }
 
-    /// Returns the other node that recently finished the work for this key, and therefore has the result.
+    /// Returns the other node that recently completed the work that this lease protects, and therefore has the result.
     fn last_holder(&self) -> Option<NodeId> {
         None
     }
 
-    /// Marks the work as finished on this node. The members learn this when the lease is released.
+    /// Marks the work as finished on this node. The nodes that granted the lease learn this when it is released, and
+    /// tell the next holder.
     fn mark_done(&self) {}
 }
 

@@ -19,8 +19,8 @@ use flotilla_upstream::{Upstream, Upstreams};
 
 use crate::origins::credentials::{CredentialCache, CredentialError};
 
-/// Resolves an origin to an upstream client. Fills use it for blobs and `service::pull` for manifests, so both share
-/// one client, one rate limit and one token cache.
+/// Resolves an origin (a cache rule and a repository name at its upstream) to an upstream client. Both blob downloads
+/// and the manifest requests of `service::pull` use it, so they share one client, one rate limit and one token cache.
 pub struct Origins {
     view: Published<View>,
     upstreams: Upstreams,
@@ -47,7 +47,8 @@ pub struct ResolvedOrigin {
     pub upstream: Arc<Upstream>,
     pub name: Name,
     pub rule_version: u64,
-    /// Whether this is a built-in host, whose answer to a HEAD request is accepted as proof that it has a blob.
+    /// Whether the host's answer to a HEAD request is accepted as proof that it has a blob. This is true for the
+    /// well-known registries that are allowed without configuration.
     pub trust_head: bool,
 }
 

@@ -36,13 +36,13 @@ pub struct Reader {
     position: u64,
     end: u64,
     fallback: ReadFallback,
-    /// Registers this reader as a follower of the blob's fill, if the blob is growing.
+    /// Registers this reader with the blob's running download, if the blob is not complete yet.
     follow: Option<Follower>,
 }
 
 enum ReadSource {
     Store(BlobReader),
-    /// The rest comes from another copy. `damaged` is kept for [`Reader::reopen`].
+    /// The local copy is damaged, so the rest comes from another copy. `damaged` is kept for [`Reader::reopen`].
     Resumed {
         rest: ByteStream,
         damaged: BlobReader,
@@ -56,22 +56,24 @@ enum ReadSource {
     Ended,
 }
 
-/// A handle for awaiting the end of a fill. Holding it does not count as following the fill.
+/// A handle for awaiting the end of a download. Holding it does not count as reading, so it does not keep the download
+/// running.
 pub struct FillCompletion {
     matched: Option<BoxFuture<'static, bool>>,
     stage: watch::Receiver<FillStage>,
 }
 
 impl FillCompletion {
-    /// Waits until the bytes of this particular fill have matched the digest. Returns `false` if the fill ends without
-    /// a match, even if a later fill succeeds. The blob can still fail to reach the disk after a match.
+    /// Waits until the bytes of this particular download have matched the digest. Returns `false` if it ends without a
+    /// match, even if a later download succeeds. The blob can still fail to reach the disk after a match.
     pub async fn matched(mut self) -> bool {
         if let Some(matched) = self.matched
             && matched.await
         {
             return true;
         }
-        // A first mismatch is not final: the same fill fetches the blob again if its bytes came from several sources.
+        // A first mismatch is not final: if the bytes came from several sources, the same download fetches the blob
+        // again.
         let ended = self.stage.wait_for(|stage| !matches!(stage, FillStage::Deciding | FillStage::Streaming)).await;
         ended.is_ok_and(|stage| matches!(*stage, FillStage::Complete))
     }
@@ -94,8 +96,8 @@ impl Reader {
         Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow }
     }
 
-    /// Disables continuing from another copy. Used for the reader of a replacement copy, because a failing disk would
-    /// otherwise cause endless replacements.
+    /// Makes the reader fail on a damaged copy instead of switching to another one. Used when this copy is already a
+    /// replacement, because a failing disk would otherwise cause endless replacements.
     pub(crate) fn without_resume(mut self) -> Self {
         self.fallback.resumes = false;
         self
@@ -105,7 +107,7 @@ impl Reader {
         &self.digest
     }
 
-    /// Returns a handle for the end of the fill that this reader follows, or `None` if the blob was already complete.
+    /// Returns a handle for awaiting the end of the blob's download, or `None` if the blob was already complete.
     pub fn completion(&self) -> Option<FillCompletion> {
         let stage = self.follow.as_ref()?.fill().stage();
         let matched = match &self.source {
@@ -115,7 +117,7 @@ impl Reader {
         Some(FillCompletion { matched, stage })
     }
 
-    /// Returns where the fill gets its bytes, or `None` if the blob was already complete.
+    /// Returns where the blob's download gets its bytes, or `None` if the blob was already complete.
     pub fn supplier(&self) -> Option<Supplier> {
         self.follow.as_ref().map(|follow| follow.fill().supplier())
     }
@@ -177,8 +179,9 @@ impl Reader {
                         self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // Only a reader that has returned nothing can switch. Bytes from the preempted fill are
-                        // unverified, and must not be completed from another download.
+                        // The download was stopped in favour of another request. Switch to a new one only if this
+                        // reader has returned nothing yet. Bytes that it has returned are unverified, and must not be
+                        // combined with those of another download.
                         if reader.position() == self.position
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
                     {
@@ -224,7 +227,7 @@ impl Reader {
 
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
         self.source = ReadSource::Ended;
-        // Prefer the fill's own error, which is more informative than "the writer was dropped".
+        // Prefer the download's own error, which is more informative than "the writer was dropped".
         let why = self.follow.as_ref().and_then(|follow| match (&error, &self.fallback.origin) {
             (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
                 follow.fill().failure_for(Some(origin))
@@ -242,8 +245,8 @@ struct UnverifiedBytes {
 }
 
 impl UnverifiedBytes {
-    /// Wraps `body` so that it fails if it differs from the bytes already returned. Otherwise the client would receive
-    /// a complete but corrupt blob (invariant 2).
+    /// Wraps `body` so that it fails if it differs from the bytes already returned. Otherwise the client could receive
+    /// a complete but corrupt blob.
     fn check(self, digest: Digest, body: ByteStream) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold((self, body, 0), move |(this, mut body, from)| async move {
             let mut chunk = body.chunk().await?;
@@ -278,8 +281,8 @@ impl ReadFallback {
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
-    /// Starts a pass-through download of the blob. The download must match the `unverified` bytes that were already
-    /// returned.
+    /// Starts downloading the blob again without storing it. The download must match the `unverified` bytes that were
+    /// already returned.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
         let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();

@@ -1,10 +1,10 @@
 use flotilla_oci::Digest;
 
-/// Receives facts that the data plane wants recorded in the replicated state. It is injected at assembly, because this
-/// crate cannot propose changes itself.
+/// Records facts about blobs in the replicated state. The implementation is passed in at startup, because this crate
+/// cannot propose Raft entries itself.
 pub trait Records: Send + Sync + 'static {
-    /// Records the BLAKE3 root of a blob that was completed from an upstream or a push. Returns immediately. This is
-    /// best effort: a blob without a recorded root is verified by its digest alone.
+    /// Records the BLAKE3 hash (`root`) of a blob that came from an upstream or a push. Returns immediately. This is
+    /// best effort: a blob without a recorded hash is verified by its digest alone.
     fn record_root(&self, digest: &Digest, root: [u8; 32]);
 }
 

@@ -31,7 +31,8 @@ pub struct SimulatedParts {
 /// A lease rule that the simulator makes a node break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A node grants leases immediately after starting or becoming a member, without a warm-up.
+    /// A node grants leases immediately after it starts or becomes a voter, without waiting for earlier leases to
+    /// expire.
     NoWarming,
     /// A claim id is used again after its lease was released or has expired.
     ReusedFillId,
@@ -52,7 +53,7 @@ impl Transfer {
         self.core.cluster.lease_table().set_rules(rules);
     }
 
-    /// Leases that this node has granted as a member and that have not run out.
+    /// Returns the number of unexpired leases that this node has voted to grant.
     pub fn leases_granted(&self) -> usize {
         self.core.cluster.lease_table().active_leases(Instant::now())
     }

@@ -37,20 +37,21 @@ use crate::{
     },
 };
 
-/// Maximum number of fills that keep running without a client.
+/// Maximum number of downloads that keep running although no client is reading them.
 pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
-/// Maximum number of remembered downloads from untrusted origins.
+/// Maximum number of entries in the cache of blobs that untrusted upstreams have recently sent in full.
 const MAX_DELIVERED: usize = 4_096;
 
-/// Maximum attempts to join a fill. An attempt fails if the fill is just ending.
+/// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
+/// moment.
 pub(crate) const MAX_JOIN_ATTEMPTS: usize = 8;
 
 /// How much of a blob this node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     Complete,
-    /// A fill is writing the blob.
+    /// The blob is being downloaded into the store.
     Growing,
     Absent,
 }
@@ -87,10 +88,10 @@ impl Blob {
     }
 }
 
-/// A callback that gets the blob's length when a pass-through download has finished and matched its digest.
+/// A callback that gets the blob's length when a blob that was streamed without being stored has matched its digest.
 pub type OnDelivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 
-/// An origin's confirmation that it has a blob.
+/// An upstream's confirmation that it has a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pub len: Option<ByteLen>,
@@ -120,7 +121,7 @@ impl TransferParts {
     }
 }
 
-/// One node's data plane, and the entry point of this crate.
+/// The entry point of this crate: opens, downloads and copies blobs for one node.
 pub struct Transfer {
     pub(crate) core: Arc<Core>,
 }
@@ -182,12 +183,13 @@ impl Transfer {
         &self.core.lease
     }
 
-    /// Opens a blob, starting or joining a fill if it is not stored here. Returns as soon as the length is known. The
-    /// fill is a separate task, so dropping the blob does not stop it. If the disk is full, the blob is streamed
-    /// without being stored. Cancel safe.
+    /// Opens a blob. If it is not stored here, starts its download or joins the running one. Returns as soon as the
+    /// length is known. The download is a separate task, so dropping the blob does not stop it. If the disk is full,
+    /// the blob is streamed without being stored. Cancel safe.
     ///
     /// # Errors
-    /// [`TransferError::NotFound`] is returned only if the request's own origin said so, or the request has no origin.
+    /// [`TransferError::NotFound`] is returned only if the request's own upstream said so, or the request names no
+    /// upstream.
     pub async fn open(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
         for _ in 0..MAX_JOIN_ATTEMPTS {
             if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
@@ -227,8 +229,8 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Returns whether a fill is running that `wanted` can join. A fill that is bound to a different origin does not
-    /// count, because it would have to be restarted.
+    /// Returns whether a download is running that `wanted` can join. A download that is restricted to a different
+    /// upstream repository does not count, because it would have to be restarted.
     fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
@@ -237,12 +239,15 @@ impl Transfer {
         })
     }
 
-    /// Opens a blob for a repository that has no link to it. The bytes come from the origin in `wanted`, or from any
-    /// source if that origin is trusted and has confirmed the blob. The priority in `shared_priority` may rise meanwhile. `done`
-    /// is called if the blob is passed through and matches its digest. Cancel safe.
+    /// Opens a blob for a repository that is not yet known to have it. The bytes must come from the repository's own
+    /// upstream (`wanted.origin`). If that upstream is trusted and has confirmed the blob, any source is allowed.
+    /// Cancel safe.
+    ///
+    /// `shared_priority` may rise during the call. `done` is called if the blob is streamed without being stored and
+    /// matches its digest.
     ///
     /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
-    /// caller then uses [`Transfer::prove`] to find out whether the origin has it.
+    /// caller then uses [`Transfer::prove`] to find out whether the upstream has it.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -279,8 +284,8 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // Each such client would start its own upstream download. Return `None`, so that the caller lets one client
-            // go first.
+            // The blob cannot be stored, so every waiting client would start its own download from the untrusted
+            // upstream. Return `None`, so that the caller lets one client go first.
             if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
@@ -289,9 +294,9 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Streams and verifies the blob from its own origin, ignoring any stored copy. An untrusted upstream must prove a
-    /// stored blob this way before one of its repositories is linked to it. `done` is called when the digest has
-    /// matched.
+    /// Streams and verifies the blob from the request's own upstream, ignoring any stored copy. An untrusted upstream
+    /// must prove in this way that it has the blob, before its repositories may serve the stored copy. `done` is called
+    /// when the digest has matched.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -304,8 +309,8 @@ impl Transfer {
         self.pass_through(wanted, PassThroughReason::Unproven, None, done).await
     }
 
-    /// Opens the blob only if it is complete on this node. This does not count as a use of the blob, and starts no
-    /// fill.
+    /// Opens the blob only if it is complete on this node. This starts no download, and does not affect the eviction
+    /// order.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -317,7 +322,7 @@ impl Transfer {
         }
     }
 
-    /// Returns how much of the blob this node stores. This does not count as a use of the blob.
+    /// Returns how much of the blob this node stores. This does not affect the eviction order.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -329,8 +334,8 @@ impl Transfer {
         })
     }
 
-    /// Raises the priority of the running fill of `digest`, if any, for a caller that is waiting but has not joined it
-    /// yet.
+    /// Raises the priority of the running download of `digest`, if any. This is for a caller that needs the blob but
+    /// has not joined the download yet.
     pub fn raise_priority(&self, digest: &Digest, class: Priority) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
@@ -339,8 +344,8 @@ impl Transfer {
         }
     }
 
-    /// Removes the rate limit of the running fill of `digest`, if any, for a caller that waits for its end without
-    /// joining it.
+    /// Removes the rate limit of the running download of `digest`, if any. This is for a caller that waits for the
+    /// download to end without joining it.
     pub fn lift_rate_limit(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
@@ -349,31 +354,34 @@ impl Transfer {
         }
     }
 
-    /// Waits until other nodes have finished their downloads from this node, except rate-limited ones, and all leases
-    /// are released. Used at shutdown: a draining node starts no new fills, and fills with followers continue for a
-    /// while. Cancel safe.
+    /// Waits until other nodes have finished their downloads from this node, and this node has released all its leases.
+    /// Rate-limited downloads are not waited for. Cancel safe.
+    ///
+    /// This is used at shutdown. By then the node starts no new downloads, and those that have readers continue for a
+    /// while.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_obligations().await;
     }
 
-    /// Returns the number of running fills.
+    /// Returns the number of running downloads.
     pub fn fills_in_flight(&self) -> u64 {
         self.core.fills.len() as u64
     }
 
-    /// Waits until the running fill of `digest`, if any, has ended. Returns whether the blob is then complete on this
-    /// node.
+    /// Waits until the running download of `digest`, if any, has ended. Returns whether the blob is then complete on
+    /// this node.
     pub async fn wait_for_fill(&self, digest: &Digest) -> bool {
         if let Some(mut flight) = self.core.fills.follow(digest) {
-            // The channel closes when the fill's task ends. An `Ok` only means that the fill has been published.
+            // The channel closes when the download's task ends. An `Ok` only means that the download has been
+            // registered, so keep waiting.
             while flight.changed().await.is_ok() {}
         }
         matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
-    /// Returns whether the origin's confirmation is enough to prove that it has the blob. That is true for a built-in
-    /// host, and for a host that has sent this blob before: it could send the bytes again, so lying would gain it
-    /// nothing.
+    /// Returns whether the upstream's word is enough to prove that it has the blob. That is true for the well-known
+    /// registries that are built in. It is also true for a host that has sent this blob before: it could send the bytes
+    /// again, so lying would gain it nothing.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -431,8 +439,8 @@ impl Transfer {
         Ok(Blob::PassThrough { len, body })
     }
 
-    /// Waits until the fill can serve the blob, and opens it. Returns `None` if the fill cannot serve this request, in
-    /// which case the caller retries.
+    /// Waits until the joined download can serve the blob, and opens it. Returns `None` if the download cannot serve
+    /// this request, in which case the caller retries.
     async fn follow(&self, joined: JoinedFill, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
         match self.wait_for_outcome(joined, wanted).await? {
             Some(outcome) => self.open_outcome(outcome, wanted, &no_callback()).await.map(Some),
@@ -452,8 +460,9 @@ impl Transfer {
         }
     }
 
-    /// Like [`Transfer::follow`], but does not start a pass-through download. Such a download may come from another
-    /// node, which is not allowed for a repository whose origin has not proven the blob.
+    /// Like [`Transfer::follow`], but if the blob cannot be stored, leaves it to the caller to start streaming it. The
+    /// stream may come from another node, which is not allowed while the repository's upstream has yet to prove that it
+    /// has the blob.
     async fn wait_for_outcome(
         &self,
         joined: JoinedFill,
@@ -469,8 +478,9 @@ impl Transfer {
                 }
                 BlobLookup::Absent => Ok(None),
             },
-            // Returning drops the follower before the caller waits for a slot. Otherwise it would keep the fill, and a
-            // download meant for another follower, alive during that wait.
+            // Returning drops `follow` before the caller waits for a free slot at the upstream. Otherwise `follow`
+            // would keep the shared download alive during that wait, including any open response meant for another
+            // request.
             Some(FillStage::PassThrough(reason)) => {
                 let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
                 Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
@@ -485,12 +495,12 @@ impl Transfer {
     }
 }
 
-/// How a follower gets the blob, once the fill has reached a source.
+/// How a waiting request gets the blob, once the shared download has reached a source.
 #[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
-    /// The blob cannot be stored. `opened` is a download from the follower's own origin that the fill had already
-    /// started.
+    /// The blob cannot be stored. `opened` is an unread response from this request's own upstream, which the shared
+    /// download had already opened.
     PassThrough {
         reason: PassThroughReason,
         opened: Option<Download>,

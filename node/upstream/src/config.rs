@@ -27,18 +27,19 @@ pub struct UpstreamConfig {
     /// `connect_timeout_seconds`: time limit for name resolution, connecting and the TLS handshake together. Default 5.
     #[serde(rename = "connect_timeout_seconds", deserialize_with = "seconds")]
     pub connect_timeout: Duration,
-    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Also limits how
-    /// long a manifest request waits for a slot, and how long it is retried. Default 10.
+    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. It also limits how
+    /// long a manifest request waits when `concurrency` is exhausted, and for how long it is retried. Default 10.
     #[serde(rename = "head_timeout_seconds", deserialize_with = "seconds")]
     pub head_timeout: Duration,
     /// `progress_timeout_seconds`: how long a body may deliver no bytes before it is aborted and resumed. Default 10.
     #[serde(rename = "progress_timeout_seconds", deserialize_with = "seconds")]
     pub progress_timeout: Duration,
-    /// `queue_timeout_seconds`: how long a blob download waits for a slot at an upstream. Default 300.
+    /// `queue_timeout_seconds`: how long a blob download waits when the upstream's `concurrency` is exhausted. Default
+    /// 300.
     #[serde(rename = "queue_timeout_seconds", deserialize_with = "seconds")]
     pub queue_timeout: Duration,
-    /// Maximum requests and downloads in flight per upstream host. A quarter of the slots is reserved for manifests. At
-    /// least 1. Default 32.
+    /// Maximum requests and downloads in flight per upstream host. Blob downloads may use only three quarters of it, so
+    /// that manifests can still be fetched. At least 1. Default 32.
     pub concurrency: usize,
     /// Additional hosts (`host` or `host:port`) that may act as the token service of any upstream, besides the built-in
     /// ones.
@@ -51,8 +52,8 @@ pub struct UpstreamConfig {
     /// PEM file with certificate authorities that are trusted for all upstreams, token services, redirects and proxies,
     /// in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// URL of the proxy for https origins (`http://` or `https://`), with a user and password if it needs them. If
-    /// `None`, node assembly fills in the environment's proxy. An empty string means no proxy.
+    /// URL of the proxy for https requests (`http://` or `https://`), with a user and password if it needs them. If
+    /// `None`, the node uses the proxy from its environment variables. An empty string means no proxy.
     #[serde(deserialize_with = "secret")]
     pub https_proxy: Option<Secret>,
     /// Like `https_proxy`, for http origins.
@@ -63,16 +64,16 @@ pub struct UpstreamConfig {
     pub no_proxy: Option<Vec<String>>,
     /// The `User-Agent` header. Default `flotilla/` and the version.
     pub user_agent: String,
-    /// The cluster's id, sent in `flotilla-hop` so that chained caches can detect a loop. Set during node assembly, not
-    /// in the file. No header is sent if it is empty.
+    /// The cluster's id, sent in the `flotilla-hop` header so that chained caches can detect a loop. No header is sent
+    /// if it is empty. The node sets this at startup; it is not read from the file.
     #[serde(skip)]
     pub hop_header_id: String,
-    /// The addresses of this node's own listeners, to which no connection is allowed. Set during node assembly, like
-    /// the following fields.
+    /// The addresses of this node's own listeners, to which no connection is allowed. The node sets this and the
+    /// following fields at startup; they are not read from the file.
     #[serde(skip)]
     pub own_addresses: Vec<SocketAddr>,
-    /// Whether the node runs a restore drill. It then makes no connections, so that no upstream or webhook receiver
-    /// notices it.
+    /// Whether the node runs a restore drill, a trial restore of a backup. It then makes no connections, so that no
+    /// upstream or webhook receiver notices the drill.
     #[serde(skip)]
     pub is_drill: bool,
     #[serde(skip)]
@@ -89,8 +90,8 @@ pub struct HostConfig {
     pub base_url: Option<Url>,
     /// PEM file with certificate authorities that are trusted for this upstream, in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// The endpoint for Amazon ECR passwords, instead of `https://api.ecr.REGION.amazonaws.com`. Setting it lets any
-    /// host use AWS keys.
+    /// The API endpoint that issues Amazon ECR passwords, instead of `https://api.ecr.REGION.amazonaws.com`. If it is
+    /// set, AWS keys work as this upstream's credential even if its host name is not an ECR one.
     #[serde(deserialize_with = "url")]
     pub ecr_endpoint: Option<Url>,
     /// Replaces `concurrency` for this host.

@@ -31,7 +31,8 @@ pub enum UpstreamError {
         /// The wait that the upstream asked for, or that the circuit breaker imposes after this failure.
         retry_after: Option<Duration>,
     },
-    /// No concurrency slot for this upstream became free in time.
+    /// The request waited too long because this node already had the maximum number of requests to the upstream in
+    /// flight.
     #[error("{host} is busy with other requests of this node")]
     Busy { host: Arc<str> },
     /// The circuit breaker is open after repeated failures, so no request was sent.
@@ -50,7 +51,7 @@ pub enum UpstreamError {
     Mismatch { host: Arc<str>, reason: &'static str },
     #[error("{host} sent more than the limit of {limit}")]
     TooLarge { host: Arc<str>, limit: ByteLen },
-    /// A redirect, realm or address is forbidden by the destination rules.
+    /// The target of a redirect, a token service or a resolved address is one that the node may not connect to.
     #[error("{host} leads to {target}, which is refused: {reason}")]
     Blocked { host: Arc<str>, target: Arc<str>, reason: BlockReason },
     /// 508: the upstream, or one behind it, sent the request back to a cluster that it had already passed through.

@@ -34,8 +34,8 @@ use crate::{
     requests::{gzip::Gunzip, headers},
 };
 
-/// Maximum repositories whose challenge is remembered per account. Some registries, such as nvcr.io, use different
-/// ones.
+/// Maximum number of repositories per account whose authentication challenge is remembered. Challenges are kept per
+/// repository because some registries, such as nvcr.io, send a different one for each.
 const MAX_CHALLENGES: usize = 1024;
 
 /// Time limit for reading a body into memory: 4 MiB at 70 kB/s.
@@ -258,7 +258,8 @@ impl Session {
         }
     }
 
-    /// Counts and logs a blocked destination, and returns its error. Only the operator can allow it.
+    /// Counts and logs a blocked destination, and returns its error. It is logged as a warning because only the
+    /// operator can allow the destination.
     pub(crate) fn blocked(&self, target: Arc<str>, reason: BlockReason) -> UpstreamError {
         let host = &self.site.name;
         self.site.profile.metrics.blocked(reason.label());

@@ -54,7 +54,7 @@ pub struct BlobHead {
 }
 
 /// A blob download that resumes after disconnects and stalls, and ends with an error when its retries are used up. The
-/// fill, not this type, verifies the digest. Dropping it closes the connection.
+/// caller must verify the digest. Dropping the download closes the connection.
 pub struct Download {
     /// The length of the entire blob, wherever the body starts.
     pub len: ByteLen,
@@ -73,8 +73,8 @@ pub enum Probe {
     Authenticated,
 }
 
-/// The `Accept` header for manifests. It never includes `*/*`, which makes some registries convert manifests, or
-/// Docker's schema 1.
+/// The `Accept` header for manifests. It omits Docker's schema 1. It also omits `*/*`, which makes some registries
+/// convert manifests.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
@@ -135,8 +135,8 @@ impl Upstream {
     /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
     pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
         let _permit = self.acquire_slot().await?;
-        // Check only after acquiring the slot, so that the latest rate limit report and any raised priority are taken
-        // into account.
+        // Keep the last part of the rate limit from anonymous callers. Check this after the wait for a slot, because
+        // the remaining limit and the request's priority may have changed meanwhile.
         if self.priority.priority() == Priority::Anonymous
             && let Some(retry_after) = self.session.rate_limit.reserved_for()
         {
@@ -144,7 +144,8 @@ impl Upstream {
         }
         let request = manifest(Method::GET, name, reference);
         let (headers, bytes) = self.session.with_retries(|| self.fetch_body(&request, MANIFEST_LIMIT)).await?;
-        // Check this before comparing the digest, because a signed schema 1 manifest's digest excludes its signatures.
+        // Check for schema 1 first. The digest of a signed schema 1 manifest excludes its signatures, so the comparison
+        // below would report a misleading mismatch.
         if is_schema_1(&bytes) {
             return Err(UpstreamError::Schema1 { host: self.session.site.name.clone() });
         }
@@ -164,7 +165,7 @@ impl Upstream {
     /// Checks that the repository `name` has a blob, and returns its length.
     ///
     /// # Errors
-    /// Fails unless the final response, after all redirects, is a success that does not look like a page which the
+    /// Fails if the final response, after all redirects, is not a success. Also fails if it is a generic page that the
     /// server sends for any path.
     pub async fn blob_head(&self, name: &Name, digest: &Digest) -> Result<BlobHead, UpstreamError> {
         let _permit = self.acquire_slot().await?;
@@ -176,7 +177,7 @@ impl Upstream {
     /// the body is streamed.
     ///
     /// # Errors
-    /// Fails if no slot becomes free in time, or the request fails.
+    /// Fails if the request waits too long under the upstream's concurrency limit, or if the request fails.
     pub async fn blob(&self, name: &Name, digest: &Digest, from: u64) -> Result<Download, UpstreamError> {
         let site = &self.session.site;
         let permit = site.limiter.current().acquire_blob(&self.priority).await;

@@ -54,8 +54,8 @@ struct Inner {
 struct Clients {
     sites: LruMap<String, Arc<HostState>>,
     accounts: LruMap<AccountKey, Arc<Upstream>>,
-    /// Pauses by cluster-wide account number. Kept apart from the clients, so that a pause reported by another node
-    /// also applies to an account not yet used here.
+    /// The pauses that upstreams imposed with a 429, by cluster-wide account number. They are stored apart from
+    /// `accounts`, so that a pause reported by another node also applies to an account that this node has not used yet.
     pauses: LruMap<u64, Arc<Pauses>>,
     /// Number of nodes that share each upstream's concurrency limit.
     nodes: usize,
@@ -174,7 +174,8 @@ impl Upstreams {
         }
     }
 
-    /// Returns up to `limit` pauses that upstreams have imposed on this node, to share with other nodes.
+    /// Returns up to `limit` pauses that upstreams have imposed on this node by answering 429. Other nodes are told
+    /// about them, so that they pause too.
     pub fn pauses(&self, limit: usize) -> Vec<UpstreamPause> {
         let clients = self.lock();
         let all = clients.pauses.iter().flat_map(|(account, pauses)| {
@@ -184,7 +185,8 @@ impl Upstreams {
         all.take(limit).collect()
     }
 
-    /// Applies pauses that another node has reported.
+    /// Applies the rate limit pauses that another node has reported, so that this node does not send those requests
+    /// either.
     pub fn add_peer_pauses(&self, pauses: impl IntoIterator<Item = UpstreamPause>) {
         for UpstreamPause { account, kind, left_ms } in pauses {
             let pauses = self.lock().pauses(account);

@@ -1,5 +1,6 @@
 //! Delivers an event to a webhook as a signed POST. The URL comes from an API caller, who may not be the node's
-//! operator. Its address is therefore checked like that of a redirect, and redirects are not followed.
+//! operator. Private addresses are therefore refused unless the operator has allowed them, and redirects are not
+//! followed.
 
 use std::{sync::Arc, time::Duration};
 

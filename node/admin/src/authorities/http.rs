@@ -15,8 +15,9 @@ use flotilla_state::Op;
 
 use super::Authorities;
 
-/// How far the authority's validity is backdated. The clock of a freshly booted machine may be set to another time
-/// zone, and the authority is created only once.
+/// How far the start of the authority's validity is set into the past. The clock of a freshly booted machine may be
+/// hours ahead because of a wrong time zone. The authority is created only once, so a start in the future would never
+/// be corrected.
 const BACKDATE_MS: u64 = 24 * 3600 * 1000;
 
 impl Authorities {
@@ -47,7 +48,7 @@ impl Authorities {
         if let Some(stored) = stored() {
             return Ok(stored);
         }
-        // Another node may have created the authority already.
+        // Catch up with the leader first, because another node may have created the authority already.
         self.proposer.barrier().await?;
         if let Some(stored) = stored() {
             return Ok(stored);
@@ -56,8 +57,9 @@ impl Authorities {
         let cluster =
             cluster.ok_or(ServiceError::Unexpected("creating an authority before the cluster was founded"))?;
         self.proposer.check_clock()?;
-        // Check that this node has the current cluster key. If it missed a rotation, it would encrypt with a key that
-        // the other nodes have dropped, and the result could never be decrypted.
+        // Check that this node has the current cluster key, by decrypting with it. A node that missed a rotation would
+        // encrypt the new authority with an old key. The other nodes have dropped that key, so they could never decrypt
+        // the authority.
         if self.view.load().cluster.trusted().next().is_some() {
             self.decrypt_newest()?;
         }

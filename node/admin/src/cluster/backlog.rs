@@ -1,5 +1,5 @@
-//! The backlog of blobs that nodes own but have not fetched yet. The job that fetches them is in a higher layer, and
-//! registers a callback when the node is assembled.
+//! The backlog of blobs that the hash ring assigns to a node but that the node has not fetched yet. This crate cannot
+//! depend on the job that fetches them, so a callback for the backlog is registered at startup.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,13 +10,14 @@ use super::Cluster;
 /// The repair and rebalancing backlog of one node, or the sum over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaBacklog {
-    /// Blobs that had only one copy left.
+    /// Progress of the urgent copies: blobs of which the repair job found only one copy left.
     pub repair: CopyProgress,
-    /// Blobs that had enough copies, but on nodes that no longer own them.
+    /// Progress of the other copies: blobs that have enough copies, but on nodes that are no longer responsible for
+    /// them.
     pub rebalance: CopyProgress,
-    /// Number of durable blobs that no node has.
+    /// Number of blobs that must be kept permanently, such as pushed ones, but that no node has.
     pub lost_blobs: u64,
-    /// Whether the disk has no room for the durable blobs that the node must keep.
+    /// Whether the disk has no room for the blobs that the node must keep permanently.
     pub is_full: bool,
 }
 
@@ -35,7 +36,7 @@ pub type BacklogSource = Arc<dyn Fn() -> ReplicaBacklog + Send + Sync>;
 impl Cluster {
     /// Registers the source of this node's backlog. Later calls are ignored.
     pub fn set_backlog_source(&self, source: BacklogSource) {
-        // A second registration would be an assembly bug, but is no reason to stop the node.
+        // A second registration would be a bug in the startup code, but is no reason to stop the node.
         let _ = self.work.set(source);
     }
 

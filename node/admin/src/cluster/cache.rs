@@ -26,7 +26,7 @@ pub struct GetCacheReport;
 impl Protocol for GetCacheReport {
     const KIND: Kind = Kind(0x0330);
     const CLASS: Class = Class::Control;
-    /// The node has to scan all of its blobs.
+    /// Long, because the node has to scan all of its blobs.
     const DEADLINE: Duration = Duration::from_secs(30);
     const AFTER_SEEN: bool = false;
     /// Whether to include the usage of each cache rule.
@@ -67,7 +67,8 @@ pub struct RuleCache {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictCacheRequest {
-    /// How much to evict. `None` means all blobs of `rule`, or, without a rule, down to the node's low watermark.
+    /// How much to evict. If this is `None` and `rule` is set, all blobs of that rule are evicted. If both are `None`,
+    /// the node evicts until its usage is down to its low watermark.
     pub goal: Option<EvictionGoal>,
     /// If set, evict only blobs of the repositories that this rule covers.
     pub rule: Option<Prefix>,
@@ -101,7 +102,8 @@ impl Serve<Evict> for Cluster {
 }
 
 impl Cluster {
-    /// Returns the cache usage of all nodes, ordered by name. Queries them in parallel, and skips suspect nodes.
+    /// Returns the cache usage of all nodes, ordered by name. Queries them in parallel. A node that seems unreachable
+    /// is not asked, and is listed with an error.
     pub async fn caches(&self, _: Permit<'_>, by_rule: bool) -> Vec<NodeCache> {
         let (mut calls, mut caches) = (JoinSet::new(), Vec::new());
         for node in self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()) {
@@ -178,7 +180,8 @@ impl Cluster {
         };
         let evicted = self.blobs.evict(eviction).await.map_err(|error| ServiceError::Transfer(error.into()))?;
         if evicted.end == EvictionEnd::OutOfTime && evicted.blobs() == 0 {
-            // Other nodes are still verifying their copies. Pause here, because the client retries immediately.
+            // Nothing could be evicted yet, because other nodes are still verifying that they have good copies of the
+            // blobs. Pause here, because the client retries immediately.
             tokio::time::sleep(VERIFY_PAUSE).await;
         }
         if !is_dry_run && evicted.blobs() > 0 {

@@ -12,13 +12,15 @@ use flotilla_state::{Op, Outcome};
 
 use super::{Cluster, NodeView};
 
-/// Allowed lease durations. A shorter lease would expire during a node restart, and a longer one would delay a
-/// promotion too much.
+/// Allowed durations of the recovery lease: how long nodes keep acknowledging changes without hearing from the disaster
+/// recovery regions. A shorter lease would expire during a node restart. A longer one would delay disaster recovery,
+/// which waits for the lease to expire.
 const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Number of nodes in a disaster recovery region that must have a change before it is acknowledged.
 const SYNC_COPIES: usize = 2;
 
-/// How lost nodes are kept from acknowledging changes after a forced promotion.
+/// How nodes that are cut off are stopped from acknowledging changes once a surviving node has been promoted to
+/// continue the cluster without them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
     /// The operator confirms that the lost nodes are shut down.
@@ -33,8 +35,8 @@ pub struct RecoveryUpdate {
     pub fence: Option<Fence>,
     /// Whether a change must reach the disaster recovery regions before it is acknowledged.
     pub sync: Option<bool>,
-    /// Whether to proceed even if the disaster recovery nodes do not learn of the change. The operator vouches that
-    /// none of them will be promoted under the old lease.
+    /// Whether to proceed even if the disaster recovery nodes do not learn of the change. The operator then guarantees
+    /// that none of those nodes will be promoted while it still relies on the old lease duration.
     pub by_force: bool,
 }
 
@@ -70,8 +72,8 @@ impl Cluster {
         let mut revision = record.map_or(0, |record| record.revision);
         let extends_lease = current.lease.is_some_and(|current| lease.is_none_or(|lease| lease > current));
         if extends_lease && !update.by_force {
-            // The disaster recovery nodes may still promote under the old lease, so it stays binding until they have
-            // seen the change.
+            // A disaster recovery node that is promoted waits only as long as the lease that it knows of. So the old,
+            // shorter lease must stay in force until those nodes have seen the change.
             revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..current }).await?;
         }
         let needs_confirmation = (wanted.sync && !current.sync) || lease != current.lease;

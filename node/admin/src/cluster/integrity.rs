@@ -1,5 +1,5 @@
-//! Collects each node's report of its scrub and its damaged copies. The jobs that write the reports are in a higher layer,
-//! and are passed in when the node is assembled.
+//! Collects each node's report of its scrub (the verification of all stored blobs) and its damaged copies. This crate
+//! cannot depend on the jobs that produce the reports, so they are passed in at startup.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,14 +18,14 @@ use super::{Cluster, NodeView};
 pub trait Integrity: Send + Sync {
     fn report(&self) -> IntegrityReport;
 
-    /// Starts a scrub at full speed, unless a requested scrub is already running.
+    /// Starts verifying all stored blobs at full speed, unless a scrub that an operator requested is already running.
     fn start_scrub(&self);
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IntegrityReport {
     pub scrub: Option<ScrubProgress>,
-    /// When the last complete scrub began. Every copy has been read or written since.
+    /// When the last complete scrub began. Every copy on the node has been verified or newly written since then.
     pub verified_at: Option<Timestamp>,
     /// Number of blobs that the last scrub could not open, for a reason other than damage.
     pub skipped: u64,
@@ -35,13 +35,15 @@ pub struct IntegrityReport {
     pub repaired: u64,
     /// Damaged or missing copies that are still to be replaced.
     pub unrepaired: u64,
-    /// Number of durable blobs of which no node has a good copy.
+    /// Number of blobs that must be kept permanently, but of which no node has a good copy.
     pub unrecoverable: u64,
-    /// Whether the first repair attempts are still running.
+    /// Whether some damaged copy is still in its first repair attempts. Until those end, `unrepaired` causes no
+    /// warning.
     pub is_repairing: bool,
     /// A sample of the damaged blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,
-    /// The node's progress on the newest ring, worded to follow its name, such as "is copying 3 blobs".
+    /// The node's progress in fetching the blobs that the newest hash ring assigns to it. The text is worded to follow
+    /// the node's name, such as "is copying 3 blobs".
     pub ring_work: String,
 }
 
@@ -69,7 +71,7 @@ pub struct NodeIntegrity {
     pub report: Result<IntegrityReport, String>,
 }
 
-/// Peer request for a node's integrity report. Nodes below level 7 do not support it.
+/// Peer request for a node's integrity report. Releases that predate state format level 7 do not support it.
 pub struct GetIntegrityReport;
 
 impl Protocol for GetIntegrityReport {
@@ -129,7 +131,8 @@ impl Cluster {
         integrity.report()
     }
 
-    /// Explains, in one sentence per node, why the newest ring is not settled.
+    /// Returns one sentence for each node that has not yet confirmed that it has all blobs that the newest hash ring
+    /// assigns to it. Each sentence says what that node is doing.
     pub(super) fn ring_waits_for(&self, nodes: &[NodeIntegrity]) -> Vec<String> {
         let cluster = &self.view.load().cluster;
         let is_awaited = |node: &&NodeIntegrity| {

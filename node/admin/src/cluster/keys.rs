@@ -1,8 +1,9 @@
 //! Distributes the cluster's encryption keys between nodes. The peer layer has verified that each requester is a
 //! member, and members are already trusted with these keys.
 //!
-//! Invariant: a removed node cannot get a key that was created because of its removal, from any node. A node accepts
-//! such a key only after applying the removal, and checks the requester's record before it hands out keys.
+//! Invariant: when a node's removal causes a key rotation, no node gives the new key to the removed node. This holds
+//! because a node accepts the new key only after it has applied the removal, and checks that a requester is still a
+//! member before it hands out keys.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,8 +25,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The pause between attempts to get a missing key from the other nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the keyring is compared with the other nodes'. This bounds how long a node keeps an old key whose removal
-/// it missed.
+/// How often the keyring is compared with those of the other nodes. If this node missed the request to drop an old key,
+/// it keeps that key for at most this long.
 const SYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Peer request that changes a node's keyring.
@@ -119,7 +120,7 @@ impl Cluster {
         let keyring = &self.authorities.keyring;
         loop {
             match timeout(SYNC_INTERVAL, view.wait_until(|view| lacks_key(view, keyring))).await {
-                // The view is closed, so the node is stopping.
+                // No further state updates will come, because the node is stopping.
                 Ok(None) => return,
                 Ok(Some(_)) | Err(_) => self.sync_keys_from_peers().await,
             }
@@ -144,7 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Adopts another node's keys, unless they are outdated. A node with outdated keys will sync from this one instead.
+    /// Adopts the keys received from another node, unless they are outdated. In that case the other node will later
+    /// sync from this one.
     async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
@@ -165,8 +167,8 @@ fn newest(view: &View) -> Option<&Authority> {
     view.cluster.trusted().max_by_key(|authority| authority.id)
 }
 
-/// Returns whether this node missed a key rotation. The newest authority serves as the test: it is encrypted with the
-/// newest key, or with the previous one during a rotation.
+/// Returns whether this node missed a key rotation. The test is the private key of the newest certificate authority,
+/// because every rotation ends by creating an authority that is encrypted with the new cluster key.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view).is_some_and(|newest| {
         keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()

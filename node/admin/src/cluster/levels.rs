@@ -9,9 +9,10 @@ use super::Cluster;
 
 #[derive(Clone, Debug)]
 pub struct ClusterLevels {
-    /// The cluster's current level.
+    /// The current version of the cluster's state format.
     pub level: u16,
-    /// The highest level that all current members supported when they last started.
+    /// The highest level to which the cluster can be raised: all current members reported support for it when they last
+    /// started.
     pub possible: u16,
     /// The highest level that any member supports.
     pub highest: u16,
@@ -32,7 +33,8 @@ impl Cluster {
         self.known_levels()
     }
 
-    /// Raises the cluster to the highest level that all of its nodes support. Returns the old and the new level.
+    /// Raises the cluster's level (the version of its state format) to the highest one that all nodes support. Returns
+    /// the old and the new level.
     ///
     /// # Errors
     /// `Refused(BadSetting)` if a node with a lower level has joined in the meantime.

@@ -14,12 +14,13 @@ use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Memb
 #[derive(Clone, Debug)]
 pub struct NodeView {
     pub record: NodeRecord,
-    /// The node's membership data. `None` for a node that was founded standalone and has not registered any yet.
+    /// The node's addresses, certificate and weight. `None` for a node that started as a standalone node and has not
+    /// registered them yet.
     pub member: Option<Member>,
     pub role: NodeRole,
     /// The fraction of its region's blobs that the node owns, from 0 to 1.
     pub share: f64,
-    /// Whether draining has finished: other nodes own this node's blobs, and it has no vote.
+    /// Whether draining has finished: other nodes have taken over this node's blobs, and it is no longer a Raft voter.
     pub drained: bool,
     pub suspect: bool,
     /// The node's health as seen by the local node. `None` for the local node itself, and for a node that never
@@ -67,7 +68,8 @@ impl Cluster {
         span: Option<Duration>,
     ) -> Result<NodeView, ServiceError> {
         let node = self.find(node).await?.id();
-        // Use the local clock, because the state's time does not advance while the cluster is idle.
+        // Use the local clock, because the time recorded in the replicated state does not advance while the cluster is
+        // idle.
         let until = span.map(|span| self.host.clock.now().plus(span));
         self.proposer.propose(permit, Op::SetMaintenance { node, until }).await?;
         self.node_view(node)
@@ -150,8 +152,8 @@ impl Cluster {
         .await
     }
 
-    /// Checks that a majority of voters remains reachable without `node`. The other nodes reject a removed node
-    /// immediately, so its vote is lost before it can be reassigned.
+    /// Checks that a majority of the voters remains reachable without `node`. The other nodes reject a removed node
+    /// immediately, so the remaining voters alone must be able to commit the change that replaces it.
     pub(super) fn check_majority_without(&self, node: &NodeView) -> Result<(), ServiceError> {
         let voters = self.membership().voters;
         let id = node.record.id;
@@ -171,7 +173,7 @@ impl Cluster {
         )))
     }
 
-    /// Sets a node's weight on the ring.
+    /// Sets a node's weight on the hash ring, which determines its share of the region's blobs.
     ///
     /// # Errors
     /// `NoNode`, `Refused(BadSetting | LastNode | RingBusy)`.
@@ -181,7 +183,8 @@ impl Cluster {
         self.node_view(node)
     }
 
-    /// Finds a node by name or id. Reports a missing node only after a read barrier.
+    /// Finds a node by name or id. If it is not found, catches up with the leader and looks again, because the node may
+    /// have just joined.
     pub(super) async fn find(&self, node: &str) -> Result<ClusterNode, ServiceError> {
         if let Some(found) = look_up(&self.view.load(), node) {
             return Ok(found);

@@ -1,4 +1,5 @@
-//! Builds the cluster overview: Raft membership, unsettled rings, and warnings for the operator.
+//! Builds the cluster overview: Raft membership, the progress of moving blobs between nodes, and warnings for the
+//! operator.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,12 +9,12 @@ use flotilla_service::Permit;
 
 use super::{Cluster, NodeIntegrity, NodeView, ReplicaBacklog, integrity, report::name_of};
 
-/// Warn about a certificate that expires within this time. Renewal starts a month before expiry, so it must have
-/// failed.
+/// Warn about a certificate that expires within this duration. Renewal starts a month before expiry, so the renewal of
+/// such a certificate must have failed.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// Warn about a node whose clock is off by more than this. A leader with such a clock stops advancing the state's time
-/// (invariant 19).
+/// Warn about a node whose clock is off by more than this. A leader with such a clock stops advancing the time that is
+/// recorded in the replicated state (invariant 19 in `docs/invariants.md`).
 const CLOCK_WARNING_MS: u64 = 5_000;
 
 /// The status of the entire cluster, as seen by this node.
@@ -26,9 +27,9 @@ pub struct Overview {
     pub cluster_epoch: u64,
     pub level: u16,
     pub ring_epoch: u64,
-    /// The ring epochs whose owners have not fetched all of their blobs yet, newest first.
+    /// The versions (epochs) of the hash ring for which nodes are still fetching their assigned blobs, newest first.
     pub unsettled_epochs: Vec<u64>,
-    /// Running fills, summed over all nodes that responded.
+    /// Number of running blob downloads, summed over all nodes that responded.
     pub fills_in_flight: u64,
     /// The repair and rebalancing backlog, summed over all nodes that responded. `None` if no node reports one.
     pub work: Option<ReplicaBacklog>,
@@ -36,7 +37,8 @@ pub struct Overview {
     pub nodes: Vec<NodeView>,
     /// The integrity reports of those members.
     pub integrity: Vec<NodeIntegrity>,
-    /// Why the newest ring is not settled, one sentence per node.
+    /// One sentence for each node that has not yet confirmed that it has all blobs that the newest hash ring assigns to
+    /// it.
     pub ring_waits_for: Vec<String>,
     /// Problems that need the operator's attention, one sentence each.
     pub warnings: Vec<String>,
@@ -58,7 +60,8 @@ impl Cluster {
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
-        // The oldest epoch in the list is the settled one, so leave it out.
+        // Drop the oldest ring epoch. It is always settled, which means that all nodes have the blobs that it assigns
+        // to them.
         unsettled.pop();
         Overview {
             isolated: membership.is_isolated,

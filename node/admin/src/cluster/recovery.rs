@@ -1,5 +1,5 @@
-//! Disaster recovery: reports what each region would keep if the others were lost, and performs a forced promotion (see
-//! `docs/protocols.md#losing-the-majority`).
+//! Disaster recovery: reports what each region would keep if the others were lost, and performs a forced promotion,
+//! which makes one surviving node the only voter (see `docs/protocols.md#losing-the-majority`).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,19 +20,20 @@ use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
 
 /// Number of records read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
-/// Maximum number of blobs whose copies are counted, which takes a hundred round trips or more. With more blobs, the
-/// status is marked as incomplete.
+/// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
+/// trips or more. If there are more blobs, the status is marked as incomplete.
 const MAX_SURVEYED_BLOBS: u64 = 100_000;
-/// Maximum number of pages of links that are scanned to find the repositories of missing blobs.
+/// Maximum number of pages of repository-to-blob links that are scanned to find out which repositories contain the
+/// missing blobs.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
 const MAX_LISTED_REPOSITORIES: usize = 20;
 /// Number of copies that a region needs to survive the loss of one node.
 const SAFE_COPIES: usize = 2;
-/// How long a promotion request waits for the lease of the lost nodes to expire. The command line times out after two
-/// minutes.
+/// How long a promotion request waits for the lost nodes' lease to expire, after which they no longer acknowledge
+/// changes. This must stay below the two-minute timeout of the command line.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
-/// The lowest cluster level that supports promotions.
+/// The lowest version (level) of the cluster's state format that supports promoting a node for disaster recovery.
 const MIN_PROMOTION_LEVEL: u16 = 5;
 
 /// The current disaster recovery status: which regions have which changes and blobs.
@@ -41,31 +42,32 @@ pub struct RecoveryStatus {
     pub cluster_epoch: u64,
     /// Number of log entries that this node has applied.
     pub applied: u64,
-    /// Number of log entries that an unreachable node had applied, and that this node lacks.
+    /// Number of log entries that this node lacks, although a node that is now unreachable had applied them.
     pub missing_entries: u64,
     /// Whether there is a leader that a majority still follows.
     pub has_leader: bool,
     /// The time since this node last heard from a leader.
     pub leader_heard: Duration,
-    /// The name of the node whose promotion this node has promised to support. This node stays out of Raft while the
-    /// promise stands.
+    /// The name of the node that this node has agreed to promote for disaster recovery, if any. This node takes no part
+    /// in Raft while that promise stands.
     pub promised_to: Option<String>,
-    /// The promotion that started this epoch. `None` in the first epoch.
+    /// The most recent disaster recovery promotion, which started the current cluster epoch. `None` if there has never
+    /// been one.
     pub promotion: Option<Promotion>,
     /// The regions, ordered by name.
     pub regions: Vec<RegionStatus>,
-    /// Number of durable blobs that were checked.
+    /// Number of blobs that were checked. Only durable blobs, which must be kept permanently, are checked.
     pub blobs: u64,
     /// Number of checked blobs that no reachable node has.
     pub missing_blobs: u64,
     /// Some of the repositories that the missing blobs belong to.
     pub repositories: Vec<String>,
-    /// Whether all durable blobs were checked.
+    /// Whether all blobs that must be kept permanently were checked.
     pub is_complete: bool,
     /// The settings that say what a change waits for before it is acknowledged.
     pub recovery: Recovery,
-    /// How much longer this node acknowledges changes without hearing from the disaster recovery regions. `None` if
-    /// there is no lease.
+    /// How much longer this node may acknowledge changes if it does not hear from the disaster recovery regions again.
+    /// `None` if no such time limit (lease) is configured.
     pub lease_left: Option<Duration>,
 }
 
@@ -81,30 +83,30 @@ pub struct RegionStatus {
     pub entries_behind: Option<u64>,
     /// When a node of the region last responded. `None` if this node is in the region, or if none ever responded.
     pub last_heard: Option<Timestamp>,
-    /// Number of durable blobs with fewer than two copies in the region.
+    /// Number of blobs that must be kept permanently but have fewer than two copies in the region.
     pub blobs_behind: u64,
     /// The total size of those blobs.
     pub bytes_behind: ByteLen,
     /// When the oldest image in the region's replication queue was queued. `None` if the queue is empty.
     pub oldest_waiting: Option<Timestamp>,
-    /// The time since which every copy on the region's reachable nodes has been read or written. `None` if a node has
-    /// not finished a scrub.
+    /// Every copy on the region's reachable nodes has been verified or newly written since this time. `None` if one of
+    /// those nodes has never finished verifying its blobs.
     pub verified_at: Option<Timestamp>,
     /// Whether the region has every acknowledged change and blob.
     pub is_safe: bool,
 }
 
-/// The options of a forced promotion.
+/// The options of a forced promotion, which makes this node the only voter after a disaster.
 #[derive(Clone, Debug, Default)]
 pub struct PromotionOptions {
     /// Names or ids of the surviving nodes. More than half of them must agree.
     pub nodes: Vec<String>,
     /// The region whose nodes are used if `nodes` is empty. Defaults to this node's region.
     pub region: Option<String>,
-    /// Whether to proceed with fewer agreeing nodes, and to ignore promises given to another candidate.
+    /// Whether to proceed even if too few nodes agree, or if nodes have already agreed to promote another node.
     pub by_force: bool,
-    /// Whether to wait for the lease of the unreachable nodes to expire, instead of relying on the operator's
-    /// confirmation that they are shut down.
+    /// Whether to wait until the unreachable nodes stop acknowledging changes because their lease has expired.
+    /// Otherwise the operator has confirmed that they are shut down.
     pub by_lease: bool,
 }
 
@@ -116,7 +118,7 @@ pub struct PromotionOutcome {
     pub agreed: Vec<String>,
 }
 
-/// The result of counting the copies of all durable blobs.
+/// The result of counting the copies of all blobs that must be kept permanently.
 #[derive(Default)]
 struct Survey {
     blobs: u64,
@@ -135,11 +137,12 @@ impl Cluster {
     /// # Errors
     /// Fails if the state cannot be read.
     pub async fn recovery_status(&self, permit: Permit<'_>) -> Result<RecoveryStatus, ServiceError> {
-        // Use a barrier to confirm the majority, because a minority still hears from a leader that was cut off with it.
-        // Skip it on an isolated node, where it would only time out.
+        // Hearing from a leader does not prove that it has a majority, because the leader may be cut off together with
+        // this node. A read barrier succeeds only with a majority. Skip it if this node knows that it is isolated,
+        // because it would only time out.
         let has_leader = !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_ok();
-        // Load the view before the other nodes report their progress, so that entries committed in between do not make
-        // them appear behind.
+        // Take the snapshot of the state before asking the other nodes for their progress. In the opposite order,
+        // entries committed in between would make those nodes appear behind.
         let view = self.view.load();
         let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
         let survey = self.survey_durable_blobs(&view, &nodes).await?;
@@ -224,7 +227,8 @@ impl Cluster {
         while survey.blobs < MAX_SURVEYED_BLOBS {
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             after = page.last().map(|(digest, _)| *digest);
-            // Yield explicitly: pages with only cached blobs cause no requests, and there may be a million such blobs.
+            // Yield explicitly, so as not to starve other tasks. A page with only cached blobs causes no request and so
+            // never awaits, and there may be a million such blobs.
             tokio::task::yield_now().await;
             let durable = page.iter().filter(|(_, record)| record.is_durable() && !record.condemned);
             let durable: Vec<_> = durable.map(|(digest, record)| (*digest, record.size)).collect();
@@ -251,8 +255,9 @@ impl Cluster {
         Ok(survey)
     }
 
-    /// Promotes this node so that it continues without the lost nodes. The decision is durable when this returns; the
-    /// process then restarts immediately and carries it out. The work continues if the client disconnects.
+    /// Promotes this node, so that it continues as the only voter without the lost nodes. The decision is on disk when
+    /// this returns; the process then restarts immediately and carries it out. The work continues if the client
+    /// disconnects.
     ///
     /// # Errors
     /// `NotNow` with the reason and what to do about it.
@@ -308,15 +313,16 @@ impl Cluster {
                 Ok(PromotionOutcome { promotion, agreed })
             }
             Err(error) => {
-                // Release the promises, so that the other nodes do not wait for a promotion that will not happen.
+                // Release the other nodes from their promise to support this node, so that they do not wait for a
+                // promotion that will not happen.
                 let _ = self.consensus.withdraw_promise().await;
                 Err(error)
             }
         }
     }
 
-    /// Collects the promises of the other nodes. With `by_lease`, also waits until the nodes that did not promise can
-    /// no longer acknowledge changes. On failure, all promises are released.
+    /// Asks the other nodes to promise that they support the promotion of this node. With `by_lease`, also waits until
+    /// the nodes that did not promise can no longer acknowledge changes. On failure, all promises are released.
     async fn collect_promises(
         &self,
         view: &View,
@@ -337,7 +343,8 @@ impl Cluster {
             tracing::info!(?left, "waiting for the lease of the lost nodes to expire before the promotion");
             tokio::select! {
                 () = drain.begun() => {
-                    // The node is stopping, but its peer connections are still open, so release the promises.
+                    // This node is stopping, so the promotion will not happen. Release the other nodes from their
+                    // promises while the peer connections are still open.
                     if self.consensus.promised_to() == Some(self.node.node) {
                         let _ = self.consensus.withdraw_promise().await;
                     }
@@ -346,13 +353,14 @@ impl Cluster {
                 () = sleep(left) => {}
             }
             waited += left;
-            // Ask again: a promise may have been withdrawn, or the lost nodes may have returned.
+            // Ask the nodes again. During the wait, one may have withdrawn its support, or the lost nodes may have
+            // returned.
             attempt = self.consensus.reconfirm_promotion(participants, options.by_force).await;
         }
     }
 
-    /// Withdraws this node's promise to support a promotion, whether its own or another node's. Returns the name of the
-    /// candidate.
+    /// Withdraws this node's promise to support a disaster recovery promotion, whether of itself or of another node.
+    /// Returns the name of the node that was to be promoted.
     ///
     /// # Errors
     /// `NotNow` if there is no promise, or if the promotion is already decided.
@@ -437,7 +445,7 @@ fn promotion_error(view: &View, error: &PromotionError) -> ServiceError {
     })
 }
 
-/// Returns the names of some of the repositories that link to these blobs.
+/// Returns the names of some of the repositories that contain these blobs.
 fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
     let mut names: BTreeSet<Name> = BTreeSet::new();
     let mut after: Option<(Name, Digest)> = None;

@@ -19,7 +19,8 @@ impl Protocol for GetNodeReport {
     const CLASS: Class = Class::Control;
     /// Short, because an operator is waiting. Even a node on another continent responds well within this time.
     const DEADLINE: Duration = Duration::from_secs(1);
-    /// A node that lags behind should report that immediately instead of catching up first.
+    /// The receiver does not first catch up with the sender's Raft log, so that a lagging node reports its lag
+    /// immediately.
     const AFTER_SEEN: bool = false;
     type Request = ();
     type Response = NodeReport;
@@ -68,7 +69,8 @@ impl Cluster {
         }
     }
 
-    /// Fetches the reports of all `nodes` in parallel, skipping suspect nodes. Takes at most one request deadline.
+    /// Fetches the reports of all `nodes` in parallel, skipping nodes that seem unreachable. Takes at most the timeout
+    /// of one request.
     pub(super) async fn add_reports(&self, nodes: &mut [NodeView]) {
         let mut calls = JoinSet::new();
         for node in nodes.iter_mut().filter(|node| !node.record.state.is_gone()) {

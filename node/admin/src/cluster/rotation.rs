@@ -1,8 +1,10 @@
 //! Rotates the cluster's encryption key and its certificate authority while the cluster runs.
 //!
-//! A new key is distributed to every reachable node before any node encrypts with it. Then all secrets in the state are
-//! re-encrypted, and a new authority is created, because an existing authority's key cannot be re-encrypted. Finally
-//! the old key is dropped, so that nothing encrypted with it can be decrypted any more, in particular no forged token.
+//! A key rotation has four steps:
+//! 1. The new key is distributed to every reachable node, before any node encrypts with it.
+//! 2. All secrets in the state are re-encrypted.
+//! 3. A new authority is created, because an existing authority's key cannot be re-encrypted.
+//! 4. The old key is dropped. Anything encrypted with it is then rejected, including tokens forged with a stolen copy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,7 +26,7 @@ use crate::sha256::sha256;
 /// Maximum attempts to re-encrypt a value that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 4;
 
-/// The time within which every proposal has an outcome (see `docs/protocols.md#raft`).
+/// The longest time that a Raft proposal can stay pending before it succeeds or fails (see `docs/protocols.md#raft`).
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of rows read from the state at a time.
@@ -64,9 +66,10 @@ pub struct ExposedCredentials {
 }
 
 impl Cluster {
-    /// Advances the authority rotation by one step. With a single authority, creates a new one. Once all nodes have
-    /// certificates from the newest authority, retires the older ones. Until then, only reports the nodes that have to
-    /// renew.
+    /// Advances the rotation of the certificate authority by one step:
+    /// - If there is only one authority, creates a new one.
+    /// - If some nodes still need an older authority, only reports those nodes.
+    /// - If all nodes have certificates from the newest authority, retires the older ones.
     ///
     /// # Errors
     /// `NotNow` in a cluster without an authority.
@@ -152,7 +155,7 @@ impl Cluster {
     }
 
     async fn replace_key(&self, permit: Permit<'_>, is_compromised: bool) -> Result<KeyRotation, ServiceError> {
-        // The semaphore is never closed.
+        // The result needs no check, because `acquire` fails only on a closed semaphore and this one is never closed.
         let _guard = self.rotating.acquire().await;
         let (id, key) = self.authorities.keyring.generate_key();
         let key_bytes: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
@@ -163,8 +166,8 @@ impl Cluster {
         self.change_own_keys(KeyChange::EncryptWith { id }).await?;
         let mut reencrypted = self.reencrypt(permit, id).await?;
         if !others.is_empty() {
-            // Wait for pending proposals: another node may have encrypted a value with the old key just before it
-            // switched.
+            // Another node may have proposed a value encrypted with the old key just before it switched keys. Wait
+            // until such proposals have completed, so that the second pass below re-encrypts them.
             tokio::time::sleep(PROPOSAL_TIMEOUT).await;
         }
         self.proposer.barrier().await?;
@@ -175,8 +178,9 @@ impl Cluster {
         }
         let nodes = self.all_nodes();
         let mut updated = accepted;
-        // Drop the old key only if all nodes have switched; otherwise values from the remaining nodes could not be
-        // decrypted. After a compromise, drop it regardless, to lock the attacker out.
+        // Drop the old key only if all nodes have switched to the new one. A node that has not switched still encrypts
+        // with the old key, and the others could not decrypt its values. After a compromise, drop the old key
+        // regardless, to lock the attacker out.
         if updated.len() == others.len() || is_compromised {
             updated = self.change_keys(&updated, &KeyChange::DropBefore { id }).await;
             self.change_own_keys(KeyChange::DropBefore { id }).await?;
@@ -223,7 +227,8 @@ impl Cluster {
         Err(Refusal::Moved.into())
     }
 
-    /// Re-encrypts all access keys. This raises their generation, which invalidates existing tokens.
+    /// Re-encrypts all access keys. This also increments each key's `generation`, which invalidates the tokens that
+    /// were issued with the key.
     async fn reencrypt_access_keys(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
         let (mut after, mut reencrypted) = (None, 0);
         loop {

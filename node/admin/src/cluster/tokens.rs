@@ -114,16 +114,18 @@ impl Cluster {
         enrol::approve(&self.authorities, permit, request).await
     }
 
+    /// Rejects the pending join request whose fingerprint starts with `fingerprint`.
+    ///
     /// # Errors
-    /// As [`Cluster::find_request`].
+    /// Fails like [`Cluster::find_request`].
     pub async fn refuse_join(&self, permit: Permit<'_>, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
         let request = self.find_request(fingerprint).await?;
         self.proposer.propose(permit, Op::RefuseJoin { spki: request.spki }).await?;
         Ok(request)
     }
 
-    /// Finds the join request whose fingerprint starts with `fingerprint`. Reports a missing request only after a read
-    /// barrier.
+    /// Finds the join request whose fingerprint starts with `fingerprint`. If there is none, catches up with the leader
+    /// and looks again.
     ///
     /// # Errors
     /// `Refused(NoJoinRequest)`, or `Invalid` if several requests match.
@@ -146,8 +148,9 @@ impl Cluster {
         look_up()?.ok_or_else(|| Refusal::NoJoinRequest.into())
     }
 
-    /// Returns the time against which expiry is checked: the later of the local clock and the state's time, which may
-    /// advance only once a minute.
+    /// Returns the time against which expiry is checked: the later of the local clock and `state_time`. `state_time` is
+    /// the leader's clock as recorded in the Raft log. It is not enough on its own, because it may advance only once a
+    /// minute.
     pub(super) fn now(&self, state_time: Timestamp) -> Timestamp {
         self.host.clock.now().max(state_time)
     }

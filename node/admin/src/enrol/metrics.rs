@@ -12,7 +12,7 @@ pub(super) enum EnrolOutcome {
     Refused,
     /// The secret matches no token: it was guessed, or the token was revoked.
     UnknownToken,
-    /// The sender did not prove the key pair or the membership that the request requires.
+    /// The sender did not prove that it holds the required key pair, or that it is a member.
     Unproven,
     Malformed,
     Failed,

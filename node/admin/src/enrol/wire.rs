@@ -28,11 +28,12 @@ pub enum EnrolRequest {
     /// A request to be readmitted under a new id with the same key, from a member that lost its log or was declared
     /// lost.
     Rejoin(Box<RejoinParams>),
-    /// Like `Rejoin`, from a member that was told that it is lost. Only a node that also considers it lost grants this;
-    /// any other node was left behind together with it.
+    /// Like `Rejoin`, but sent by a member that was told that the cluster has declared it lost. The receiver grants it
+    /// only if its own state also lists the member as lost. A receiver that does not is itself outdated: it was cut off
+    /// from the cluster together with the sender.
     Return(Box<RejoinParams>),
-    /// A signed notice that a forced promotion has left the receiver behind (see
-    /// `docs/protocols.md#losing-the-majority`).
+    /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
+    /// receiver (see `docs/protocols.md#losing-the-majority`).
     Promoted(Box<Promotion>),
 }
 
@@ -73,7 +74,7 @@ pub enum EnrolAnswer {
         fingerprint: [u8; 32],
     },
     Refused(Refusal),
-    /// The connection did not prove the key pair or the membership that the request requires.
+    /// The sender did not prove on this connection that it holds the required key pair, or that it is a member.
     Unproven,
     /// The receiver accepted a `Promoted` notice, and will rejoin under a new id.
     LeftBehind,
@@ -85,7 +86,7 @@ pub struct Admitted {
     pub cluster: ClusterId,
     /// The id that the node must use.
     pub node: NodeId,
-    /// The cluster's current level.
+    /// The current version of the cluster's state format.
     pub level: u16,
     pub account_id: String,
     pub home_region: String,

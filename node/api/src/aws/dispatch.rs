@@ -1,7 +1,7 @@
 //! The steps that every operation goes through: decode, validate, authorize, handle and encode.
 //!
-//! There are more than 200 operations, so every step that does not need an operation's types is kept out of the generic
-//! code and compiled only once.
+//! Generic code is compiled once for each of the more than 200 operations. Every step that does not need an operation's
+//! types is therefore kept non-generic.
 
 use flotilla_aws::{ErrorCode, Service, json, query};
 use flotilla_registry::{

@@ -358,7 +358,8 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
     AwsError::new(code, text)
 }
 
-/// Returns AWS's not-found code for a document family, or a generic code if AWS has no specific one.
+/// Returns AWS's not-found code for a kind of record, such as a user or a registry policy. Kinds without a specific
+/// code get a generic one.
 fn not_found_code(family: Family) -> ErrorCode {
     ErrorCode(match family {
         Family::RegistryPolicy => "RegistryPolicyNotFoundException",

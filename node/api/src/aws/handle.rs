@@ -12,12 +12,12 @@ use flotilla_service::{Permit, ServiceError, Services};
 use super::AwsError;
 use crate::{AppState, http::RequestContext};
 
-/// Default limit on the size of a request body. The largest request without its own limit is a creation template with
-/// both of its policies.
+/// Default limit on the size of a request body. It must fit the largest request that uses the default: a repository
+/// creation template with a repository policy and a lifecycle policy.
 pub(super) const BODY_LIMIT_BYTES: usize = 1 << 20;
 
-/// The server's implementation of one AWS operation. `table::run` validates the input and checks the permission before
-/// it calls `handle`.
+/// The server's implementation of one AWS operation. `dispatch::run` validates the input and checks the permission
+/// before it calls `handle`.
 pub(super) trait Handle: Operation {
     const ACTION: Action;
     const OPEN_TO: OpenTo = OpenTo::Permitted;
@@ -55,7 +55,7 @@ pub(super) struct Call<'a> {
     pub(super) permit: Permit<'a>,
 }
 
-/// A handler's error. `table::run` converts it into an AWS error response.
+/// A handler's error. `dispatch::run` converts it into an AWS error response.
 pub(super) enum Failure {
     Service(ServiceError),
     Aws(AwsError),

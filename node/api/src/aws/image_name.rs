@@ -1,7 +1,8 @@
 //! Image references that operators type into `explain`, `cache warm` and `rule check`.
 //!
 //! The host in a reference is either a name of this cluster (`cache.internal:5000/docker-hub/library/nginx`) or the
-//! registry that the image comes from (`docker.io/library/nginx`). The second form leads through that registry's mirror rule.
+//! registry that the image comes from (`docker.io/library/nginx`). In the second case, the cache rule that mirrors that
+//! registry determines the repository.
 
 use flotilla_aws::validate::InvalidParameter;
 use flotilla_oci::{Name, Reference};

@@ -1,5 +1,6 @@
-//! Pagination of listings. A page token contains the last key that was examined, encrypted. It therefore works on every
-//! node, after a restart, and after that entry is deleted, and it reveals no names that the caller may not see.
+//! Pagination of listings. A page token is the last key that was examined, in encrypted form. It needs no server-side
+//! state, so it works on every node, after a restart, and after that entry is deleted. The encryption hides names that
+//! the caller may not see.
 
 use flotilla_aws::{Operation, validate::InvalidParameter};
 use flotilla_service::ServiceError;

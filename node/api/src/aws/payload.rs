@@ -1,4 +1,4 @@
-//! The input of a call, which `protocol` extracts and `table` decodes.
+//! The input of a call, which `protocol` extracts and `dispatch` decodes.
 
 use bytes::Bytes;
 use flotilla_aws::query;

@@ -20,7 +20,8 @@ const CLOUDWATCH_HINT: &str = "CloudWatch is not served here: the equivalent of 
      flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
      flotilla_pulls_total";
 
-/// Error messages for AWS services that are not served, or only in part, keyed by target prefix or API version.
+/// Error messages for calls to AWS services that are unsupported or only partly supported. Each key identifies a
+/// service by its `X-Amz-Target` prefix or its Query API version.
 const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("GraniteServiceVersion20100801", CLOUDWATCH_HINT),
     ("2010-08-01", CLOUDWATCH_HINT),
@@ -118,7 +119,7 @@ fn unknown(message: &str) -> AwsError {
 fn not_served(service: &str, operation: &str) -> AwsError {
     let known = UNSERVED_SERVICES.iter().find(|(name, _)| service.eq_ignore_ascii_case(name));
     known.map_or_else(
-        // The name comes from the client, so truncate it.
+        // The operation name comes from the client and can be of any length, so truncate it for the message.
         || unknown(&format!("{} is not served here", operation.chars().take(80).collect::<String>())),
         |(_, text)| unknown(text),
     )

@@ -89,8 +89,8 @@ fn signature_error(error: &sigv4::SignatureError) -> AwsError {
     AwsError::new(error.code(), error.to_string())
 }
 
-/// Returns a key that is the same for every attempt of one SDK call, so that retrying a create whose reply was lost
-/// succeeds.
+/// Returns a key that is the same for every attempt of one SDK call. If the reply to a create call is lost, the retry
+/// is recognised by this key, and succeeds instead of failing with "already exists".
 fn idempotency_key(headers: &HeaderMap, operation: &str, body: &[u8]) -> Option<IdempotencyKey> {
     let invocation = headers.get("amz-sdk-invocation-id")?.to_str().ok()?;
     (1..=MAX_INVOCATION_BYTES).contains(&invocation.len()).then(|| IdempotencyKey {

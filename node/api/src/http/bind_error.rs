@@ -11,7 +11,8 @@ use super::origin::InvalidHost;
 pub enum BindError {
     #[error("no address to listen on")]
     NoAddress,
-    /// Each listener holds one connection permit while it waits to accept.
+    /// `max_connections` is too low. Each listener reserves one connection while it waits to accept, so the limit must
+    /// exceed the number of listeners.
     #[error("max_connections is {max}: it must be more than the {addresses} addresses to listen on")]
     TooFewConnections { max: usize, addresses: usize },
     #[error("{0} is in use by another process")]

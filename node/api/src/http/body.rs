@@ -74,7 +74,8 @@ impl RangeSource for Reader {
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BodyError>>> {
         let polled = Self::poll_chunk(self, cx);
-        // The reader fell back to pass-through. Fail, because each remaining part would stream the entire blob again.
+        // The blob is no longer read from disk, but streamed straight from its source without being stored. Such a
+        // stream cannot seek, so each remaining part would download the entire blob again. Fail instead.
         if self.is_pass_through() { Poll::Ready(Some(Err(BodyError::Lost))) } else { polled.map_err(BodyError::from) }
     }
 }

@@ -23,17 +23,18 @@ pub struct HttpConfig {
     /// The URL at which clients reach this node, `https://registry.example.com[:port]`. Replies use it for the token
     /// realm, `proxyEndpoint` and `repositoryUri`.
     ///
-    /// Default: the request's Host if that is a listed name, a loopback name or the local address; otherwise the local
-    /// address. A node behind NAT needs this setting, or its external address in `allowed_hosts`.
+    /// By default, replies use the request's Host if it is a configured name, a loopback name or the local address. For
+    /// any other Host they use the local address. A node behind NAT therefore needs this setting, or its external
+    /// address in `allowed_hosts`.
     pub public_url: Option<String>,
     /// URLs of this node that other nodes report to clients and operators. Default: derived from `listen`.
     pub advertise: Vec<String>,
     /// Additional names that clients use in Host, as `name` or `name:port`. Loopback listeners reject any other name.
     /// Default: none.
     pub allowed_hosts: Vec<String>,
-    /// Amazon ECR host names that have been pointed at this cluster, `<account>.dkr.ecr.<region>.amazonaws.com`. They
-    /// are allowed as Host. `repositoryUri` and `proxyEndpoint` use the one for the caller's region, or else the first.
-    /// Default: none.
+    /// Amazon ECR host names that have been pointed at this cluster, `<account>.dkr.ecr.<region>.amazonaws.com`.
+    /// Requests may use them as Host. In replies, `repositoryUri` and `proxyEndpoint` use the name for the caller's
+    /// region, or else the first name. Default: none.
     pub ecr_hosts: Vec<String>,
     /// Maximum concurrent connections; further ones wait in the listen queue. Must exceed the number of addresses in
     /// `listen`. Default: 4096.
@@ -42,7 +43,8 @@ pub struct HttpConfig {
     pub max_header_bytes: usize,
     /// Maximum number of headers in a request. Default: 100.
     pub max_headers: usize,
-    /// Timeout for receiving a request's headers, counted from the first byte, and for a TLS handshake. Default: 10.
+    /// Timeout for receiving a request's headers, counted from the first byte. It also limits the TLS handshake.
+    /// Default: 10.
     pub header_read_timeout_seconds: NonZeroU64,
     /// Time after which a connection without requests is closed. Default: 60.
     pub idle_timeout_seconds: NonZeroU64,
@@ -73,9 +75,10 @@ pub struct HttpConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct MirrorConfig {
-    /// Addresses on which all requests go to the mirror. `http.tls` applies to them too. Default: none.
+    /// Addresses on which the node acts only as a mirror of `upstream`. `http.tls` applies to them too. Default: none.
     pub listen: Vec<SocketAddr>,
-    /// Host names that select the mirror on the addresses of `http.listen`, as `name` or `name:port`. Default: none.
+    /// Host names under which the node acts as a mirror of `upstream` on the addresses of `http.listen`, as `name` or
+    /// `name:port`. Default: none.
     pub hosts: Vec<String>,
     /// The registry that is mirrored. Default: `docker.io`.
     pub upstream: String,

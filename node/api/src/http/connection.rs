@@ -39,7 +39,7 @@ pub(super) struct Activity {
 
 const NEVER: u64 = u64::MAX;
 
-/// The timeout for which the server closes a connection.
+/// Which timeout made the server close a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TimeoutKind {
     /// No request arrived.
@@ -194,7 +194,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper flushes the socket only when its own buffer is empty.
+        // hyper calls this only when its own buffer is empty, so all output so far has now reached the kernel.
         ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
         self.activity.record_flush();
         Poll::Ready(Ok(()))

@@ -27,7 +27,7 @@ pub struct BoundListeners {
     pub(super) config: HttpConfig,
     pub(super) settings: ReloadableSettings,
     pub(super) tls: Option<(Arc<Certificates>, TlsAcceptor)>,
-    /// Set once the cluster exists, if `http.tls` is `"internal"`.
+    /// Issues this node's TLS certificate if `http.tls` is `"internal"`. `None` until the cluster exists.
     pub(super) issuer: Option<CertificateIssuer>,
     pub(super) listeners: Vec<BoundListener>,
     pub(super) socket: Option<UnixListener>,
@@ -89,8 +89,8 @@ impl BoundListeners {
         Ok(Self { config, settings, tls, issuer: None, listeners, socket: None })
     }
 
-    /// Tries to issue the first certificate if `http.tls` is `"internal"`. That fails while the cluster has neither an
-    /// HTTP authority nor a leader; the server then keeps retrying in the background.
+    /// Tries to issue the first certificate if `http.tls` is `"internal"`. This fails if the cluster has no certificate
+    /// authority for HTTPS yet, and no leader to create one. The server then keeps retrying in the background.
     pub(crate) async fn with_internal_certificate(mut self, authorities: &Authorities, host: &Host) -> Self {
         if let Some((certificates, _)) = &self.tls
             && certificates.are_issued()

@@ -21,8 +21,8 @@ use super::{
 };
 use crate::metrics::{ApiMetrics, RequestLabels, SourceLabels};
 
-/// How long a failed body waits for the bytes before the failure to be flushed. After that, a client that stopped
-/// reading gets a connection reset.
+/// When a response body fails, how long to wait for the bytes already sent to be flushed. A client that has not read
+/// them by then gets a connection reset.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The status logged when the client disconnects before the response, as in nginx.
@@ -44,8 +44,8 @@ pub(crate) struct LogFields {
     pub(crate) error: Option<String>,
 }
 
-/// The log fields of one request, shared by its handler and its `Observation`, so that a cancelled request is logged
-/// too.
+/// The log fields of one request. They are shared with its `Observation`, which writes the log line, so that they are
+/// logged even if the handler is cancelled.
 #[derive(Clone, Default)]
 pub(crate) struct RequestLog(Arc<Mutex<LogFields>>);
 

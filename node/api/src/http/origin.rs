@@ -1,5 +1,5 @@
-//! Validates the Host of a request, and decides under which name replies refer to this node. Host is supplied by the
-//! client, yet token realms, endpoints and links are built from it.
+//! Validates the Host of a request, and chooses the host name that replies use for this node. Care is needed because
+//! the client supplies Host, and token realms, endpoints and links are built from it.
 
 use std::{
     collections::BTreeSet,
@@ -57,7 +57,7 @@ pub(crate) enum HostRefused {
 pub(crate) struct HostPolicy {
     public: Option<Origin>,
     allowed: Vec<Authority>,
-    /// The host names that select the mirror.
+    /// The host names under which this node acts as a mirror of another registry (`mirror.hosts`).
     mirror: Vec<Authority>,
     pub(super) ecr_hosts: EcrHosts,
 }
@@ -86,7 +86,7 @@ impl HostPolicy {
         }
         let public = config.public_url.as_deref().map(public_origin).transpose()?;
         let mut allowed = authorities(&config.allowed_hosts, InvalidHost::Allowed)?;
-        // Clients that learn of this node from another node use its advertised URLs.
+        // Also allow this node's advertised URLs, because other nodes give them to clients.
         let advertised = config.advertise.iter().filter_map(|url| public_origin(url).ok());
         allowed.extend(advertised.filter_map(|own| parse_authority(&own.authority)));
         allowed.extend(public.as_ref().and_then(|public| parse_authority(&public.authority)));
@@ -117,8 +117,8 @@ impl HostPolicy {
         Ok(())
     }
 
-    /// Returns the effective listener kind of a request: a mirror host name on the registry listener selects the
-    /// mirror.
+    /// Returns the kind of listener that the request counts as arriving on. A request on the main listener counts as a
+    /// mirror request if its Host is in `mirror.hosts`.
     pub(crate) fn listener_kind(&self, host: &Authority, listener: ListenerKind) -> ListenerKind {
         match listener {
             ListenerKind::Registry if contains_host(&self.mirror, host) => ListenerKind::Mirror,
@@ -130,8 +130,8 @@ impl HostPolicy {
         !self.mirror.is_empty()
     }
 
-    /// Returns the origin under which replies refer to this node. `public_url` applies only to the registry listener,
-    /// so that mirror clients keep using the mirror.
+    /// Returns the scheme and authority that replies use for this node. `public_url` applies only to the main listener,
+    /// so that clients of the registry mirror are not sent away from the mirror's address.
     pub(crate) fn origin(
         &self,
         host: Option<&Authority>,
@@ -175,8 +175,8 @@ impl HostPolicy {
         contains_host(&self.allowed, name) || is_host || (is_loopback && name.port_u16() == Some(local.port()))
     }
 
-    /// Returns whether `host` is a loopback name, a listed name or an IP address. Addresses are safe, because DNS
-    /// rebinding cannot serve a page under another server's address.
+    /// Returns whether `host` is a loopback name, a configured name or an IP address. Any IP address is accepted,
+    /// because a DNS rebinding attack always puts a domain name in Host.
     fn is_acceptable_host(&self, host: &Authority) -> bool {
         let name = bare_name(host);
         let below_localhost = name.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));
@@ -208,8 +208,8 @@ fn address(host: &Authority) -> Option<IpAddr> {
     name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name).parse().ok()
 }
 
-/// Returns whether `name` is a plain DNS name. URL authorities allow more characters, and one odd name can make a
-/// client reject the entire certificate.
+/// Returns whether `name` is a plain DNS name, and so may go into the node's TLS certificate. URLs allow more
+/// characters, but one malformed name can make a client reject the entire certificate.
 fn is_dns_name(name: &str) -> bool {
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))

@@ -111,14 +111,15 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
     let _ = collect(body, 0, &MemoryBudget::new(0)).await;
 }
 
-/// A streamed body must deliver `MIN_RATE_BYTES` within this time. Slower uploads would tie up resources.
+/// A streamed body must deliver at least `MIN_RATE_BYTES` in each period of this length. Slower uploads are aborted,
+/// because they would tie up resources.
 const MIN_RATE_WINDOW: Duration = Duration::from_secs(60);
 const MIN_RATE_BYTES: usize = 64 << 10;
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>;
 
-/// A request body that is streamed to its consumer. If the consumer stops early, a bounded amount of the rest can be
-/// discarded, so that the client sees the response.
+/// A request body that is streamed to its consumer. If the consumer stops early, call `discard` to read a limited
+/// amount of the rest. Otherwise the client may see a connection reset instead of the response.
 pub(crate) struct StreamingBody(Arc<Mutex<Chunks>>);
 
 impl StreamingBody {

@@ -55,7 +55,8 @@ pub(super) async fn respond<A: RequestHandler>(
         let text = "the request's target is longer than http.max_uri_bytes\n";
         return refuse("uri_too_long", StatusCode::URI_TOO_LONG, text);
     }
-    // hyper checks its limit only after each read, which can let through headers of twice the size.
+    // Check the header size here too. hyper checks it only after each read, and so can accept headers of up to twice
+    // the limit.
     let head_bytes = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + 4);
     if head_bytes.sum::<usize>() > shared.max_header_bytes {
         let text = "the request's headers are longer than http.max_header_bytes\n";

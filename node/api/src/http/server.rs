@@ -72,7 +72,8 @@ impl Server {
         let (mirror_addresses, admin_addresses) =
             (bound.addresses_of(ListenerKind::Mirror), bound.addresses_of(ListenerKind::Admin));
         let BoundListeners { config, settings, tls, issuer, listeners, socket } = bound;
-        // If a descriptor cannot be duplicated, its port is merely closed for a moment during a hand-over.
+        // A failure to duplicate a descriptor is ignored. That port is then briefly closed when the sockets are handed
+        // to a replacement process.
         let sockets = listeners.iter().filter_map(|one| one.listener.as_fd().try_clone_to_owned().ok());
         let sockets = Mutex::new(sockets.map(TcpListener::from).collect());
         let (stage, watch_stage) = watch::channel(ShutdownStage::Open);
@@ -203,8 +204,8 @@ async fn ended(ended: &mut watch::Receiver<bool>) {
 fn protocol(max_header_bytes: usize, max_headers: usize) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     let head = max_header_bytes.max(MIN_HEAD_BYTES);
-    // hyper's header timeout also closes idle connections, so disable it. The connection's watchdog distinguishes the
-    // two cases.
+    // Disable hyper's header timeout, because it would also close idle connections. `Activity::wait_for_timeout`
+    // applies separate timeouts to slow headers and to idle connections.
     builder.http1().timer(TokioTimer::new()).header_read_timeout(None).max_headers(max_headers).max_buf_size(head);
     builder
         .http2()

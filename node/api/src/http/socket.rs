@@ -1,4 +1,5 @@
-//! The Unix socket in the node's folder, with mode 0600. It gives an operator access even when no key or policy does.
+//! The Unix socket in the node's folder, with mode 0600. It gives an operator access even if all access keys are lost
+//! or policies deny everything.
 
 use std::{
     fs::{self, File},

@@ -123,7 +123,7 @@ impl Certificates {
     pub(super) async fn watch(self: Arc<Self>, host: Host, metrics: ApiMetrics) {
         let drain = host.tasks.drain();
         let mut served = self.serving.clone();
-        // Mark the current certificate as seen, so that it is reported only once.
+        // Mark the current certificate as seen, so that `changed()` below does not report it a second time.
         let _ = served.wait_until(|_| true).await;
         self.report_expiry(&metrics);
         loop {

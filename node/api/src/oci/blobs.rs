@@ -106,7 +106,8 @@ pub(super) async fn get(
                 let parts = Multipart::new(framing, reader, ranges);
                 Ok(reply::finish(response, Body::Multipart(Box::new(parts))))
             }
-            // A pass-through stream cannot seek. HTTP allows answering a multi-range request with the entire blob.
+            // This blob is streamed without being stored, so it cannot seek to each range. Send the entire blob, which
+            // HTTP allows in answer to a range request.
             (_, Blob::PassThrough { body, .. }) => {
                 Ok(reply::finish(with_blob_headers(response, len), Body::Stream(body)))
             }
@@ -120,8 +121,8 @@ pub(super) async fn get(
     }
 }
 
-/// Names the blob's own address in `Location`. Ollama downloads from there even after a 200, and fails without the
-/// header; HTTP clients follow it only after a 3xx.
+/// Adds a `Location` header with the blob's own URL to a 200 response. Ollama downloads from that URL even after a 200,
+/// and fails without the header. Other clients ignore it, because they follow `Location` only after a 3xx.
 pub(super) fn with_location(mut response: Response<Body>, uri: &Uri) -> Response<Body> {
     let own = uri.path_and_query().and_then(|own| HeaderValue::from_str(own.as_str()).ok());
     if let Some(own) = own.filter(|_| response.status() == StatusCode::OK) {

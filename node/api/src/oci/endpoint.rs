@@ -75,12 +75,14 @@ pub(crate) const LIST_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 /// first pull may cause.
 const PULL_MANIFEST: [Action; 3] =
     [Action("ecr:BatchGetImage"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// Only a caller who could import a tag may have the upstream list its tags.
+/// The actions for listing tags through a cache rule. The upstream is asked for its tags only if the caller would be
+/// allowed to import them.
 const LIST_TAGS: [Action; 3] =
     [Action("ecr:ListImages"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// A HEAD request can create a repository too: if the upstream confirms the blob, it is linked to the repository.
+/// The actions for a HEAD request for a blob through a cache rule. Even HEAD can create the repository, because a blob
+/// that the upstream confirms is recorded in it.
 const HEAD_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
@@ -149,7 +151,8 @@ impl Endpoint {
     }
 
     /// Returns the actions that the request needs; this is the API's permission table. The first is the request's own
-    /// action. If a cache rule covers the repository, a pull also lists the actions that it may cause.
+    /// action. If a cache rule covers the repository (`covered`), a pull also lists the import and the repository
+    /// creation that it may cause.
     pub(crate) const fn actions(&self, covered: bool) -> &'static [Action] {
         const fn pull(actions: &[Action; 3], covered: bool) -> &[Action] {
             if covered { actions } else { actions.split_at(1).0 }
@@ -170,7 +173,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the content that the request asks for, which the import permission check needs.
+    /// Returns the content that the request asks for. The access check uses it to decide whether the caller needs the
+    /// permission to import.
     pub(crate) const fn requested_content(&self) -> RequestedContent<'_> {
         match self {
             Self::Manifest { reference, .. } => RequestedContent::Manifest(reference),

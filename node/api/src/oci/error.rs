@@ -27,7 +27,8 @@ struct ErrorDetails {
     retry_after: Option<Duration>,
     challenge: Option<String>,
     headers: Vec<(HeaderName, String)>,
-    /// Missing digests. Each is reported as a separate error, in place of `message`.
+    /// The digests that a pushed manifest refers to but the repository lacks. If there are any, the response has one
+    /// error for each instead of `message`.
     missing: Vec<Digest>,
     upstream_status: Option<u16>,
     cause: Option<String>,
@@ -61,8 +62,8 @@ impl OciError {
         error
     }
 
-    /// Returns the error for a mirror request that the node cannot answer without a leader. It is a 404, so that the
-    /// client falls back to the upstream registry.
+    /// Returns the error for a request to the registry mirror that cannot be answered while the cluster has no leader.
+    /// The status is 404, so that the client falls back to the upstream registry.
     pub(super) fn mirror_without_leader() -> Self {
         let text = "this mirror cannot currently determine whether it has the image";
         Self::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text).reason("mirror-no-leader")

@@ -105,8 +105,8 @@ pub(super) async fn tags(
     Ok(response)
 }
 
-/// Lists repositories. The next page's cursor is a plain name if that name is the last one on this page. Otherwise it
-/// is encrypted, because it may name a repository that the caller may not see.
+/// Lists repositories. The cursor for the next page is normally the last name on this page. If the scan ended at
+/// another repository, the caller may not be allowed to see that name, so the cursor is encrypted.
 pub(super) async fn catalog(
     app: &AppState,
     permit: Permit<'_>,
@@ -156,7 +156,8 @@ pub(super) async fn referrers(
     let last = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "last");
     let last: Option<Digest> = last.and_then(|(_, last)| last.parse().ok());
     let types = artifact_type.iter().map(ToString::to_string).collect();
-    // Include archived referrers, so that they can be removed from the upstream's list too.
+    // Fetch archived referrers too. They are not listed, but `merge_referrers` needs them in order to drop the same
+    // entries from the upstream's list.
     let filter = ReferrerFilter { types, archived: None };
     let (images, repository) = (&app.services.images, &target.repository);
     // The upstream's referrers are added to the first page.
@@ -191,8 +192,8 @@ pub(super) async fn referrers(
     Ok(response)
 }
 
-/// Builds an index of the local referrers that are not archived, plus the entries of the upstream's `index` that are
-/// neither in `local` nor on a later page.
+/// Merges the local referrers with the upstream's `index` into one index. Archived local referrers are left out. An
+/// upstream entry is left out if it is in `local`, or if a later page will list it.
 fn merge_referrers(index: &[u8], local: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
     let mut seen: BTreeSet<String> = local.iter().map(|referrer| referrer.digest.to_string()).collect();
     let active = local.iter().filter(|referrer| !referrer.is_archived);

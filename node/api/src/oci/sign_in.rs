@@ -1,8 +1,8 @@
 //! Authenticates registry clients and issues bearer tokens.
 //!
 //! Even with anonymous pulls enabled, `/v2/` without credentials answers 401 with a Bearer challenge. docker and skopeo
-//! then request a token, with their login if they have one. After a 200 they would never sign in, and `docker login`
-//! would accept any password.
+//! then request a token, with their login if they have one. If `/v2/` answered 200, they would never sign in, and
+//! `docker login` would accept any password.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use flotilla_oci::ErrorCode;
@@ -95,18 +95,18 @@ fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> St
     challenge
 }
 
-/// Returns the error for a valid token with the wrong scope, upon which clients request a new token (RFC 6750, section
+/// Returns the error for a valid token with the wrong scope. It makes clients request a new token (RFC 6750, section
 /// 3.1). The challenge is always Bearer, because a client would take a Basic challenge to mean a wrong password.
 pub(super) fn insufficient_scope(context: &RequestContext, required: RequiredScope<'_>) -> OciError {
     let challenge = format!("{},error=\"insufficient_scope\"", bearer_challenge(context, required));
     OciError::unauthorized("the token's scope does not cover this request", challenge)
 }
 
-/// Drops credentials for another registry from a mirror request, because dockerd sends its Docker Hub login to every
-/// mirror. They are neither checked nor logged, and the client counts as anonymous.
+/// Ignores another registry's credentials in a request to the registry mirror, because dockerd sends its Docker Hub
+/// login to every mirror. Such credentials are not checked or logged, and the client counts as anonymous.
 ///
 /// # Errors
-/// Fails if the node cannot determine whether the user name is one of this cluster's keys.
+/// Fails if the node cannot determine whether the user name is one of this cluster's access key ids.
 pub(super) async fn drop_foreign_credentials(
     app: &AppState,
     context: &RequestContext,
@@ -198,7 +198,8 @@ pub(super) async fn token(
         .map_err(|error| OciError::new(StatusCode::BAD_REQUEST, ErrorCode::Unsupported, error.to_string()))?;
     let credentials = drop_foreign_credentials(app, context, credentials).await?;
     reject_plaintext(app, context, &credentials)?;
-    // The client is already at the token endpoint, so challenge it for a login.
+    // Use a Basic challenge, which asks for a login. A Bearer challenge would only send the client back to this token
+    // endpoint.
     let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", context.origin));
     // A token cannot be used to obtain another token, or it could be renewed forever.
     let credential = credentials.credential().filter(|credential| !matches!(credential, Credential::Bearer(_)));
@@ -229,7 +230,7 @@ struct TokenRequest {
 /// The credentials in a posted form.
 enum FormCredentials {
     Credential(RequestCredentials),
-    /// Another registry's refresh token, sent to a mirror.
+    /// A refresh token for another registry, which dockerd sends to every registry mirror. It is ignored.
     Foreign,
     None,
 }
@@ -249,8 +250,8 @@ impl TokenRequest {
         params
     }
 
-    /// Returns the form's credentials. Only the password grant is supported. dockerd sends its Docker Hub refresh token
-    /// to mirrors, which does not count as a login.
+    /// Returns the form's credentials. Only the password grant is supported. A refresh token sent to the registry
+    /// mirror is ignored instead of rejected, because dockerd sends its Docker Hub token to every mirror.
     fn credential(&self, listener_kind: ListenerKind) -> Result<FormCredentials, OciError> {
         match (self.grant.as_str(), &self.user, &self.password) {
             ("password", Some(user), Some(password)) => Ok(FormCredentials::Credential(RequestCredentials::Basic {

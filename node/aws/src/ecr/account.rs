@@ -10,11 +10,11 @@ pub mod setting {
     pub const BASIC_SCAN_TYPE_VERSION: &str = "BASIC_SCAN_TYPE_VERSION";
     pub const BLOB_MOUNTING: &str = "BLOB_MOUNTING";
     pub const REGISTRY_POLICY_SCOPE: &str = "REGISTRY_POLICY_SCOPE";
-    /// Flotilla extension: whether a pull may create a repository with `DEFAULTS`, or only from a template
-    /// (`TEMPLATE_REQUIRED`).
+    /// Flotilla extension: how a pull creates a repository that no template covers. `DEFAULTS` uses the default
+    /// settings, and `TEMPLATE_REQUIRED` refuses the pull.
     pub const PULL_THROUGH_REPOSITORY_CREATION: &str = "PULL_THROUGH_REPOSITORY_CREATION";
-    /// Flotilla extension: whether the first pull of an image needs an import permission of the `CALLER`, or the `RULE`
-    /// is enough.
+    /// Flotilla extension: who may trigger the import of an uncached image. With `CALLER`, the caller needs an import
+    /// permission. With `RULE`, a matching cache rule is enough.
     pub const PULL_THROUGH_IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
     /// Flotilla extension: while this is `ENABLED`, no cache rule contacts its upstream.
     pub const PULL_THROUGH_OFFLINE: &str = "PULL_THROUGH_OFFLINE";

@@ -21,7 +21,8 @@ pub struct PullThroughCacheRule {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
+    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
+    /// the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -62,7 +63,8 @@ pub struct CreatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
+    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
+    /// the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -122,7 +124,8 @@ pub struct UpdatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
+    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
+    /// the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -151,7 +154,8 @@ pub struct DeletePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
+    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
+    /// the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -180,7 +184,8 @@ pub struct ValidatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. Returning a default would make infrastructure tools replace the rule.
+    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
+    /// the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
     pub is_valid: bool,

@@ -132,7 +132,8 @@ pub(super) fn check_mutability(
             Ok(())
         };
     };
-    // Accept an empty list with any other mode, because clients that write back a described repository send one.
+    // Accept an empty list even if the mode allows no filters. Clients send one when they read a repository's settings
+    // and write them back.
     if filters.is_empty() && !excludes {
         return Ok(());
     }

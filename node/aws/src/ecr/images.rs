@@ -222,7 +222,7 @@ fn check_describe(input: &DescribeImagesInput) -> Checked {
     check_images_filter(input.filter.as_ref())
 }
 
-// The syntax of tags and digests is not checked here, because an invalid one fails only its own image id, not the call.
+// The syntax of tags and digests is not checked here. An invalid one must only fail that image, not the whole call.
 fn check_get(input: &BatchGetImageInput) -> Checked {
     check_repository(input.registry_id.as_ref(), &input.repository_name)?;
     check_image_ids(&input.image_ids)?;

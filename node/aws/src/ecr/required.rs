@@ -1,5 +1,6 @@
-//! Checks the raw JSON for required members that would decode to a valid default (zero, `false`, an empty list or
-//! string) if they were missing. Without this check, a request that omits `rules` would delete all rules.
+//! Checks the raw JSON for missing required members. After decoding, some of them would be indistinguishable from a
+//! valid value: zero, `false`, or an empty list or string. Without this check, a request that omits `rules` would
+//! delete all rules.
 
 use serde_json::Value;
 

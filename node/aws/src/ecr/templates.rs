@@ -180,8 +180,8 @@ fn check_update(input: &UpdateRepositoryCreationTemplateInput) -> Checked {
         validate::length("description", description, 0, 256)?;
     }
     check_encryption(input.encryption_configuration.as_ref(), 0)?;
-    // Filters without a mode apply to the stored mode, which is not known here. Validate them as if that mode allowed
-    // filters.
+    // If the request has exclusion filters but no mutability mode, the template's stored mode applies. That is not
+    // known here, so assume a mode that allows filters.
     let mode = input.image_tag_mutability.as_deref().or(Some("MUTABLE_WITH_EXCLUSION"));
     match &input.image_tag_mutability_exclusion_filters {
         None if input.image_tag_mutability.is_none() => {}

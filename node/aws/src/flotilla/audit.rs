@@ -73,7 +73,7 @@ pub struct AuditRecord {
     pub source_ip: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// If present, this record summarizes that many events that have no record of their own.
+    /// If present, this record is a summary of this many events, which were not recorded individually.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }

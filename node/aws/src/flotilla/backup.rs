@@ -17,9 +17,9 @@ const MIN_PASSPHRASE_LEN: usize = 12;
 const MAX_PASSPHRASE_LEN: usize = 1024;
 
 operation!(
-    /// Takes a snapshot of the entire state, which must be read within minutes. With a passphrase, the output also
-    /// contains the cluster's keys, encrypted under that passphrase. The backup and its passphrase together give full
-    /// access.
+    /// Takes a snapshot of the entire state, which expires unless it is read within minutes. With a passphrase, the
+    /// output also contains the cluster's keys, encrypted under that passphrase. Anyone who has both the backup and its
+    /// passphrase has full access.
     Flotilla::CreateBackup(CreateBackupInput) -> CreateBackupOutput, check = |input| match &input.passphrase {
         Some(passphrase) => validate::length("passphrase", &passphrase.0, MIN_PASSPHRASE_LEN, MAX_PASSPHRASE_LEN),
         None => Ok(()),
@@ -107,7 +107,7 @@ pub struct ReadBackupBlobInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupBlobOutput {
     pub status: BackupBlobStatus,
-    /// Whether the status is `NOT_FOUND_TTL` because copies of the blob exist but none could be read.
+    /// Set with the status `Absent` if copies of the blob exist, but none could be read.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub unreadable: bool,
     /// The size of the entire blob.

@@ -59,11 +59,12 @@ shapes! {
         /// The space used by all blobs, including partial ones.
         used_bytes: u64,
         max_bytes: u64,
-        /// Pushed and other durable blobs, which are never evicted.
+        /// Blobs that are kept permanently and never evicted, because they were pushed or a replication rule covers
+        /// them.
         pushed: BlobAmount,
-        /// Cached blobs that this node owns.
+        /// Cached blobs that the hash ring assigns to this node.
         replicas: BlobAmount,
-        /// Cached blobs that other nodes own.
+        /// Extra copies of cached blobs that the hash ring assigns to other nodes.
         edge_copies: BlobAmount,
         /// The usage of each rule, sorted by prefix; empty unless `by_rule` was set.
         rules: Vec<RuleCache>,
@@ -99,8 +100,10 @@ shapes! {
         /// Whether to only report what would be evicted.
         dry_run: bool,
         +
-        /// Evict until blobs use at most this percentage of their space. Without this and `bytes`, the node evicts down
-        /// to its low watermark, or all blobs of the given rule.
+        /// Evict until at most this percentage of the node's blob capacity is used.
+        ///
+        /// If this and `bytes` are both absent, the node evicts down to its low watermark. If a rule is given, it
+        /// evicts all of that rule's blobs instead.
         to_percent: u8,
         +
         /// Evict until this many bytes have been freed.

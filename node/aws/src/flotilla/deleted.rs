@@ -48,7 +48,7 @@ shapes! {
 
     DeletedImage {
         image_digest: String,
-        /// The image's former tags. A restore brings back the ones that are unused at that time.
+        /// The image's former tags. A restore brings back those that do not point to another image by then.
         image_tags: Vec<String>,
         image_size_in_bytes: u64,
         deleted_at: f64,

@@ -87,7 +87,8 @@ pub struct EventRule {
     pub severities: Vec<String>,
     pub enabled: bool,
     pub created_at: f64,
-    /// The number of events that have not yet been filtered for this rule or delivered to its webhook.
+    /// The number of events that still have to be processed for this rule. It includes events that may turn out not to
+    /// match its filters.
     pub waiting: u64,
 }
 

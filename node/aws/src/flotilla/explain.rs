@@ -25,10 +25,12 @@ pub struct ExplainImageInput {
     /// The client's IP address, on which anonymous access depends. Defaults to the node's own machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_ip: Option<String>,
-    /// The original registry that a mirror's client asks for, such as `docker.io` (containerd's `?ns=`).
+    /// The registry host that the client wants to reach when it uses this one as a mirror, such as `docker.io`
+    /// (containerd's `?ns=`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Whether the pull arrives through the mirror's own listener or host name.
+    /// Whether the client uses this registry as a Docker registry mirror, through the port or host name that is
+    /// configured for that.
     pub mirror: bool,
     /// Whether to also send a HEAD request for the manifest to the upstream, with the rule's credential.
     pub live: bool,

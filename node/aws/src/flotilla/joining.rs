@@ -40,7 +40,7 @@ operation!(
     check = |input| check_fingerprint(&input.fingerprint)
 );
 operation!(
-    /// Rejects a waiting node. The use of its token is not given back.
+    /// Rejects a node that is waiting for approval. Its attempt still counts as one use of its join token.
     Flotilla::RefuseJoinRequest(RefuseJoinRequestInput) -> RefuseJoinRequestOutput,
     check = |input| check_fingerprint(&input.fingerprint)
 );

@@ -159,7 +159,8 @@ pub struct AccessKey {
     /// The robot that owns the key, if it is a robot's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub robot_name: Option<String>,
-    /// The user that owns the key, if it is a user's. A key with neither a robot nor a user belongs to root.
+    /// The user that owns the key, if it is a user's. If this and `robot_name` are both absent, the key belongs to
+    /// root.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub user_name: Option<String>,
     pub enabled: bool,

@@ -1,5 +1,5 @@
-//! Operations on layers that are on a node's disk but in no repository. Such layers remain from pushes that a promotion
-//! has made void.
+//! Operations on layers that are on a node's disk but in no repository. Such layers are left behind when a disaster
+//! recovery promotion discards the most recent pushes.
 
 use crate::{
     operation::operation,
@@ -11,16 +11,16 @@ use crate::{
 const MAX_LAYERS: usize = 1_000;
 
 operation!(
-    /// Checks which layers are on some node's disk and could be adopted. Available only through the node's admin
-    /// socket.
+    /// Checks which layers are on some node's disk, so that `AdoptLayer` could add them to a repository. Available only
+    /// through the node's admin socket.
     Flotilla::FindLayers(FindLayersInput) -> FindLayersOutput, check = |input| {
         validate::count("layerDigests", &input.layer_digests, 1, MAX_LAYERS)?;
         input.layer_digests.iter().try_for_each(|digest| check_digest("layerDigests", digest))
     }
 );
 operation!(
-    /// Links a layer that is on any node's disk into a repository without uploading it, so that a manifest can refer to
-    /// it. Available only through the node's admin socket.
+    /// Adds a layer that is already on some node's disk to a repository without uploading it, so that a manifest can
+    /// refer to it. Available only through the node's admin socket.
     Flotilla::AdoptLayer(AdoptLayerInput) -> AdoptLayerOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         check_digest("layerDigest", &input.layer_digest)
@@ -43,7 +43,7 @@ shapes! {
     }
 
     AdoptLayerOutput {
-        /// Whether the layer was adopted; false if no reachable node has it.
+        /// Whether the layer was added to the repository; false if no reachable node has it.
         adopted: bool,
     }
 }

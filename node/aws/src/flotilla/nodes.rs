@@ -9,7 +9,7 @@ use crate::{
 };
 
 const NODE_NAME_PATTERN: &str = "[A-Za-z0-9._-]{1,64}";
-/// Maximum maintenance period, one day. The blobs of a node that is away for longer are repaired elsewhere.
+/// Maximum maintenance period, one day. If a node is away for longer, its blobs are copied to other nodes.
 const MAINTENANCE_SECONDS_MAX: u64 = 24 * 60 * 60;
 const WEIGHT_MAX: u32 = 16;
 
@@ -18,8 +18,8 @@ operation!(
     Flotilla::ListNodes(ListNodesInput) -> ListNodesOutput
 );
 operation!(
-    /// Starts or ends a node's maintenance period. During it, the node's blobs are not repaired elsewhere, the node
-    /// keeps its vote, and other nodes skip it without waiting.
+    /// Starts or ends a node's maintenance period, during which it may be down. The cluster does not replace the node's
+    /// blob copies or take away its vote, and other nodes skip it without waiting.
     Flotilla::SetMaintenance(SetMaintenanceInput) -> SetMaintenanceOutput, check = check_maintenance
 );
 operation!(
@@ -39,7 +39,7 @@ operation!(
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum NodeState {
-    /// The node is catching up and does not own any blobs yet.
+    /// The node is catching up with the log, and no blobs are assigned to it yet.
     #[default]
     Joining,
     Active,
@@ -75,12 +75,12 @@ pub struct ClusterNode {
     pub peer_addresses: Vec<String>,
     /// The URLs at which clients reach this node.
     pub http_addresses: Vec<String>,
-    /// The highest level of the state's format that the node's binary supports.
+    /// The highest version (level) of the replicated state's format that the node's binary supports.
     pub speaks: u64,
-    /// The fraction of its region's blobs that the node owns, from 0 to 1.
+    /// The fraction of its region's blobs that the hash ring assigns to the node, from 0 to 1.
     pub ring_share: f64,
     pub weight: u32,
-    /// The newest ring epoch for which the node has all blobs that it owns.
+    /// The newest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to it.
     pub placed_epoch: u64,
     /// When the node joined. This and the following times are in seconds since the Unix epoch.
     pub joined_at: f64,
@@ -88,7 +88,8 @@ pub struct ClusterNode {
     pub certificate_expires_at: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub maintenance_until: Option<f64>,
-    /// Whether the node's blobs have other owners and it no longer votes, so that removing it requires no repair.
+    /// Whether other nodes have taken over the node's blobs and it no longer votes, so that it can be removed without
+    /// any repair.
     pub drained: bool,
     /// Whether the node has stopped responding to the answering node.
     pub suspect: bool,
@@ -101,7 +102,7 @@ pub struct ClusterNode {
     /// How far this node's clock is ahead of the answering node's, as of its last ping; negative if it is behind.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub clock_offset_milliseconds: Option<f64>,
-    /// Whether the node's disk is full, so that it accepts no fills.
+    /// Whether the node's disk is full, so that it cannot store more blobs.
     pub disk_full: bool,
     /// Whether the node is shutting down.
     pub stopping: bool,

@@ -1,5 +1,5 @@
-//! Disaster recovery operations: report what each region would have if the others were lost, and promote a surviving
-//! node. See `docs/protocols.md#losing-the-majority`.
+//! Disaster recovery operations. They report what each region would have if the others were lost, and *promote* a
+//! surviving node, which then takes over the cluster without a majority. See `docs/protocols.md#losing-the-majority`.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,18 +15,21 @@ operation!(
     Flotilla::GetRecoveryStatus(GetRecoveryStatusInput) -> GetRecoveryStatusOutput
 );
 operation!(
-    /// Promotes the answering node: it restarts immediately with its current state as the only member of the cluster.
-    /// The other nodes then join it as new nodes. Available only through the node's admin socket.
+    /// Makes the answering node take over a cluster that has lost its majority. The node restarts immediately with its
+    /// current state, as the only member. The other nodes then join it as new nodes. Available only through the node's
+    /// admin socket.
     Flotilla::PromoteNode(PromoteNodeInput) -> PromoteNodeOutput, check = check_promotion
 );
 operation!(
-    /// Withdraws the answering node's promise to support a promotion, whether its own or another node's. Available only
-    /// through the node's admin socket.
+    /// Cancels the answering node's part in an unfinished `PromoteNode`, so that it takes part in Raft again. It may be
+    /// the node that was to be promoted, or one that agreed to support it. Available only through the node's admin
+    /// socket.
     Flotilla::AbortPromotion(AbortPromotionInput) -> AbortPromotionOutput
 );
 
 operation!(
-    /// Sets what every node waits for before it acknowledges a change. Absent members are left unchanged.
+    /// Sets whether nodes wait for the disaster recovery regions before they acknowledge a change. Absent members are
+    /// left unchanged.
     Flotilla::PutRecoverySettings(PutRecoverySettingsInput) -> PutRecoverySettingsOutput, check = check_settings
 );
 
@@ -38,37 +41,38 @@ pub struct GetRecoveryStatusInput {}
 #[serde(rename_all = "camelCase", default)]
 pub struct GetRecoveryStatusOutput {
     pub node_name: String,
-    /// The cluster's epoch, which increases with each promotion.
+    /// The cluster's epoch, which increases each time a node takes over the cluster with `PromoteNode`.
     pub cluster_epoch: u64,
-    /// Whether there is a leader with a majority, in which case no promotion is needed.
+    /// Whether there is a leader with a majority, in which case `PromoteNode` is not needed.
     pub has_leader: bool,
     /// The time since the answering node last heard from a leader.
     pub leader_heard_seconds_ago: u64,
     /// Log index that the answering node has applied.
     pub last_applied: u64,
-    /// The number of changes that a now unreachable node is known to have and the answering node lacks. More may have
-    /// been made since.
+    /// The number of changes that the answering node lacks, compared with the last report of a node that is now
+    /// unreachable. The true number may be higher.
     pub missing_changes: u64,
-    /// The number of durable blobs that were checked.
+    /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
+    /// checked.
     pub blobs: u64,
     /// The number of checked blobs that no reachable node has.
     pub missing_blobs: u64,
     /// Some of the repositories that contain the missing blobs.
     pub missing_in: Vec<String>,
-    /// Whether all durable blobs were checked.
+    /// Whether the check covered all blobs that must be kept permanently.
     pub complete: bool,
     /// One entry per region, sorted by name.
     pub regions: Vec<RegionRecovery>,
-    /// The node whose promotion the answering node has promised to support. The answering node stays out of Raft while
-    /// the promise holds.
+    /// The node whose takeover (`PromoteNode`) the answering node has agreed to support. The answering node takes no
+    /// part in Raft while this is set.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promised_to: Option<String>,
-    /// The promotion that started this epoch; absent in the first epoch.
+    /// The most recent takeover of the cluster by `PromoteNode`; absent if there was none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promotion: Option<PromotionRecord>,
     pub settings: RecoverySettings,
-    /// With the `LEASE` fence, how much longer the answering node may acknowledge changes without hearing from the
-    /// disaster recovery regions. At 0 it acknowledges none.
+    /// How much longer the answering node may acknowledge changes without hearing from the disaster recovery regions.
+    /// At 0 it acknowledges none. Present only if `settings.fence` is `LEASE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_left_seconds: Option<u64>,
 }
@@ -77,23 +81,22 @@ pub struct GetRecoveryStatusOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct RecoverySettings {
     pub fence: RecoveryFence,
-    /// The lease duration; present if `fence` is `LEASE`.
+    /// How long a node may acknowledge changes without hearing from the disaster recovery regions; present if `fence`
+    /// is `LEASE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
-    /// Whether a change is acknowledged only once every disaster recovery region has it and the blobs that it refers
-    /// to.
+    /// Whether a change is acknowledged only once every disaster recovery region has both the change and its blobs.
     pub sync: bool,
 }
 
-/// The mechanism that keeps lost nodes from acknowledging changes after a promotion.
+/// How the cluster makes sure that the lost nodes accept no more changes when a surviving node takes over.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum RecoveryFence {
     /// An operator confirms that the lost nodes are off.
     #[default]
     Operator,
-    /// A node stops acknowledging changes when it has not heard from the disaster recovery regions for the lease
-    /// duration.
+    /// A node stops acknowledging changes when it has not heard from the disaster recovery regions for `lease_seconds`.
     Lease,
 }
 
@@ -102,13 +105,14 @@ pub enum RecoveryFence {
 pub struct PutRecoverySettingsInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<RecoveryFence>,
-    /// The lease duration, from 10 to 600. Required with the `LEASE` fence and forbidden otherwise.
+    /// How long a node may acknowledge changes without hearing from the disaster recovery regions, from 10 to 600.
+    /// Required if `fence` is `LEASE`, and forbidden otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<bool>,
     /// Whether to apply the settings even if too few disaster recovery nodes answer. This is safe only if those nodes
-    /// are off or will not be promoted.
+    /// are off or will not take over the cluster.
     pub force: bool,
 }
 
@@ -131,7 +135,7 @@ pub struct RegionRecovery {
     /// The number of changes that fewer than two of the region's nodes have; absent if too few nodes answered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes_behind: Option<u64>,
-    /// The number of durable blobs of which the region has fewer than two copies.
+    /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
     pub blobs_behind: u64,
     /// The total size of the blobs counted in `blobs_behind`.
     pub bytes_behind: u64,
@@ -142,8 +146,8 @@ pub struct RegionRecovery {
     /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heard_at: Option<f64>,
-    /// The time since which every copy on the region's reachable nodes has been verified or written, in seconds since
-    /// the Unix epoch; absent if one of the nodes has not finished a scrub.
+    /// All blobs on the region's reachable nodes have been verified or written since this time, in seconds since the
+    /// Unix epoch. Absent if one of the nodes has not finished verifying its blobs (a scrub) yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<f64>,
     /// Whether the region has everything that was acknowledged, so that losing all other regions would lose nothing.
@@ -155,7 +159,8 @@ pub struct RegionRecovery {
 pub struct PromotionRecord {
     pub cluster_epoch: u64,
     pub node_id: String,
-    /// The index of the last log entry of the previous epoch that remains valid.
+    /// The index of the last log entry from before the promotion that the cluster kept. Later entries on the lost nodes
+    /// are discarded.
     pub last_index: u64,
     /// The time of the promotion, in seconds since the Unix epoch.
     pub promoted_at: f64,
@@ -167,15 +172,15 @@ pub struct PromoteNodeInput {
     /// The names or ids of the remaining nodes, including the answering one. More than half of them must agree.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// A region whose nodes are the remaining ones, instead of `nodes`. Without both, the answering node's region is
-    /// used.
+    /// Names the remaining nodes by their region, as an alternative to `nodes`. If both are absent, the answering
+    /// node's region is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// Whether to promote even if too few nodes agree, or if they have promised to support another node. Promoting two
     /// nodes creates two clusters.
     pub force: bool,
-    /// Whether to wait for the lost nodes' lease to expire instead of relying on an operator's confirmation that they
-    /// are off. This may take more than a minute.
+    /// Whether to wait until the lost nodes can no longer acknowledge changes because their leases have expired.
+    /// Otherwise an operator must confirm that they are off. The wait may take more than a minute.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub by_lease: bool,
 }
@@ -195,7 +200,7 @@ pub struct AbortPromotionInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct AbortPromotionOutput {
-    /// The name of the node to which the promise had been given.
+    /// The name of the node that was to be promoted.
     pub node_name: String,
 }
 

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::operation::operation;
 
 operation!(
-    /// Starts issuing node certificates from a new authority. The old authority stays trusted until all nodes have new
-    /// certificates; calling this again after that retires it.
+    /// Starts issuing node certificates from a new certificate authority. The old authority stays trusted for now. Call
+    /// this again once all nodes have new certificates, to retire the old authority.
     Flotilla::RotateAuthority(RotateAuthorityInput) -> RotateAuthorityOutput
 );
 operation!(

@@ -29,8 +29,8 @@ pub struct OptionsToSet {
     /// Age at which a tag is validated against the upstream again, in seconds; at least 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub revalidate_after_seconds: Option<u64>,
-    /// Whether the rule mirrors its upstream host, and so serves requests with `?ns=` and requests on the mirror
-    /// listener.
+    /// Whether clients can use the rule as a registry mirror of its upstream host. They do so by naming that host in
+    /// `?ns=`, or by connecting to the dedicated mirror port.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror: Option<bool>,
     /// Whether anonymous callers may use the rule even though it has a credential.
@@ -52,7 +52,8 @@ pub struct OptionsToSet {
     /// What to do with a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_upstream_missing: Option<String>,
-    /// The platforms of an index that are fetched in the background: `PULLED`, `ALL`, or `NONE` for no prefetch at all.
+    /// Which platforms of a multi-platform image are fetched in advance: `PULLED` for those that clients use, or `ALL`.
+    /// `NONE` turns off all prefetching.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prefetch: Option<String>,
     /// Maximum space that the rule's cached blobs may use on each node. Use `PutCacheBudget` to remove the limit.
@@ -60,7 +61,8 @@ pub struct OptionsToSet {
     pub max_bytes: Option<u64>,
 }
 
-/// A rule's current options, with the upstream host and prefix that are needed to configure a mirror's client.
+/// A rule's current options. It includes the upstream host and prefix, which are needed to configure a client to use
+/// the rule as a mirror.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheRuleOptions {

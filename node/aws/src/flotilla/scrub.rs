@@ -3,8 +3,8 @@
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// Makes every reachable node read all its blobs and repair the damaged ones. A node that is already running a
-    /// requested scrub continues it. `GetStatus` shows the progress.
+    /// Starts a scrub on every reachable node: it reads all its blobs and repairs the damaged ones. A node that is
+    /// still working on an earlier request continues that scrub instead. `GetStatus` shows the progress.
     Flotilla::StartScrub(StartScrubInput) -> StartScrubOutput
 );
 
@@ -25,7 +25,7 @@ shapes! {
         repaired_blobs: u64,
         /// Damaged or missing copies that are still to be replaced.
         unrepaired_blobs: u64,
-        /// The number of durable blobs of which no node has a good copy.
+        /// The number of blobs that must be kept permanently, but of which no node has a good copy.
         unrecoverable_blobs: u64,
         /// The number of blobs that the last scrub could not open for a reason other than damage.
         skipped_blobs: u64,

@@ -35,7 +35,7 @@ pub struct GetStatusOutput {
     pub counts: Counts,
     /// The upstreams that this node has contacted since it started.
     pub upstreams: Vec<UpstreamStatus>,
-    /// The number of fills running on this node.
+    /// The number of blobs that this node is downloading.
     pub fills_in_flight: u64,
     pub cluster: ClusterStatus,
     /// All current members, including this node, sorted by name.
@@ -50,7 +50,7 @@ pub struct GetStatusOutput {
     pub largest_rules: Vec<ContentSize>,
 }
 
-/// The total size of the layers of a repository or rule. A shared layer counts for each of them.
+/// The total size of the layers of a repository or rule. A layer that several of them share is counted in each.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ContentSize {
@@ -68,16 +68,16 @@ pub struct ClusterStatus {
     pub learners: Vec<String>,
     /// Whether the answering node has not heard from a leader for so long that this status may be stale.
     pub isolated: bool,
-    /// The cluster's epoch, which increases with each promotion.
+    /// The cluster's epoch, which increases each time a surviving node takes over the cluster with `PromoteNode`.
     pub cluster_epoch: u64,
-    /// The level of the state's format, which all nodes support.
+    /// The version of the replicated state's format that is in use. All nodes support it.
     pub level: u64,
     pub ring_epoch: u64,
-    /// The ring epochs whose owners have not fetched all their blobs yet, newest first.
+    /// The versions (epochs) of the hash ring for which nodes are still fetching their assigned blobs, newest first.
     pub unsettled_epochs: Vec<u64>,
-    /// Why the newest ring is not settled, one sentence per node.
+    /// What the latest change of the hash ring is still waiting for, one sentence per node.
     pub ring_waits_for: Vec<String>,
-    /// The number of fills running on all nodes that answered.
+    /// The number of blob downloads running on all nodes that answered.
     pub fills_in_flight: u64,
     /// The number of blobs with too few replicas; absent until they have been counted.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -5,12 +5,12 @@ use serde::{Deserialize, Serialize};
 use crate::operation::operation;
 
 operation!(
-    /// Returns the cluster's level and the level that each node supports.
+    /// Returns the cluster's level (the version of its state format), and the highest level that each node supports.
     Flotilla::GetUpgradeStatus(GetUpgradeStatusInput) -> GetUpgradeStatusOutput
 );
 operation!(
-    /// Raises the cluster to the highest level that all its nodes support. This cannot be undone: older binaries no
-    /// longer start afterwards.
+    /// Raises the cluster's level (the version of its state format) to the highest that all its nodes support. This
+    /// cannot be undone: older binaries no longer start afterwards.
     Flotilla::FinalizeUpgrade(FinalizeUpgradeInput) -> FinalizeUpgradeOutput
 );
 
@@ -21,7 +21,7 @@ pub struct GetUpgradeStatusInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct GetUpgradeStatusOutput {
-    /// The cluster's current level.
+    /// The version of the state format that the cluster currently uses.
     pub level: u64,
     /// The highest level that all members support. `FinalizeUpgrade` raises the cluster to it.
     pub possible: u64,
@@ -36,7 +36,7 @@ pub struct GetUpgradeStatusOutput {
 pub struct NodeLevel {
     pub node_id: String,
     pub node_name: String,
-    /// The highest level that the node supports, as recorded when it last started.
+    /// The highest version of the state format that the node supports, as recorded when it last started.
     pub speaks: u64,
     /// Whether the node is unreachable from the answering node, so that `speaks` may be out of date.
     pub suspect: bool,

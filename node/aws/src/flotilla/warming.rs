@@ -19,8 +19,8 @@ pub const WARMING_IMAGES_MAX: usize = 100;
 const ID_LENGTH_MAX: usize = 64;
 
 operation!(
-    /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Fills that have
-    /// started continue between calls.
+    /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Downloads that
+    /// have started continue between calls.
     Flotilla::WarmImage(WarmImageInput) -> WarmImageOutput, check = check_warm
 );
 operation!(
@@ -53,7 +53,8 @@ shapes! {
         image: String,
         /// The platforms to fetch from an index, as `os/architecture[/variant]`. An empty list means all platforms.
         platforms: Vec<String>,
-        /// Whether to copy the image to every node, rather than only to the owners of its blobs and the answering node.
+        /// Whether to copy the image to every node. Otherwise each blob goes only to the answering node and the nodes
+        /// that the hash ring assigns it to.
         all_nodes: bool,
     }
 

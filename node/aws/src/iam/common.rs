@@ -36,8 +36,8 @@ pub(super) fn check_name(member: &str, name: &str, max: usize) -> Checked {
     Err(InvalidParameter::new(member, "must satisfy regular expression '[\\w+=,.@-]+'"))
 }
 
-/// Checks a path such as `/` or `/teams/a/`. AWS allows any visible character, but this is stricter, because a wildcard
-/// in an ARN would also match other principals.
+/// Checks an IAM path such as `/` or `/teams/a/`. AWS allows any visible character. This is stricter, because a `*` or
+/// `?` in the path would act as a wildcard when the ARN is used in a policy.
 pub(super) fn check_path(path: Option<&str>) -> Checked {
     let Some(path) = path else { return Ok(()) };
     validate::length("Path", path, 1, 512)?;

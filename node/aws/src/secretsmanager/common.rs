@@ -54,7 +54,8 @@ pub(super) fn check_id(id: &str) -> Checked {
     validate::length("SecretId", id, 1, 2048)
 }
 
-/// Checks a `ClientRequestToken`. It becomes the id of the new version, so that a retried call is idempotent.
+/// Checks a `ClientRequestToken`. The token becomes the id of the secret's new version, which makes a retried call
+/// idempotent.
 pub(super) fn check_token(token: Option<&str>) -> Checked {
     match token {
         Some(token) => validate::length("ClientRequestToken", token, 32, 64),

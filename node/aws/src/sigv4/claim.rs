@@ -30,7 +30,7 @@ pub struct Claim {
 pub struct Scope {
     /// The day, as `YYYYMMDD`.
     pub date: String,
-    /// The region that the client is configured with. It is only a label, and may be empty.
+    /// The region that the client is configured with. It does not have to match any node's region, and may be empty.
     pub region: String,
     pub service: String,
 }

@@ -8,7 +8,7 @@ const LAST_DAY_MS: u64 = 253_402_214_400_000;
 /// Parses `YYYYMMDDTHHMMSSZ`, the format of `x-amz-date`. Returns `None` for other formats, invalid dates and years
 /// before 1970.
 pub(crate) fn parse(text: &str) -> Option<Timestamp> {
-    // `[year]` would also accept a sign.
+    // Reject a leading sign, which the format's `[year]` would accept.
     if !text.starts_with(|c: char| c.is_ascii_digit()) {
         return None;
     }

@@ -10,7 +10,7 @@ const WINDOWS_1252: [char; 32] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
-    /// Includes files in which some or all non-ASCII characters are in Windows-1252.
+    /// UTF-8. This also covers files with Windows-1252 characters, because invalid bytes are decoded as those.
     Utf8,
     Utf16Le,
     Utf16Be,
@@ -18,7 +18,8 @@ pub(super) enum Encoding {
 
 impl Encoding {
     pub(super) fn of(bytes: &[u8]) -> Self {
-        // Without a mark, UTF-16 is recognised by its ASCII characters: each has one zero byte, which UTF-8 text never has.
+        // Without a byte order mark, UTF-16 is recognised by its zero bytes. Each ASCII character has one in UTF-16,
+        // whereas UTF-8 text has none.
         let units = bytes.as_chunks::<2>().0;
         let is_mostly_ascii = |zero: usize| {
             let ascii = units.iter().filter(|unit| unit[zero] == 0 && unit[1 - zero] != 0).count();

@@ -29,11 +29,11 @@ const USER: &str = "AWS";
 
 #[derive(Args, Clone, Debug)]
 pub struct CredentialProviderOptions {
-    /// Action of docker's credential helper protocol; without it, a request from kubelet is read
+    /// Action that docker requests from its credential helper. Without an action, a request from kubelet is read
     #[arg(value_enum)]
     pub action: Option<DockerAction>,
 
-    /// Further hosts of the registry, as HOST or HOST:PORT, in addition to that of the endpoint (repeatable)
+    /// Further host of the registry besides the endpoint's host, as HOST or HOST:PORT (repeatable)
     #[arg(long = "host", value_name = "HOST", env = "FLOTILLA_REGISTRY_HOSTS", value_delimiter = ',')]
     pub hosts: Vec<String>,
 }

@@ -74,8 +74,8 @@ async fn wait_until_ready(option: Option<&str>, data: &Path, ca_file: Option<&Pa
     let option = option.map(settings::parse_endpoint_option).transpose()?;
     let deadline = Instant::now() + READY_TIMEOUT;
     loop {
-        // Read the endpoint file on every attempt. It may be left over from an earlier run until the new node has bound
-        // its port.
+        // Read the endpoint file on every attempt. Until the new node has bound its port, the file may still contain
+        // the address of an earlier run.
         let endpoint = match &option {
             Some(endpoint) => Some(endpoint.clone()),
             None => settings::read_endpoint_file(data)?,
@@ -107,7 +107,7 @@ fn exports(
     let variables = [
         ("AWS_ENDPOINT_URL", Some(endpoint.as_str())),
         ("AWS_REGION", Some(region)),
-        // Version 1 of the AWS CLI reads only this one.
+        // Version 1 of the AWS CLI ignores `AWS_REGION` and reads only this variable.
         ("AWS_DEFAULT_REGION", Some(region)),
         ("AWS_SHARED_CREDENTIALS_FILE", Some(&keys)),
         ("AWS_CA_BUNDLE", ca_file.as_deref()),

@@ -51,8 +51,8 @@ pub enum HolderPolicyCommand {
     },
 }
 
-/// Defines the functions `run_policy`, `policies` and `strip` for users or for roles, given the names of their API
-/// operations. `run_policy` executes a [`HolderPolicyCommand`].
+/// Defines the functions `run_policy`, `policies` and `strip`, either for users or for roles. The arguments are the
+/// names of the IAM operations to call. `run_policy` executes a [`HolderPolicyCommand`].
 macro_rules! policy_commands {
     ($kind:ident: $put:ident $get:ident $delete:ident $list:ident $attach:ident $detach:ident $attached:ident) => {
         async fn run_policy(
@@ -98,7 +98,7 @@ macro_rules! policy_commands {
             }
         }
 
-        /// Returns the names of the holder's inline policies and the ARNs of its attached policies.
+        /// Returns the names of the inline policies and the ARNs of the attached policies of the user or role `name`.
         async fn policies(
             name: &str,
             session: &$crate::session::Session,
@@ -111,8 +111,8 @@ macro_rules! policy_commands {
             Ok((put, attached.into_iter().map(|policy| policy.policy_arn).collect()))
         }
 
-        /// Deletes all inline policies and detaches all managed ones, which is required before the holder can be
-        /// deleted.
+        /// Deletes all inline policies of the user or role `name`, and detaches all its managed policies. A user or
+        /// role cannot be deleted while it has policies.
         async fn strip(name: &str, session: &$crate::session::Session) -> Result<(), $crate::error::CliError> {
             use flotilla_aws::iam::$kind as of;
 

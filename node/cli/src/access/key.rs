@@ -23,40 +23,40 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum KeyCommand {
-    /// Create a key: for a user, or for a new robot, which may only pull
+    /// Create an access key for a user, or for a new robot (an identity that may only pull)
     #[command(after_long_help = "Examples:\n  \
         flotilla key create --user dev\n  \
         flotilla key create --pull-only --name ci\n  \
         flotilla key create --pull-only --name edge --repositories 'docker-hub/library/*' --expires 90d\n\n\
         The secret is shown once. `docker login -u ID -p SECRET` takes the key as it is.")]
     Create {
-        /// User who gets the key; each can have two
+        /// User who gets the key; a user can have two keys
         #[arg(long, value_name = "NAME", conflicts_with_all = ["pull_only", "name", "repositories", "expires"])]
         user: Option<String>,
-        /// Create a robot: it may pull, and nothing else
+        /// Create a robot, which is an identity that may only pull
         #[arg(long, required_unless_present = "user", requires = "name")]
         pull_only: bool,
         /// Name of the robot
         #[arg(long, requires = "pull_only")]
         name: Option<String>,
-        /// Repositories that it may pull from, where `*` matches any text; default: all
+        /// Repositories that the robot may pull from, where `*` matches any text; default: all
         #[arg(long, value_name = "GLOB", num_args = 1..)]
         repositories: Vec<String>,
-        /// When it expires: in 90d, 12h or 30m, or at 2027-01-31T12:00:00Z
+        /// When the robot expires: after a duration such as 90d, 12h or 30m, or at a time such as 2027-01-31T12:00:00Z
         #[arg(long, value_name = "WHEN")]
         expires: Option<String>,
-        /// Write the key to a new file that only you can read, in the format of `aws`, instead of printing its secret
+        /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
         #[arg(long, value_name = "FILE")]
         write: Option<PathBuf>,
     },
     /// List the keys and their owners
     List,
-    /// Switch a key off: it and all its tokens are refused from now on
+    /// Disable a key; the key and all tokens issued with it are refused from now on
     Disable {
         /// Id of the key, as `flotilla key list` shows it
         id: String,
     },
-    /// Switch a key on again; its earlier tokens remain invalid
+    /// Enable a key again; tokens issued before it was disabled remain invalid
     Enable {
         /// Id of the key, as `flotilla key list` shows it
         id: String,
@@ -70,12 +70,12 @@ pub enum KeyCommand {
         #[arg(long, value_name = "NAME")]
         robot: Option<String>,
     },
-    /// Create another key for the same principal, to replace ID; or replace the cluster's own key
+    /// Create a new key for the owner of the key ID, or with --cluster replace the cluster's encryption key
     Rotate {
         /// Id of the key, as `flotilla key list` shows it
         #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]
         id: Option<String>,
-        /// As for `create`
+        /// Write the key to a new AWS credentials file that only you can read, instead of printing its secret
         #[arg(long, value_name = "FILE", conflicts_with = "cluster")]
         write: Option<PathBuf>,
         /// Replace the key that encrypts all secrets in the cluster; users have to sign in again
@@ -87,7 +87,7 @@ pub enum KeyCommand {
 paged!(ListAccessKeys, access_keys);
 paged!(ListRobots, robots);
 
-/// The output of `key list --json`: the results of both API calls.
+/// The output of `key list --json`: the combined results of `ListAccessKeys` and `ListRobots`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct KeyListing {

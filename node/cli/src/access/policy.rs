@@ -24,7 +24,7 @@ pub enum PolicyCommand {
         /// The action, such as ecr:BatchGetImage
         #[arg(long)]
         action: String,
-        /// Name or ARN of a repository, ARN of a secret, or * for actions on neither
+        /// Name or ARN of a repository, or ARN of a secret; use * for actions that have no such resource
         #[arg(long, default_value = "*")]
         resource: String,
         /// Address that the request comes from; default: this machine
@@ -43,8 +43,8 @@ pub(crate) async fn run(command: PolicyCommand, session: &Session) -> Result<Rep
     }
 }
 
-/// Returns a hint with the policy that users need for the first pull of an image, if the cluster requires one. Returns
-/// `None` if the caller may not read that setting.
+/// Returns a hint that shows the policy that users need to pull an image that is not cached yet. Returns `None` if the
+/// cluster requires no such policy, or if the caller may not read the setting that decides this.
 pub(crate) async fn first_pull_hint(session: &Session) -> Option<String> {
     let input = GetAccountSettingInput { name: setting::PULL_THROUGH_IMPORT_PERMISSION.to_owned() };
     let permission = session.call::<GetAccountSetting>(&input).await.ok()?;

@@ -33,13 +33,13 @@ pub enum RoleCommand {
         /// File with the trust policy (JSON), `-` for standard input
         #[arg(long, value_name = "FILE")]
         trust: PathBuf,
-        /// Path in the role's ARN, as /teams/a/
+        /// Path in the role's ARN, such as /teams/a/
         #[arg(long)]
         path: Option<String>,
         /// Description of the role
         #[arg(long, value_name = "TEXT")]
         description: Option<String>,
-        /// Longest session, 3600 to 43200
+        /// Maximum duration of a session in seconds, from 3600 to 43200
         #[arg(long, value_name = "SECONDS")]
         max_session: Option<i64>,
         /// Tag, as KEY=VALUE (repeatable)

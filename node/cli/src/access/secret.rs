@@ -45,7 +45,7 @@ pub enum SecretCommand {
         /// Name of the credential
         name: String,
     },
-    /// Remove a credential in 30 days; its rules stop asking their upstream at once
+    /// Remove a credential after 30 days; the cache rules that use it stop contacting their upstream at once
     #[command(after_long_help = "Stored images are still served. During the 30 days, \
         `aws secretsmanager restore-secret` cancels the removal.")]
     Remove {
@@ -63,10 +63,10 @@ pub enum SecretCommand {
 pub struct PutSecret {
     /// Name of the credential; AWS calls it ecr-pullthroughcache/NAME
     name: String,
-    /// User at the upstream
+    /// User name at the upstream registry
     #[arg(long, group = "who", value_name = "USER")]
     username: Option<String>,
-    /// Access key of an Amazon ECR upstream; the password is then its secret access key
+    /// Access key id for an Amazon ECR upstream; give its secret access key as the password
     #[arg(long, group = "who", value_name = "ID")]
     aws_access_key_id: Option<String>,
     /// File with the session token that belongs to the access key
@@ -177,8 +177,8 @@ fn value(put: &PutSecret, password: &str) -> Result<String, CliError> {
     Ok(value.to_string())
 }
 
-/// Returns a note if the secret begins or ends with a space. The space may be intended, but `echo TOKEN > FILE` on
-/// Windows also adds one.
+/// Returns a note for the user if the secret begins or ends with a space. The space is kept because it may be intended,
+/// but it may also be a mistake: `echo TOKEN > FILE` on Windows adds one.
 pub(crate) fn note_on_spaces(secret: &str) -> Option<String> {
     (secret.trim() != secret)
         .then(|| "the secret begins or ends with a space, which was stored as part of it".to_owned())

@@ -28,7 +28,7 @@ pub enum UserCommand {
     Create {
         /// Name of the user
         name: String,
-        /// Path in the user's ARN, as /teams/a/
+        /// Path in the user's ARN, such as /teams/a/
         #[arg(long)]
         path: Option<String>,
         /// Tag, as KEY=VALUE (repeatable)

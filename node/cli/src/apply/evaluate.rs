@@ -26,11 +26,13 @@ use super::{
 /// Delimits a placeholder for a value that is not known yet. Unicode reserves this code point for a program's internal
 /// use, so templates do not contain it.
 const PLACEHOLDER: char = '\u{fdd0}';
-/// Maximum total size of the function results of one stack. Nested functions can double a string at each level.
+/// Maximum total size of the function results of one stack. Without a limit, nested functions could exhaust memory by
+/// doubling a string at each level.
 const RESULTS_LIMIT: ByteLen = ByteLen::mib(32);
-/// Bytes that each value counts towards [`RESULTS_LIMIT`] in addition to its text.
+/// The memory overhead of one value. It counts towards [`RESULTS_LIMIT`] in addition to the value's text.
 const NODE_BYTES: usize = size_of::<Value>();
-/// Maximum nesting depth of values, functions and the conditions that they name. Evaluation is recursive.
+/// Maximum nesting depth of values, functions and the conditions that they name. Evaluation is recursive, so deeper
+/// nesting could overflow the stack.
 const DEPTH_MAX: usize = 200;
 
 /// The known attribute values of a resource, by name (`Ref`, `Arn`, …).
@@ -64,20 +66,20 @@ pub(super) struct Scope<'a> {
     pub(super) state: EvaluationState,
 }
 
-/// The state of an evaluation, which keeps its time, memory and depth bounded.
+/// The counters and the cache that limit the time, memory and recursion depth of an evaluation.
 #[derive(Default)]
 pub(super) struct EvaluationState {
     result_bytes: Cell<usize>,
     depth: Cell<usize>,
     conditions: RefCell<BTreeMap<String, bool>>,
-    /// The conditions whose evaluation has begun and not ended.
+    /// The conditions that are currently being evaluated, for detecting cycles.
     open_conditions: RefCell<BTreeSet<String>>,
 }
 
 /// The result of evaluating an expression. `None` stands for `AWS::NoValue`.
 type Evaluated = Result<Option<Value>, TemplateError>;
 
-/// Returns whether the value contains no placeholder.
+/// Returns whether the value is fully known, that is, contains no placeholder for a resource that does not exist yet.
 pub(super) fn is_known(value: &Value) -> bool {
     match value {
         Value::String(text) => !text.contains(PLACEHOLDER),
@@ -161,7 +163,7 @@ impl Scope<'_> {
             }
             match self.text(&output.value, "Value") {
                 Ok(text) => drop(outputs.insert(name.clone(), text)),
-                // `--ignore-unknown` skips a resource together with the outputs about it.
+                // `--ignore-unknown` has skipped this resource, so the outputs that refer to it are skipped too.
                 Err(TemplateError::NotCreated(resource)) if self.is_unsupported(&resource) => {}
                 Err(error) => return Err(error.within(format!("output '{name}'"))),
             }
@@ -184,15 +186,17 @@ impl Scope<'_> {
         result
     }
 
-    /// Counts bytes towards [`RESULTS_LIMIT`]. A function whose result can be far larger than its arguments calls this first.
+    /// Counts `bytes` towards [`RESULTS_LIMIT`], and fails if the limit is exceeded. A function whose result can be far
+    /// larger than its arguments calls this before it builds the result.
     fn charge(&self, bytes: usize) -> Result<(), TemplateError> {
         let total = self.state.result_bytes.get().saturating_add(bytes);
         self.state.result_bytes.set(total);
         if total as u64 > RESULTS_LIMIT.0 { Err(TemplateError::TooLarge(RESULTS_LIMIT)) } else { Ok(()) }
     }
 
-    /// Counts a function's result towards [`RESULTS_LIMIT`] and rejects dynamic references in it. CloudFormation
-    /// resolves dynamic references after functions, so any function can produce one.
+    /// Counts a function's result towards [`RESULTS_LIMIT`], and fails if it contains a dynamic reference
+    /// (`{{resolve:…}}`). Results need this check because a function can assemble such a reference from pieces, and
+    /// CloudFormation would resolve it afterwards.
     fn check_result(&self, result: &Value) -> Result<(), TemplateError> {
         let text = result.as_str().unwrap_or_default();
         self.charge(NODE_BYTES + text.len())?;
@@ -288,7 +292,8 @@ pub(super) fn references<'a>(value: &'a Value, found: &mut BTreeSet<&'a str>) {
                     }
                     ("Fn::Sub", Some(template)) => {
                         let names = template.split("${").skip(1).filter_map(|rest| rest.split('}').next());
-                        // A variable of the function hides a resource of the same name.
+                        // Skip the variables that this `Fn::Sub` defines, because they shadow resources of the same
+                        // name.
                         let names = names.map(str::trim).filter(|name| argument[1].get(name).is_none());
                         found.extend(names.filter_map(|name| name.split('.').next()));
                     }

@@ -57,7 +57,8 @@ pub(super) struct Executor<'a> {
 }
 
 impl Executor<'_> {
-    /// Applies one stack. The resources that were created are recorded in the stack even if a later step fails.
+    /// Applies one stack. Even if a step fails, the cluster records the resources created so far as belonging to the
+    /// stack.
     pub(super) async fn apply_stack(&mut self, plan: &mut StackPlan) -> StackOutcome {
         let mut done = StackOutcome::default();
         if let Err(error) = self.try_apply_stack(plan, &mut done).await {
@@ -155,8 +156,8 @@ impl Executor<'_> {
         failure
     }
 
-    /// Deletes the orphaned resources that the plan marks for deletion, in the reverse of the order in which their
-    /// kinds are created.
+    /// Deletes the orphans (resources that are no longer in the template) that the plan marks for deletion. Resource
+    /// kinds are deleted in the reverse of their creation order.
     async fn delete(&mut self, orphan: &[Orphan], done: &mut StackOutcome) -> Option<CliError> {
         let session = self.session;
         let mut by_kind: BTreeMap<usize, Vec<(&'static ResourceKind, &StackResource)>> = BTreeMap::new();
@@ -232,7 +233,8 @@ impl Executor<'_> {
 struct Job<'a, T> {
     /// The physical id of the resource, for the progress display.
     name: String,
-    /// The record that the job changes. Jobs for the same record run one after the other.
+    /// The key of the stored record that the job changes on the node. Jobs with the same key run one after the other,
+    /// because concurrent changes would conflict.
     record: String,
     work: Pending<'a, T>,
 }
@@ -256,8 +258,8 @@ fn scope<'a>(plan: &'a StackPlan, context: &'a DeployContext, imports: &'a BTree
     }
 }
 
-/// Evaluates again the steps of group `at` that still contain placeholders. Returns each step's index in the group with
-/// its new properties.
+/// Re-evaluates the steps of group `at` whose properties depend on resources that did not exist during planning.
+/// Returns each such step's index in the group and its new properties.
 fn resolved_steps(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<(usize, Properties)>, TemplateError> {
     let steps = plan.groups[at].iter().enumerate();
     let waiting = steps.filter(|(_, step)| step.action != Action::Keep && !step.wanted.values().all(is_known));
@@ -302,7 +304,7 @@ fn stopped(resource: &StackResource, error: &CliError) -> CliError {
     CliError::Outcome(format!("stopped at {logical_id} ({resource_type} {physical_id}): {}", error.chain()))
 }
 
-/// Returns whether the plan was to create the resource, but this run cannot have created it.
+/// Returns whether the resource was planned for creation but was certainly not created by this run.
 fn was_not_created(plan: &StackPlan, done: &StackOutcome, resource: &StackResource) -> bool {
     let mut created = plan.groups.iter().flatten().filter(|step| step.action == Action::Create);
     let id = id(resource);

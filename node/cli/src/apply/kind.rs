@@ -38,8 +38,8 @@ pub(super) struct ResourceKind {
     pub(super) handler: &'static dyn ResourceHandler,
 }
 
-/// A resource as the template describes it, with its physical id in the cluster. Most template resources yield one of
-/// these. A user or role yields one for itself and one for each of its policies.
+/// A cluster resource as the template wants it to be, with its physical id. Most template resources expand to exactly
+/// one `DesiredResource`. A user or role expands to one for itself and one for each of its policies.
 pub(super) struct DesiredResource {
     pub(super) kind: &'static ResourceKind,
     pub(super) id: String,
@@ -50,8 +50,8 @@ pub(super) struct DesiredResource {
 pub(super) enum Identity {
     /// The id is the value of this required property.
     Named(&'static str),
-    /// The id is the value of this property (first field). If the property is absent, an id with this prefix (second
-    /// field) is generated.
+    /// The id is the value of the property named by the first field. If the template omits that property, an id is
+    /// generated, with the second field as its prefix.
     Generated(&'static str, &'static str),
     /// A registry has only one such resource, and its id is the registry's id.
     Registry,
@@ -66,8 +66,8 @@ impl Identity {
     }
 }
 
-/// All supported kinds, in creation order for resources that do not depend on each other. Deletion uses the reverse
-/// order.
+/// All supported resource kinds. Resources that do not depend on each other are created in this order, and deleted in
+/// the reverse order.
 pub(super) static KINDS: &[&ResourceKind] = &[
     &managed_policy::KIND,
     &principal::USER,
@@ -103,7 +103,8 @@ pub(super) trait ResourceHandler: Sync {
     /// Lists all existing resources of this kind by physical id, using the largest page size.
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>>;
 
-    /// Fetches the properties that the listing omits, as far as the template needs them.
+    /// Adds to an existing resource the properties that `list` does not return, if they are needed for the comparison
+    /// with the template.
     fn fetch_details<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut LiveResource) -> Pending<'a, ()> {
         Box::pin(async { Ok(()) })
     }
@@ -126,14 +127,15 @@ pub(super) trait ResourceHandler: Sync {
         Ok(vec![resource])
     }
 
-    /// Returns the kind of the child resources that `expand` yields, if any. Children are created after the other
-    /// resources of their group, and are deleted as soon as the template drops them.
+    /// Returns the kind of the child resources that `expand` yields, if any, such as the policies of a role. Children
+    /// are created after their parents and the other resources of the same dependency group. A child that is no longer
+    /// in the template is deleted even without `--prune`.
     fn child_kind(&self) -> Option<&'static ResourceKind> {
         None
     }
 
-    /// Returns the key of the stored record that a change of `id` modifies. Calls for the same record run one at a
-    /// time, because the node would reject all but one of several concurrent calls.
+    /// Returns the key of the record in which the node stores the resource `id`. Calls that change the same record run
+    /// one at a time, because the node would accept only one of several concurrent changes.
     fn record_key<'a>(&self, id: &'a str) -> &'a str {
         id
     }
@@ -190,8 +192,8 @@ impl ResourceKind {
     }
 }
 
-/// Converts a template property to an API member. API names start with a lower-case letter, template names with an
-/// upper-case one.
+/// Deserializes the template property `name` into an API type. Its keys are renamed first, because they start with an
+/// upper-case letter in templates and with a lower-case letter in the API.
 fn member<T: DeserializeOwned>(properties: &Properties, name: &str) -> Option<T> {
     serde_json::from_value(renamed(properties.get(name)?, char::to_ascii_lowercase)).ok()
 }

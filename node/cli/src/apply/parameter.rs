@@ -15,12 +15,13 @@ pub(super) fn value(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     let kind = parameter.kind.as_str();
     let text = match (given, &parameter.default) {
         (Some(given), _) => given.to_owned(),
-        // The default is only the name under which AWS stores the value.
+        // For a parameter-store type, `Default` is the name of an entry in AWS's store, so it cannot serve as the
+        // value.
         (None, _) if kind.starts_with(PARAMETER_STORE_PREFIX) => return Err(TemplateError::Stored(name.to_owned())),
         (None, Some(default)) => plain(default),
         (None, None) => return Err(TemplateError::NoValue(name.to_owned())),
     };
-    // A list has one item more than it has commas, so empty items count.
+    // A list is split at every comma, and empty items are kept.
     let is_list = kind.contains("CommaDelimitedList") || kind.contains("List<");
     Ok(if is_list { text.split(',').map(str::trim).collect() } else { text.into() })
 }
@@ -40,7 +41,8 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
         return Err(must("have strings as its Default and AllowedValues, not lists or functions".to_owned()));
     }
     let value = value(name, parameter, given)?;
-    // The constraints of a parameter-store parameter apply to its name in the store, which is not used here.
+    // Skip the constraints of a parameter-store type. They apply to the name of the entry in AWS's store, whereas here
+    // the user gives the value itself.
     if kind.starts_with(PARAMETER_STORE_PREFIX) {
         return Ok(());
     }

@@ -8,15 +8,16 @@ const POSIX_CLASSES: [&str; 13] = [
     "XDigit",
 ];
 
-/// Compiles a pattern that must match the whole value. The library limits backtracking, so a match always ends.
+/// Compiles a pattern that must match the whole value. `fancy_regex` limits backtracking, so matching cannot hang.
 pub(super) fn compile(pattern: &str) -> Result<Regex, Box<fancy_regex::Error>> {
     let pattern = from_java(pattern);
-    // Parse the pattern on its own first, because `a)(b` would become valid inside the group below.
+    // Check the pattern's syntax on its own first. An invalid pattern such as `a)(b` would become valid once it is
+    // wrapped in the group below.
     fancy_regex::Expr::parse_tree(&pattern)?;
     Ok(Regex::new(&format!(r"\A(?:{pattern})\z"))?)
 }
 
-/// Translates the escapes that mean something else in Java.
+/// Translates a Java pattern for `fancy_regex`, by replacing the escapes whose meaning differs between the two.
 fn from_java(pattern: &str) -> String {
     let class = |name: &str, is_negated: bool| format!("[{}[:{name}:]]", if is_negated { "^" } else { "" });
     let mut translated = String::new();

@@ -27,7 +27,8 @@ pub(super) struct Plan {
 
 pub(super) struct StackPlan {
     pub(super) stack: Stack,
-    /// The version of the stack's record in the cluster.
+    /// The version of the stack's resource list, as stored in the cluster. Updates send it along, so that a concurrent
+    /// apply is detected.
     pub(super) version: u64,
     pub(super) known: Vec<StackResource>,
     /// The steps in dependency order. Steps in the same group do not depend on each other.
@@ -39,11 +40,11 @@ pub(super) struct StackPlan {
 /// The planned action for one resource of the template.
 pub(super) struct PlanStep {
     pub(super) kind: &'static ResourceKind,
-    /// The entry to store in the stack's record.
+    /// The resource's entry in the list of this stack's resources, which the cluster stores.
     pub(super) resource: StackResource,
     pub(super) wanted: Properties,
     pub(super) live: Option<LiveResource>,
-    /// Whether the resource already exists without belonging to this stack, so that the stack adopts it.
+    /// Whether the stack adopts the resource: it already exists, but does not belong to this stack yet.
     pub(super) adopts: bool,
     pub(super) action: Action,
     pub(super) differences: Vec<Difference>,
@@ -57,7 +58,7 @@ pub(super) enum Action {
     Replace,
 }
 
-/// A resource that an earlier apply recorded and that the template no longer contains.
+/// A resource that belongs to the stack from an earlier apply, but is no longer in the template.
 pub(super) struct Orphan {
     pub(super) resource: StackResource,
     pub(super) action: OrphanAction,
@@ -65,10 +66,11 @@ pub(super) struct Orphan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OrphanAction {
-    /// Delete the resource, because of `--prune` or because it is a policy that its parent resource has dropped.
+    /// Delete the resource. This happens with `--prune`, and also without it for a policy that its parent (such as a
+    /// role) no longer declares.
     Delete,
-    /// Remove the resource from the stack but keep it, because it is retained, was adopted, or belongs to another
-    /// stack.
+    /// Remove the resource from the stack without deleting it. This applies if its `DeletionPolicy` retains it, if it
+    /// existed before the stack took it over, or if another stack has it now.
     Release,
     /// Keep the resource in the stack until an apply with `--prune`.
     AwaitPrune,
@@ -170,7 +172,7 @@ async fn read_cluster(
     Ok(cluster)
 }
 
-/// Releases instead of deletes each orphaned resource that has moved to another stack.
+/// Keeps resources that have moved to another stack from being deleted. They are only removed from their old stack.
 async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
     if plans.iter().flat_map(|plan| &plan.orphans).all(|gone| gone.action != OrphanAction::Delete) {
         return Ok(());
@@ -268,7 +270,8 @@ impl Planner<'_> {
                         for step in steps {
                             let is_child = kind.has_child_kind(step.kind.name);
                             match taken.insert(id(&step.resource), name) {
-                                // Both the policy and its user or role may declare the same attachment.
+                                // A managed policy and a user or role may both declare the attachment between them.
+                                // That is not a conflict.
                                 Some(_) if is_child && step.wanted.is_empty() => {}
                                 Some(other) => {
                                     return Err(TemplateError::DuplicateResource(other.to_owned(), name.to_owned())
@@ -293,7 +296,8 @@ impl Planner<'_> {
             groups.push(parents);
             groups.push(children);
         }
-        // After a problem, resources that the outputs refer to may be missing.
+        // Skip the exports if there were problems, because the outputs may refer to resources that could not be
+        // evaluated.
         let exports = if self.problems.is_empty() { scope.exports()? } else { BTreeMap::new() };
         let resource_attributes = scope.resources;
         self.imports.extend(exports);
@@ -313,7 +317,8 @@ impl Planner<'_> {
         }
         let live = step.live.as_ref().map(|live| &live.properties);
         step.differences = differences(step.kind.properties, &step.wanted, live.unwrap_or(&Properties::new()));
-        // The resource was found by its identity property, so a difference there is only one of spelling.
+        // Ignore the property that identifies the resource. The resource was found by it, so the two values can differ
+        // only in spelling.
         step.differences.retain(|difference| Some(difference.property) != step.kind.identity.property());
         if live.is_none() {
             step.action = Action::Create;
@@ -388,8 +393,8 @@ fn gone(
         enabled.get(&known.logical_id).is_some_and(|kind| kind.has_child_kind(&known.resource_type))
     };
     let fate = |known: &StackResource| match (prune, known.retain || known.adopted) {
-        // A dropped child resource is deleted even without `--prune`, like any property that the template no longer
-        // sets.
+        // A child resource, such as a role's policy, acts like a property of its parent. It is therefore deleted even
+        // without `--prune` when the template no longer declares it.
         _ if is_child(known) => OrphanAction::Delete,
         (false, _) => OrphanAction::AwaitPrune,
         (true, true) => OrphanAction::Release,

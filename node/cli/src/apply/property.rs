@@ -25,7 +25,7 @@ pub(super) enum Shape {
     Sensitive,
     Flag,
     Number,
-    /// JSON that the API takes as text; a template may give either.
+    /// A JSON document, which the API takes as a string. A template may give it as a string or as an object.
     Document,
     /// A list whose order means nothing.
     Set(&'static Shape),
@@ -37,12 +37,12 @@ pub(super) enum Change {
     InPlace,
     /// The API can set the property but cannot unset it, so unsetting it replaces the resource.
     OnlySet,
-    /// A change deletes and recreates the resource, which loses no data.
+    /// Changing the property deletes and recreates the resource. This is used only where no data is lost that way.
     Replaces,
-    /// A change is rejected, because it would need a new resource and lose the contents of the old one.
+    /// Changing the property is rejected, because the resource would have to be recreated and would lose its contents.
     Never,
-    /// The property is not compared with the cluster. It controls how the resource is handled, or describes separate
-    /// resources.
+    /// The property is not compared with the cluster. It either controls how the resource is handled (such as
+    /// `EmptyOnDelete`), or declares other resources (such as `Policies`).
     NotCompared,
 }
 
@@ -50,7 +50,7 @@ pub(super) enum Default {
     Nothing,
     /// The default is this JSON value.
     Json(&'static str),
-    /// Any existing value is accepted.
+    /// There is no default: if the template omits the property, the cluster's value is left as it is.
     Anything,
 }
 
@@ -142,7 +142,8 @@ pub(super) fn differences(declared: &[Property], wanted: &Properties, live: &Pro
     differences
 }
 
-/// Compares two values. An empty value equals an absent one, and record fields that the template omits match anything.
+/// Returns whether the cluster's value `live` matches the template's value `wanted`. An empty value equals an absent
+/// one. Record fields that the template omits are not compared.
 fn is_as_wanted(shape: &Shape, wanted: &Value, live: &Value) -> bool {
     match (shape, wanted, live) {
         (Shape::Record(fields), Value::Object(wanted), Value::Object(live)) => fields.iter().all(|(name, shape)| {
@@ -222,7 +223,8 @@ impl Shape {
     }
 }
 
-/// Removes the empty lists from a list item, because the API neither returns nor accepts them.
+/// Removes the members of `item` whose value is an empty list. The API does not accept such members, and never returns
+/// them.
 fn without_empty_lists(mut item: Value) -> Value {
     if let Value::Object(members) = &mut item {
         members.retain(|_, member| member.as_array().is_none_or(|items| !items.is_empty()));

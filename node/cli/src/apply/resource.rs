@@ -62,7 +62,7 @@ fn generate_name(stack: &str, logical_id: &str) -> String {
             let _ = write!(name, "{part}-");
         }
     }
-    // The strictest length limit of any kind is 64 characters.
+    // Leave room for the hash, because some resource types allow only 64 characters in a name.
     name.truncate(name.floor_char_boundary(50));
     format!("{}-{:08x}", name.trim_end_matches('-'), hash >> 32)
 }

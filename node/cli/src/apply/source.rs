@@ -105,8 +105,8 @@ fn read_assembly(folder: &Path, depth: usize, stacks: &mut Vec<Stack>) -> Result
     Ok(())
 }
 
-/// Adds the stacks of an artifact after those of its dependencies. Each id is visited once, so dependency cycles
-/// terminate.
+/// Adds the stacks of the artifact `id` to `stacks`, after the stacks that it depends on. Each artifact is visited only
+/// once, so a dependency cycle cannot cause endless recursion.
 fn read_artifact<'a>(
     id: &'a str,
     folder: &Path,

@@ -170,14 +170,16 @@ impl Template {
     }
 }
 
-/// Finds the entry of a section that has the wrong shape, because serde's errors do not say where they are.
+/// Returns an error that names the first entry of `section` that cannot be deserialized. This is needed because serde's
+/// own error does not say which entry failed.
 fn wrong_entry<T: DeserializeOwned>(template: &Value, section: &str) -> Option<TemplateError> {
     template.get(section)?.as_object()?.iter().find_map(|(name, entry)| {
         T::deserialize(entry).err().map(|error| TemplateError::Invalid(format!("{section}.{name}: {error}")))
     })
 }
 
-/// Finds a function that rewrites the template around it. These may appear in any section.
+/// Returns the name of the first macro function (`Fn::Transform` or `Fn::ForEach`) in `value`. Macros rewrite the
+/// template itself, and may appear in any section.
 fn find_macro(value: &Value) -> Option<&str> {
     match value {
         Value::Object(members) => members.iter().find_map(|(name, value)| {
@@ -192,7 +194,8 @@ fn find_macro(value: &Value) -> Option<&str> {
     }
 }
 
-/// Returns whether `value` has `levels` levels of maps, and no map or function below them.
+/// Returns whether `value` consists of exactly `levels` levels of nested maps, with only scalars or lists of scalars as
+/// leaves.
 fn is_mapping(value: &Value, levels: usize) -> bool {
     match value {
         Value::Object(members) => levels > 0 && members.values().all(|value| is_mapping(value, levels - 1)),
@@ -206,8 +209,8 @@ impl Resource {
         self.depends_on.as_ref().map(OneOrMore::names).unwrap_or_default()
     }
 
-    /// Returns whether the resource is kept when the template drops it. `RetainExceptOnCreate` differs from `Retain`
-    /// only when a stack is rolled back.
+    /// Returns whether the resource must be kept when it is removed from the template. `RetainExceptOnCreate` is
+    /// treated like `Retain`, because the two differ only when CloudFormation rolls a stack back.
     pub(super) fn is_retained(&self) -> bool {
         self.deletion_policy.is_some_and(|policy| policy != DeletionPolicy::Delete)
     }

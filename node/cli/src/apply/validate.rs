@@ -1,4 +1,5 @@
-//! The checks that CloudFormation makes before it creates anything, including those of parts that no resource uses.
+//! The checks that CloudFormation makes before it creates anything. They also cover the parts of a template that no
+//! resource uses.
 
 use serde_json::Value;
 
@@ -33,8 +34,9 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Ignores the error for a missing value from AWS's parameter store. Such a value is required only where a resource or
-/// an output uses it. Every CDK template has such a parameter, with a rule that checks it.
+/// Ignores the error that a parameter-store parameter has no value. Such a value is required only if a resource or an
+/// output uses it. Otherwise every CDK template would fail, because each has such a parameter and a rule that checks
+/// it.
 fn ignore_parameter_store(result: Result<(), TemplateError>) -> Result<(), TemplateError> {
     if matches!(result, Err(TemplateError::Stored(_))) { Ok(()) } else { result }
 }

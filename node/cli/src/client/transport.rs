@@ -80,7 +80,8 @@ impl FromStr for Endpoint {
         let invalid = || InvalidEndpoint(text.to_owned());
         let uri: Uri = text.trim().parse().map_err(|_| invalid())?;
         let known = matches!(uri.scheme_str(), Some("http" | "https"));
-        // Reject user info in the URL. It would be signed as part of the host but not sent.
+        // Reject a URL with `user@` before the host. That part would be included in the signed host but not sent, so
+        // the signature would not match.
         let plain = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
         if known && plain && uri.query().is_none() { Ok(Self(Arc::new(uri))) } else { Err(invalid()) }
     }

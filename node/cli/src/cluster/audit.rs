@@ -22,22 +22,22 @@ const DEFAULT_LIMIT: u64 = 100;
     The newest lines come first. If somebody is refused again and again, the first refusals of each minute are listed, \
     and the rest are counted.")]
 pub struct AuditOptions {
-    /// Only this principal: any part of its ARN
+    /// Show only records whose principal's ARN contains this text
     #[arg(long, value_name = "TEXT")]
     principal: Option<String>,
-    /// Only this action: any part of its name, such as DeleteRepository
+    /// Show only records whose action contains this text, such as DeleteRepository
     #[arg(long, value_name = "TEXT")]
     action: Option<String>,
-    /// Only this resource: any part of its name, such as repository/team/app
+    /// Show only records whose resource contains this text, such as repository/team/app
     #[arg(long, value_name = "TEXT")]
     resource: Option<String>,
-    /// Only refusals and wrong keys
+    /// Show only requests that were denied or used invalid keys
     #[arg(long)]
     denied: bool,
-    /// Only from this time on: 1h, 30m or 7d ago, or 2027-01-31T12:00:00Z
+    /// Show only records since this time: an age such as 30m, 1h or 7d, or a time such as 2027-01-31T12:00:00Z
     #[arg(long, value_name = "WHEN")]
     since: Option<String>,
-    /// Only up to this time, in the same form
+    /// Show only records up to this time, written as for --since
     #[arg(long, value_name = "WHEN")]
     until: Option<String>,
     /// Ask only this node, by name or id

@@ -21,7 +21,8 @@ const MODE: u32 = 0o644;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum CaCommand {
-    /// Create a new authority for the nodes; run it again, once all nodes have new certificates, to retire the old one
+    /// Create a new certificate authority for the nodes. Once all nodes have new certificates, run this again to retire
+    /// the old authority
     Rotate,
     /// Print the certificate authority (PEM) that clients have to trust if http.tls is "internal"
     Export {

@@ -20,13 +20,13 @@ use crate::{
 #[derive(Args, Clone, Debug, Default)]
 #[command(after_help = "Example:\n  flotilla doctor --data /var/lib/flotilla --seed n1.example:5100")]
 pub struct DoctorOptions {
-    /// Folder of the node's data, or one on the same disk; without it ./flotilla-data
+    /// Data folder of the node, or another folder on the same disk; default: ./flotilla-data
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Address of the node's peer port on this machine, such as 0.0.0.0:5100; without it any port is tried
+    /// Address on which the node listens for other nodes, such as 0.0.0.0:5100; default: test any free port
     #[arg(long, value_name = "ADDRESS")]
     pub listen: Option<std::net::SocketAddr>,
-    /// Peer port of another node, HOST:PORT; repeatable
+    /// Address of another node's peer port, to check that its name resolves; repeatable
     #[arg(long, value_name = "HOST:PORT")]
     pub seed: Vec<String>,
 }

@@ -22,38 +22,38 @@ use crate::{
 pub enum NodeCommand {
     /// List the nodes
     List {
-        /// Also those that were removed or lost
+        /// Also list nodes that were removed or lost
         #[arg(long)]
         all: bool,
     },
-    /// Announce that a node will be away for a while: it keeps its vote, and its blobs are not copied elsewhere
+    /// Announce that a node will be down for a while; it remains a voter, and its blobs are not copied to other nodes
     #[command(after_help = "Example:\n  flotilla node maintenance n2 --for 30m")]
     Maintenance {
         /// Name or id
         node: String,
-        /// How long from now on, such as 30m; a day at most
+        /// Duration of the maintenance from now, such as 30m; at most one day
         #[arg(long = "for", value_name = "TIME", required_unless_present = "end", conflicts_with = "end")]
         for_time: Option<String>,
         /// End the maintenance: the node is back
         #[arg(long)]
         end: bool,
     },
-    /// Move everything off a node that is going to leave; to undo that, it has to join again
+    /// Move all blobs and the Raft vote off a node before it leaves; this can only be undone by joining the node again
     Drain(DrainOptions),
     /// Remove a node for good; its certificate is void from now on
     Remove {
         /// Name or id
         node: String,
-        /// Its disk may have been copied: replace the cluster's keys and authority, revoke all user tokens, and list
-        /// the upstream credentials that you have to replace
+        /// Use if the node's disk may have been copied. Replaces the cluster's keys and certificate authority, revokes
+        /// all user tokens, and lists the upstream credentials that you have to replace
         #[arg(long)]
         compromised: bool,
     },
-    /// Give a node more or less of its region's blobs
+    /// Change the share of its region's blobs that a node stores
     Weight {
         /// Name or id
         node: String,
-        /// 1 to 16, relative to the weights of the others
+        /// Weight from 1 to 16; the node's share depends on its weight relative to the other nodes
         weight: u32,
     },
     /// List the nodes that are waiting for your approval

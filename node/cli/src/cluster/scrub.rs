@@ -1,4 +1,5 @@
-//! `flotilla scrub`, and the lines of `flotilla status` about scrubs and damage.
+//! `flotilla scrub`, which makes every node verify its stored blobs. Also formats the lines of `flotilla status` about
+//! scrubs and damaged blobs.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Maximum consecutive polls that `--wait` waits for a node that has stopped answering. This is enough to outlast a
-/// restart.
+/// Number of consecutive polls after which `--wait` gives up on a node that has stopped answering. This leaves enough
+/// time for the node to restart.
 const MAX_UNANSWERED_POLLS: u32 = 120;
 
 #[derive(Args, Clone, Debug)]

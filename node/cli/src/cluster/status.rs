@@ -45,8 +45,8 @@ async fn status_report(session: &Session, largest: bool) -> Result<Report, CliEr
     Ok(report)
 }
 
-/// Writes the status to `out` repeatedly until its reader closes the pipe. A failed call is reported and retried, since
-/// the node may be starting. With `--json`, failures go to `notes` so that `out` contains only JSON.
+/// Writes the status to `out` repeatedly, until the reader of `out` closes the pipe. A failed call is reported and
+/// retried, since the node may be starting. With `--json`, failures go to `notes` so that `out` contains only JSON.
 ///
 /// # Errors
 /// Fails on a usage error, or if `out` cannot be written.
@@ -98,7 +98,7 @@ impl<'a> StatusPoller<'a> {
         Self { session, interval, has_polled: false }
     }
 
-    /// Returns the first status at once, and each further one after a pause.
+    /// Fetches the next status. The first call asks the node at once, and later calls wait for the poll interval first.
     pub(crate) async fn next(&mut self) -> Result<GetStatusOutput, CliError> {
         let mut failures = 0;
         loop {

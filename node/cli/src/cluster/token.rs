@@ -25,10 +25,10 @@ pub enum TokenCommand {
         flotilla token create --network 10.0.0.0/8 --approve\n\n\
         The token is shown once, and is good for half an hour.")]
     Create {
-        /// Only for a node of this name
+        /// Admit only a node with this name
         #[arg(long)]
         name: Option<String>,
-        /// Only from this network, such as 10.0.0.0/8
+        /// Admit only nodes that connect from this network, such as 10.0.0.0/8
         #[arg(long, value_name = "NETWORK")]
         network: Option<String>,
         /// How long it is valid, such as 30m or 1d; a week at most

@@ -13,9 +13,10 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum UpgradeCommand {
-    /// Show the cluster's level, and which node is holding up the next one
+    /// Show the cluster's level (the version of its state format), and which nodes do not support the next level yet
     Status,
-    /// Raise the cluster to the level that all nodes support; older binaries do not work after that
+    /// Raise the cluster's state format to the highest level that all nodes support; older binaries do not work after
+    /// that
     Finalize,
 }
 

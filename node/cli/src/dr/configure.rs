@@ -12,15 +12,16 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// How lost nodes are kept from acknowledging changes after a promotion: `operator` (you make sure that they are
-    /// off), or a lease time from 10s to 10m (they stop after that long without contact to the disaster recovery
-    /// regions)
+    /// How nodes that are cut off are stopped from acknowledging changes after `dr promote`. With `operator`, you make
+    /// sure that they are off. With a time from 10s to 10m, they stop after that long without contact to the disaster
+    /// recovery regions
     #[arg(long, value_name = "operator|TIME")]
     pub fence: Option<String>,
-    /// Acknowledge a change only when the regions for disaster recovery have it, with all its layers
+    /// Acknowledge a change only after it has reached the disaster recovery regions, including an image's layers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sync: Option<bool>,
-    /// Apply the setting even if too few nodes there answer; use only if they are off or will not be promoted
+    /// Apply the setting even if too few nodes of the disaster recovery regions answer; use only if those nodes are off
+    /// or will not be promoted
     #[arg(long)]
     pub force: bool,
 }

@@ -9,16 +9,16 @@ pub struct DivergenceOptions {
     /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// Only changes after this entry of the log
+    /// List only the changes after this entry of the Raft log
     #[arg(long, value_name = "ENTRY")]
     pub after: Option<u64>,
-    /// Push an image from the list again, into the cluster as it is now
+    /// Push one of the listed images again, into the current cluster
     #[arg(long, value_name = "REPOSITORY:TAG|REPOSITORY@DIGEST")]
     pub replay: Option<String>,
-    /// Give it this name instead of its own
+    /// Push the image under this name instead of its original one
     #[arg(long = "as", value_name = "REPOSITORY:TAG", requires = "replay")]
     pub to: Option<String>,
-    /// Push it even if the tag names another image by now
+    /// Push the image even if the tag now points to another image
     #[arg(long, requires = "replay")]
     pub force: bool,
 }

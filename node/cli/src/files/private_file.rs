@@ -1,4 +1,5 @@
-//! An owner-only file for a new secret. The file is created first, so that no secret is generated that cannot be saved.
+//! A file for a new secret, readable only by its owner. The file is created before the secret, so that a secret is
+//! never generated with nowhere to save it.
 
 use std::{
     fs::OpenOptions,
@@ -39,7 +40,7 @@ impl PrivateFile {
 
     /// Removes the empty file after creating the secret has failed.
     pub(crate) fn discard(self) {
-        // Ignore errors, because the caller reports the more important one.
+        // Ignore a failure to remove the file. The caller reports why creating the secret failed, which matters more.
         let _ = std::fs::remove_file(self.path);
     }
 }

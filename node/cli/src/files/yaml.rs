@@ -114,7 +114,8 @@ fn without_properties(text: &str, raw: Range<usize>) -> Range<usize> {
     raw.end - rest.len()..raw.end
 }
 
-/// Finds the closing quote. The parser's span of a quoted scalar also covers the spaces and the comment after it.
+/// Returns the length of the quoted scalar at the start of `raw`, including both quotes. This is needed because the
+/// parser's span also covers any spaces and comment after the closing quote.
 fn quoted_length(raw: &str) -> usize {
     let bytes = raw.as_bytes();
     let mut at = 1;

@@ -1,6 +1,6 @@
-//! Converts the archives that `docker save` writes before version 25. They contain a configuration, uncompressed layers
-//! and a list of both, but no OCI manifests, so this module generates those. The layer digests come from the
-//! configuration.
+//! Converts the archives that `docker save` writes in Docker versions before 25. They contain each image's
+//! configuration and uncompressed layers, and a list of those files. They have no OCI manifests, so this module
+//! generates them, taking the layer digests from the configuration.
 
 use std::collections::BTreeMap;
 
@@ -42,8 +42,10 @@ struct RootFs {
     diff_ids: Option<Vec<String>>,
 }
 
-/// Generates manifests for all images in `saved`, the archive's `manifest.json`. Adds their blobs to `files` under
-/// their image layout paths. The inner error says what is wrong with the archive.
+/// Generates an OCI manifest for each image in `saved`, which is the content of the archive's `manifest.json`. Adds
+/// each blob to `files` under the path that it would have in an OCI image layout.
+///
+/// The outer error is a failure to read. The inner error says what is wrong with the archive.
 pub(super) fn convert(
     saved: &[u8],
     files: &mut BTreeMap<String, Extent>,

@@ -47,7 +47,7 @@ const MAX_RETRIES: u32 = 5;
     Images that are not stored yet are fetched through their cache rules. The file contains all platforms, and \
     everything that refers to an image, such as signatures and attestations.")]
 pub struct ExportOptions {
-    /// Images as they are pulled
+    /// Images to export, named as for `docker pull`
     #[arg(required = true, value_name = "IMAGE")]
     pub images: Vec<String>,
     /// File to write, replacing an existing one

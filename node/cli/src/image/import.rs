@@ -29,7 +29,7 @@ use crate::{
     settings::Environment,
 };
 
-/// Size of one upload chunk, and so the most of a blob that is in memory at a time.
+/// Size of one upload chunk. Only one chunk of a blob is in memory at a time.
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum consecutive retries of a chunk that make no progress.
 const MAX_RETRIES: u32 = 5;
@@ -220,8 +220,8 @@ impl<'a> Import<'a> {
 
     /// Pushes the blobs and child manifests that `top` refers to, but not `top` itself.
     async fn push_children(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
-        // The stack keeps only descriptors, and manifests are read again when popped. An index may list more manifests
-        // than fit in memory.
+        // `open` holds only descriptors, and a manifest is read again each time it is popped, because an index may list
+        // more manifests than fit in memory.
         let mut open = vec![(top.clone(), false)];
         while let Some((descriptor, is_ready)) = open.pop() {
             let digest = digest_of(&descriptor)?;

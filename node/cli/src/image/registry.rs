@@ -182,7 +182,8 @@ impl RegistryClient {
         let reply = expect("upload", &known, reply)?;
         *upload = location(reply.headers())?;
         let last = text(reply.headers(), "range").rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
-        // An empty upload is also reported as `0-0`. Since only full chunks are sent, `0-0` never means one byte.
+        // The `Range` header says `0-0` both for an empty upload and for one byte. This client sends only full chunks
+        // here, so `0-0` means empty.
         Ok(last.filter(|last| *last > 0).map_or(0, |last| last.saturating_add(1)))
     }
 

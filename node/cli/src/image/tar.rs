@@ -20,7 +20,7 @@ const LEN_MAX: u64 = (1 << 33) - 1;
 const NAME_MAX: usize = 100;
 /// Maximum size of a long name or an extended header.
 const META_MAX: u64 = 64 << 10;
-/// Maximum number of files in an archive. This is more than ten thousand images need.
+/// Maximum number of files in an archive. This is enough for ten thousand images.
 const FILES_MAX: usize = 200_000;
 
 /// The offset and length of a file's content within an archive.
@@ -71,7 +71,8 @@ fn record(key: &str, value: &str) -> String {
 
 fn block(name: &str, kind: EntryType, len: u64) -> Header {
     let mut header = Header::new_ustar();
-    // `set_path` would refuse a long name. The PAX header has the whole name, so it is truncated here.
+    // Copy the name directly, because `set_path` would refuse a long name. Truncating it is safe, because the preceding
+    // PAX header has the whole name.
     let name = &name.as_bytes()[..name.len().min(NAME_MAX)];
     header.as_old_mut().name[..name.len()].copy_from_slice(name);
     header.set_mode(0o644);
@@ -82,7 +83,8 @@ fn block(name: &str, kind: EntryType, len: u64) -> Header {
     header.set_mtime(0);
     header.set_entry_type(kind);
     header.set_cksum();
-    // Exports have the traditional form of the checksum: six digits, NUL and a space. The crate writes seven and NUL.
+    // Convert the checksum to its traditional form: six digits, a NUL and a space. The `tar` crate writes seven digits
+    // and a NUL.
     header.as_old_mut().cksum[0] = b' ';
     header.as_old_mut().cksum.rotate_left(1);
     header
@@ -208,7 +210,8 @@ fn size(header: &Header) -> Option<u64> {
     }
 }
 
-/// Parses PAX records by their lengths. `tar::PaxExtensions` splits at newlines, which a value may contain.
+/// Parses PAX records, using the length that starts each record. `tar::PaxExtensions` is not used, because it splits at
+/// newlines, and a value may contain newlines.
 fn records(mut meta: &[u8]) -> Vec<(String, String)> {
     let mut records = Vec::new();
     while let Some(space) = meta.iter().position(|byte| *byte == b' ') {

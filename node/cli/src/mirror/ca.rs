@@ -1,4 +1,4 @@
-//! The certificate authority of `--ca`. The engine reads that file itself, at every pull.
+//! Checks the certificate authority file given with `--ca`. The container engine reads that file itself, at every pull.
 
 use std::path::Path;
 

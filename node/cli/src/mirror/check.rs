@@ -22,10 +22,10 @@ const CONTAINERD_CONFIG: &str = "/etc/containerd/config.toml";
 
 #[derive(Args, Clone, Debug)]
 pub struct CheckOptions {
-    /// containerd's configuration; without it /etc/containerd/config.toml, where that exists
+    /// containerd's configuration file; default: /etc/containerd/config.toml, if it exists
     #[arg(long, value_name = "FILE")]
     pub containerd_config: Option<PathBuf>,
-    /// Folder of containerd's hosts.toml files; without it the one that the configuration names
+    /// Folder with containerd's hosts.toml files; default: the config_path in containerd's configuration
     #[arg(long, value_name = "DIR")]
     pub certs_dir: Option<PathBuf>,
     /// Image to use for the test pull

@@ -41,9 +41,9 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     Ok(MirrorPlan { files, notes })
 }
 
-/// Checks for IPv6 endpoints. containerd 1.x cannot parse brackets in the name of a table, and then ignores the whole
-/// file. That is an error for a file that has to fail closed, and a warning for other files, which work with containerd
-/// 2.
+/// Checks for IPv6 endpoints. containerd 1.x cannot parse their brackets in a table name, so it ignores the whole file
+/// and pulls from the upstream registry. Returns an error if the file must prevent such pulls (`--fail-closed` or
+/// `--ecr-hosts`). Otherwise returns only a warning, because the file works with containerd 2.
 fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     let problem = |closed| {
         let endpoint = split(config, closed).0.iter().find(|endpoint| endpoint.authority().starts_with('['))?;
@@ -58,12 +58,13 @@ fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Warns about registries that bypass a fail-closed `_default` because they have their own subfolder in `folder`.
+/// Returns a warning if `--fail-closed` does not cover some registries. A registry with its own subfolder in `folder`
+/// does not use the `_default` file, so it may still be pulled from directly.
 pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> Option<String> {
     if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
-    // Only a fail-closed file written by this command has top-level capabilities.
+    // Recognize the files that this command wrote in fail-closed form: only they have top-level `capabilities`.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
@@ -80,7 +81,9 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
     })
 }
 
-/// Splits the endpoints into `[host]` tables and `server`. containerd asks `server` last; without one it asks the registry.
+/// Splits the endpoints into those for `[host]` tables and the one for `server`. containerd tries `server` last, and
+/// uses the upstream registry if there is none. So if `closed` forbids that fallback, the last endpoint becomes
+/// `server`.
 fn split(config: &MirrorConfig, closed: bool) -> (&[Endpoint], Option<&Endpoint>) {
     match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
@@ -124,7 +127,8 @@ fn header(config: &MirrorConfig, table: &str, indent: &str) -> String {
     config.authorization().map(line).unwrap_or_default()
 }
 
-/// Returns the URL of a registry's API. Only Docker Hub serves it on a different host.
+/// Returns the URL of a registry's API. Docker Hub is the only registry whose API host differs from the host in image
+/// names.
 fn registry(host: &str) -> String {
     format!("https://{}", if host == "docker.io" { "registry-1.docker.io" } else { host })
 }

@@ -46,8 +46,9 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     Ok(MirrorPlan { files: vec![file], notes })
 }
 
-/// Returns the daemon.json `existing` with `mirrors` listed first. `before` is the file from before this command first
-/// changed it. Its mirrors are kept after the new ones, whereas mirrors added by an earlier run are dropped.
+/// Returns the daemon.json `existing` with a new mirror list: first `mirrors`, then the user's original mirrors.
+/// `before` is the backup made before this command first changed the file. The original mirrors are taken from it, so
+/// that mirrors added by an earlier run are dropped.
 pub(super) fn merge(
     existing: Option<&str>,
     before: Option<&str>,
@@ -64,8 +65,8 @@ pub(super) fn merge(
     Ok(render(merged, &all))
 }
 
-/// Returns the daemon.json `existing` with the mirrors of the original file `before` restored. Returns `None` if the
-/// result would equal the original.
+/// Returns the daemon.json `existing` with its mirrors reset to those of the backup `before`. Returns `None` if the two
+/// files differ in nothing else, so that the caller can restore the backup itself.
 pub(super) fn unmerge(existing: &str, before: &str) -> Result<Option<String>, serde_json::Error> {
     let (mut existing, mut original) = (parse(Some(existing))?, parse(Some(before))?);
     existing.remove(KEY);

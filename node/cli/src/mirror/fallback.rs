@@ -28,7 +28,8 @@ pub(super) fn endpoints(nodes: &[ClusterNode], region: &str, on_this_machine: bo
     Ok(endpoints)
 }
 
-/// Returns the node's first usable address. One is enough, because a node's addresses fail together.
+/// Returns the node's first usable address. One is enough, because all addresses of a node become unreachable when the
+/// node fails.
 fn address(node: &ClusterNode, on_this_machine: bool) -> Option<Endpoint> {
     let mut endpoints = node.http_addresses.iter().filter_map(|address| address.parse::<Endpoint>().ok());
     endpoints.find(|endpoint| on_this_machine || !is_loopback(endpoint))

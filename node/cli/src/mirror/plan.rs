@@ -39,7 +39,7 @@ pub(super) struct MirrorConfig {
     pub(super) endpoints: Vec<Endpoint>,
     /// The values of `--registry`. If empty, all registries are mirrored.
     pub(super) registries: Vec<String>,
-    /// Amazon ECR host names that the nodes serve as their own.
+    /// Amazon ECR host names that the nodes serve in place of AWS.
     pub(super) ecr_hosts: Vec<String>,
     pub(super) fail_closed: bool,
     pub(super) ca: Option<PathBuf>,
@@ -127,7 +127,7 @@ pub(super) fn authorization(file: &Path) -> Result<Secret, CliError> {
     value.map(Secret::from).ok_or_else(wrong)
 }
 
-/// Returns `ID:SECRET` from an AWS credentials file, as `flotilla key create --write` makes it.
+/// Returns `ID:SECRET` from an AWS credentials file, such as one written by `flotilla key create --write`.
 fn access_key(text: &str) -> Option<String> {
     let profile = ini::section(text, "default")?;
     Some(format!("{}:{}", ini::value(&profile, "aws_access_key_id")?, ini::value(&profile, "aws_secret_access_key")?))

@@ -9,7 +9,8 @@ use super::{
 };
 use crate::{error::CliError, session::WARNING};
 
-/// The file name sorts late, because later files override earlier ones.
+/// The name of the generated file. It starts with 90 so that it is read late, because later files override earlier
+/// ones.
 pub(super) const FILE: &str = "90-flotilla-mirror.conf";
 
 /// A mapping from an upstream registry to the prefix of the cache rule that mirrors it.
@@ -17,7 +18,7 @@ pub(super) const FILE: &str = "90-flotilla-mirror.conf";
 pub(super) struct Route {
     /// The upstream host, followed by the rule's upstream prefix if it has one.
     pub(super) registry: String,
-    /// The rule's prefix; empty for `ROOT`.
+    /// The cache rule's prefix. It is empty for the `ROOT` rule, which covers names without a prefix.
     pub(super) prefix: String,
 }
 
@@ -123,8 +124,8 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
     MirrorPlan { files: vec![File { name: FILE.to_owned(), content: Content::Text(text), private: false }], notes }
 }
 
-/// Returns the endpoint's host in the form that starts an image name. A port is added to a host without a dot or port,
-/// which would otherwise be read as part of the repository.
+/// Returns the endpoint's host as it must be written at the start of an image name. If the host has no dot or port, the
+/// default port is added. Otherwise the engine would read the host as part of the repository name.
 fn registry_host(endpoint: &crate::Endpoint) -> String {
     match endpoint.authority() {
         host if host.contains(['.', ':']) || host == "localhost" => host.to_owned(),
@@ -133,7 +134,8 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
 }
 
 fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
-    // The engine tries `location` after all mirrors. To fail closed, the last node goes there instead of the upstream.
+    // The engine tries `location` after all mirrors, and that is normally the upstream registry. If `closed` forbids
+    // this fallback, the last node becomes `location` instead.
     let (mirrors, last) = match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
         _ => (config.endpoints.as_slice(), None),

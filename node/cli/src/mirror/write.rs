@@ -48,12 +48,13 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<FileChange, CliError
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|source| CliError::WriteFile { path: parent.to_owned(), source })?;
     }
-    // A file without the header comment was written by another tool or by hand, so it replaces any earlier backup.
+    // If the existing file lacks this command's header comment, a person or another tool wrote it. Back it up, even if
+    // that replaces an earlier backup.
     let foreign = existing
         .as_deref()
         .filter(|text| matches!(file.content, Content::Text(_)) && !text.starts_with(HEADER_COMMENT));
     if before.is_none() || foreign.is_some() {
-        // The backup has the bytes of the file, not its decoded text.
+        // Back up the raw bytes rather than the decoded text, so that the file can be restored exactly.
         let original = existing.as_ref().map(|_| input::bytes(&path, input::DOCUMENT_LIMIT)).transpose()?;
         put(&backup, &original.unwrap_or_default(), self::mode(&path).unwrap_or(PRIVATE))?;
     }

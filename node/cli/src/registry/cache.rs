@@ -61,7 +61,7 @@ pub enum CacheCommand {
     Budget {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
-        /// Such as 200GiB, or none for no limit
+        /// The limit, such as 200GiB, or `none` for no limit
         #[arg(value_name = "SIZE", value_parser = budget)]
         size: Budget,
     },
@@ -69,10 +69,10 @@ pub enum CacheCommand {
 
 #[derive(Args, Clone, Debug)]
 pub struct EvictOptions {
-    /// Evict until blobs use at most this percentage of their space, on each node
+    /// Evict until each node's blobs use at most this percentage of its storage capacity
     #[arg(long, value_name = "PERCENT", value_parser = percent, conflicts_with = "bytes")]
     to: Option<u8>,
-    /// Free this much on each node, such as 20GiB
+    /// Free this much space on each node, such as 20GiB
     #[arg(long, value_name = "SIZE")]
     bytes: Option<ByteLen>,
     /// Only blobs that were fetched through this cache rule

@@ -41,7 +41,7 @@ pub enum EventRuleCommand {
         Deliveries are signed with a secret that is shown only once; docs/events.md shows how a receiver verifies \
         them.")]
     Add(AddEventRule),
-    /// List the webhooks, and how far behind each of them is
+    /// List the webhooks, and how many events are waiting for each
     List,
     /// Stop sending events to a webhook
     Remove {
@@ -68,13 +68,13 @@ pub struct AddEventRule {
     /// Only events of repositories whose names begin like this; default: all
     #[arg(long, value_name = "PREFIX", num_args = 1..)]
     repositories: Vec<String>,
-    /// Severities of findings, such as HIGH: only events of scans have them
+    /// Only image scan events with findings of these severities, such as HIGH
     #[arg(long, value_name = "SEVERITY", num_args = 1..)]
     severities: Vec<String>,
-    /// File with the secret for signatures; without it the node creates one, or keeps the existing one
+    /// File with the secret that signs deliveries; default: keep the rule's secret, or create one for a new rule
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Keep the rule, and send nothing until it is added again without this
+    /// Store the rule but send no events, until you add it again without this option
     #[arg(long)]
     disabled: bool,
 }

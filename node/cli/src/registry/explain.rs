@@ -16,7 +16,7 @@ use crate::{
     Exit codes: 0 if the pull would succeed, otherwise the first step that fails: 10 listener, 11 mapping, \
     12 rule, 13 template, 14 decision, 15 tag, 16 upstream, 17 blobs.")]
 pub struct ExplainCommand {
-    /// Image as a client pulls it
+    /// Image to check, named as a client pulls it
     image: String,
     /// Principal that pulls: an ARN, a robot's name, root or anonymous; default: you
     #[arg(long = "as", value_name = "PRINCIPAL")]
@@ -24,18 +24,19 @@ pub struct ExplainCommand {
     /// Address that the pull comes from; default: this machine
     #[arg(long = "from", value_name = "IP")]
     source_ip: Option<String>,
-    /// Registry that a client of the mirror asks for, such as docker.io
+    /// Registry that the client wants when it uses the node as a mirror, such as docker.io (the `ns` parameter)
     #[arg(long, value_name = "HOST")]
     ns: Option<String>,
-    /// Through the mirror's own listener or Host
+    /// Simulate a pull that arrives at an address or host name from the node's `[mirror]` section, as docker's mirror
+    /// pulls do
     #[arg(long)]
     mirror: bool,
-    /// Ask the upstream, too
+    /// Also contact the upstream registry
     #[arg(long)]
     live: bool,
 }
 
-/// The exit code if the first step of the pull fails. Later steps use the following numbers.
+/// The exit code if the pull would fail at its first step. The second step uses the next number, and so on.
 const FIRST_EXIT_CODE: u8 = 10;
 
 pub(crate) async fn run(command: ExplainCommand, session: &Session) -> Result<Report, CliError> {

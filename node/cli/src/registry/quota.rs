@@ -13,7 +13,7 @@ pub enum QuotaCommand {
     List,
     /// Set a limit
     Set {
-        /// As `flotilla quota list` shows it
+        /// Name of the limit, as `flotilla quota list` shows it
         name: String,
         /// The new limit; without it, the default is restored
         value: Option<u64>,

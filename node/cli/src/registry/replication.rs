@@ -1,5 +1,5 @@
-//! `flotilla replication`: shows pending replication to other regions, and backfills images that are older than a
-//! replication rule.
+//! `flotilla replication`: shows pending replication to other regions, and starts backfills, which copy the images that
+//! existed before their replication rule.
 
 use clap::Subcommand;
 use flotilla_aws::{
@@ -24,7 +24,7 @@ pub enum ReplicationCommand {
     #[command(after_long_help = "How far one image is: \
         aws ecr describe-image-replication-status --repository-name NAME --image-id imageTag=TAG")]
     Status,
-    /// Copy images to a region that are older than its replication rule
+    /// Copy the images that existed before a region's replication rule to that region
     #[command(subcommand)]
     Backfill(BackfillCommand),
 }
@@ -33,12 +33,12 @@ pub enum ReplicationCommand {
 pub enum BackfillCommand {
     /// Start copying; the cluster continues by itself
     Start {
-        /// Region that a replication rule names
+        /// Destination region; a replication rule must name it
         region: String,
     },
     /// Stop a backfill; images that were copied stay
     Stop {
-        /// As `flotilla replication backfill list` shows it
+        /// Id of the backfill, as `flotilla replication backfill list` shows it
         id: String,
     },
     /// List the backfills of the last 90 days, the newest first

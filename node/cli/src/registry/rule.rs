@@ -47,7 +47,7 @@ const WELL_KNOWN: &[(&str, &str)] = &[
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum RuleCommand {
-    /// Fetch names below a prefix from an upstream registry
+    /// Add a cache rule, which fetches the repositories below a prefix from an upstream registry
     #[command(after_long_help = "Examples:\n  \
         flotilla rule add docker-hub                      # a well-known prefix needs no upstream\n  \
         flotilla rule add hub registry-1.docker.io\n  \
@@ -57,17 +57,17 @@ pub enum RuleCommand {
         flotilla rule add ROOT registry-1.docker.io       # every name no other rule covers\n\n\
         Well-known prefixes: chainguard, docker-hub, ecr-public, gcr, ghcr, gitlab, k8s, lscr, mcr, nvcr, quay, redhat.")]
     Add {
-        /// First part of the names the rule covers, or ROOT
+        /// Prefix of the repository names that the rule covers, or ROOT for all names that no other rule covers
         prefix: String,
         /// Host of the upstream registry; may be left out for a well-known prefix
         upstream: Option<String>,
-        /// Prefix of the names at the upstream, if it differs
+        /// Prefix that replaces the rule's prefix in the repository names at the upstream
         #[arg(long, value_name = "PREFIX")]
         upstream_prefix: Option<String>,
-        /// Credential to sign in upstream with, kept with `flotilla secret put`
+        /// Credential for signing in to the upstream, stored with `flotilla secret put`
         #[arg(long, value_name = "NAME", conflicts_with = "credential_arn")]
         secret: Option<String>,
-        /// The same, by its ARN
+        /// Credential for signing in to the upstream, given by its ARN
         #[arg(long, value_name = "ARN")]
         credential_arn: Option<String>,
         #[command(flatten)]
@@ -85,9 +85,9 @@ pub enum RuleCommand {
         flotilla rule check docker-hub/library/nginx:latest\n  \
         flotilla rule check nginx --ns docker.io            # as a mirror's client asks for docker.io/nginx")]
     Check {
-        /// Name as a client pulls it; host, tag and digest may be part of it
+        /// Image name as a client pulls it; it may include a host, a tag or a digest
         name: String,
-        /// Registry that a client of the mirror asks for, as containerd sends it
+        /// Registry that the client wants when it uses the node as a mirror (the `ns` parameter that containerd sends)
         #[arg(long, value_name = "HOST")]
         ns: Option<String>,
     },
@@ -136,7 +136,7 @@ pub enum RuleCommand {
     SetSecret {
         /// Prefix of the rule, as `flotilla rule list` shows it
         prefix: String,
-        /// Kept with `flotilla secret put`
+        /// Name of the credential, stored with `flotilla secret put`
         secret: String,
     },
     /// Contact a rule's upstream and sign in there

@@ -25,7 +25,7 @@ pub enum TemplateCommand {
         flotilla template add ROOT --tag team=platform      # every name no other template covers\n  \
         flotilla template add team --applied-for create-on-push   # `docker push …/team/app` creates its repository")]
     Add {
-        /// First part of the names the template is for, or ROOT
+        /// Prefix of the repository names that the template covers, or ROOT for all names that no other template covers
         prefix: String,
         #[command(flatten)]
         fields: TemplateFields,
@@ -37,7 +37,7 @@ pub enum TemplateCommand {
         /// Prefix of the template, as `flotilla template list` shows it
         prefix: String,
     },
-    /// Change a template; other settings stay. Existing repositories do not change
+    /// Change the given settings of a template; existing repositories do not change
     Update {
         /// Prefix of the template, as `flotilla template list` shows it
         prefix: String,
@@ -48,10 +48,10 @@ pub enum TemplateCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct TemplateFields {
-    /// When to use the template (repeatable) [default of add: pull-through-cache]
+    /// When to use the template (repeatable); for `add` the default is pull-through-cache
     #[arg(long, value_name = "SCENARIO")]
     pub applied_for: Vec<Scenario>,
-    /// At most 256 characters; empty clears it
+    /// Description of at most 256 characters; an empty text clears it
     #[arg(long)]
     pub description: Option<String>,
     /// Whether tags may move

@@ -32,12 +32,14 @@ impl Dockerfile {
                 file.add_stage(&instruction)?;
                 continue;
             }
-            // An `ONBUILD` instruction runs in another Dockerfile, where a bare word may be the name of a stage.
+            // An `ONBUILD` instruction runs as part of another Dockerfile, whose stage names are unknown here. So a
+            // name in it counts as an image only if it contains `:`, `/` or `@`.
             let may_be_image =
                 |source: &Mention| !instruction.is_trigger || source.name.value.contains([':', '/', '@']);
             sources.extend(instruction.flags().filter_map(|flag| source(&instruction, flag)).filter(may_be_image));
         }
-        // Unlike `FROM`, `--from` and `--mount` can name any stage of the file, including later ones.
+        // Remove the stage names only now that the whole file is read, because `--from` and `--mount` can also name
+        // later stages.
         sources.retain(|source| !file.is_stage(&source.name.value));
         file.images.extend(sources);
         file.images.sort_by_key(|image| image.line);
@@ -83,8 +85,9 @@ fn mention(instruction: &Instruction, word: Word<'_>) -> Mention {
     Mention { line, registry: None, name: Field { value: word.text.to_owned(), range, is_plain_yaml: false } }
 }
 
-/// Returns whether a text begins like a Dockerfile, whose first instruction must be `FROM` or `ARG`. A later `FROM`
-/// line counts too, because a damaged Dockerfile often parses as a YAML string and would then pass `--check` unnoticed.
+/// Returns whether a text looks like a Dockerfile: its first instruction is `FROM` or `ARG`, or any line starts with
+/// `FROM`. The second case catches damaged Dockerfiles. They often parse as a single YAML string, and would then pass
+/// `--check` unnoticed.
 pub(super) fn is_dockerfile(text: &str) -> bool {
     let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     let mut words = first.unwrap_or_default().split_whitespace();

@@ -142,7 +142,8 @@ impl Edits {
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }
 
-    /// Records that a mention must not change, even if an alias shares its text with one that would.
+    /// Records that the text of `mention` must stay unchanged. If another reference shares that text through a YAML
+    /// alias and needs to change it, this causes a `SkipReason::Shared` error.
     fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), SkipReason> {
         for range in mention.registry.iter().chain([&mention.name]).filter_map(|field| field.range.clone()) {
             self.claim(range.clone(), text[range].to_owned(), mention.line)?;

@@ -39,8 +39,9 @@ impl Format {
     }
 }
 
-/// Returns whether a file that is not valid YAML is a Helm template. Braces alone do not prove that: alerting rules and
-/// pipelines have them in their strings, and a mistake in such a file must not go unnoticed.
+/// Returns whether a file that is not valid YAML is a Helm template. `{{` alone is not enough evidence, because
+/// alerting rules and CI pipelines also use it in their strings. Treating such a file as a template would hide its
+/// syntax error from `--check`.
 pub(super) fn is_helm_template(path: &Path, text: &str) -> bool {
     let is_templates = |folder: &Path| folder.ends_with("templates") && folder.with_file_name("Chart.yaml").is_file();
     let has_action = |line: &str| {

@@ -36,7 +36,8 @@ impl Field {
         let value = scalar.text.trim_end_matches('\n');
         let range = match ['"', '\''].into_iter().find_map(|quote| raw.strip_prefix(quote)?.strip_suffix(quote)) {
             Some(inner) => {
-                // Escapes, such as JSON's `\/`, are replaced too, unless the new value would need them.
+                // The range covers everything between the quotes, including escapes such as JSON's `\/`. There is no
+                // range if the replacement would itself need escapes.
                 let needs_escapes = inner.contains('\n') || value.contains(['"', '\'', '\\', '\n']);
                 (!needs_escapes).then(|| start + 1..start + 1 + inner.len())
             }

@@ -29,7 +29,7 @@ impl Reference {
             None => return None,
         };
         let (name, version) = text.split_at(end);
-        // In `host:${PORT}/name` the variable is not in a tag.
+        // A `/` after the variable means that the colon started a port, as in `host:${PORT}/name`, and not a tag.
         if !is_version(version) || version.rsplit('}').next().is_some_and(|rest| rest.contains('/')) {
             return None;
         }

@@ -90,7 +90,7 @@ impl Rules {
         // Try the rule with the longest upstream prefix first.
         rules.sort_by_key(|rule| (std::cmp::Reverse(rule.upstream_prefix.len()), &rule.prefix));
         let name = rules.into_iter().find_map(|rule| {
-            // Skip the name if a pull of it would use another rule with a longer prefix.
+            // Skip this rule if the rewritten name would be served by another rule, one with a longer prefix.
             rule.forward(reference).filter(|name| self.covering(name) == Some(rule))
         })?;
         Some(Reference { host: self.registry.clone(), name, version: reference.version.clone() })

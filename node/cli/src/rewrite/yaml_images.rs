@@ -15,7 +15,8 @@ pub(super) struct ImageFields<'a> {
 
 /// Keys whose values are not searched, because text that looks like an image there is not pulled.
 const SKIPPED_KEYS: [&str; 7] = ["metadata", "labels", "annotations", "environment", "status", "data", "stringData"];
-/// Keys that identify a map with a `repository` as an image rather than, say, a Git or chart repository.
+/// Keys that show that a map describes a container image. A `repository` key alone is not enough, because it may name a
+/// Git or chart repository.
 const IMAGE_PART_KEYS: [&str; 5] = ["tag", "registry", "digest", "pullPolicy", "imagePullPolicy"];
 
 pub(super) fn image_fields(document: &Node) -> Vec<ImageFields<'_>> {
@@ -52,14 +53,15 @@ impl<'a> Walk<'a> {
     fn entry(&mut self, map: &'a Node, key: &str, name: &str, value: &'a Node) {
         let Content::Scalar(scalar) = &value.content else { return };
         let is_image = match name {
-            // Custom resources also use `image` for machine images. A bare word counts only next to a `name`, as in a
-            // container.
+            // Custom resources also use `image` for virtual machine images. So a value without `:`, `/` or `@` counts
+            // only if the map also has a `name`, as a container does.
             "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
             // In a compose service with `build`, `image` names the result and is not pulled.
             "image" => map.get("build").is_none(),
             // An image volume has its image in `image.reference`.
             "reference" => key == "image",
-            // Kustomize matches `images` entries against the names in its other files, which are rewritten too.
+            // Kustomize matches its `images` entries against the image names in other files. Those names are rewritten,
+            // so the entries must be rewritten too.
             "name" | "newName" => key == "images" && self.is_kubernetes,
             _ => false,
         };
@@ -78,7 +80,8 @@ fn parts<'a>(map: &'a Node, key: &str) -> Option<ImageFields<'a>> {
     Some(ImageFields { line: map.get("repository")?.line, registry: registry(map), name })
 }
 
-/// Returns the map's `registry` field. If it is missing, empty or null, any host is part of the name.
+/// Returns the map's `registry` field. Returns `None` if it is missing, empty or null; the image name itself then
+/// contains the host, if any.
 fn registry(map: &Node) -> Option<&Scalar> {
     scalar(map, "registry").filter(|registry| !matches!(&*registry.text, "" | "~" | "null"))
 }

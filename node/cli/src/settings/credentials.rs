@@ -129,7 +129,8 @@ fn credentials(key: &str, secret: &str, token: Option<&str>) -> Credentials {
     }
 }
 
-/// Expands a leading `~/`, as the AWS tools do. The value often comes from a file that no shell has processed.
+/// Expands a leading `~/` to the home folder, as the AWS tools do. The path often comes from an environment file, where
+/// no shell has expanded it.
 fn expand_home(environment: &Environment, file: &str) -> PathBuf {
     match (file.strip_prefix("~/"), environment.get("HOME")) {
         (Some(rest), Some(home)) => environment.path(home).join(rest),

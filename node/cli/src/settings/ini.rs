@@ -19,7 +19,8 @@ pub(crate) fn section<'a>(text: &'a str, name: &str) -> Option<Vec<(&'a str, &'a
     found
 }
 
-/// Removes a comment after a value, and quotes around it. Access keys and session tokens contain neither.
+/// Removes a trailing comment and surrounding quotes from a value. This is safe because access keys and session tokens
+/// never contain quotes or comment characters.
 fn bare(value: &str) -> &str {
     let comment = value.match_indices(['#', ';']).find(|(at, _)| value[..*at].ends_with([' ', '\t']));
     let value = comment.map_or(value, |(at, _)| &value[..at]).trim();

@@ -1,11 +1,13 @@
 //! Decides when this node starts an election.
 //!
-//! openraft's own election timer is switched off, for two reasons. It lets any voter that hears no leader start an
-//! election, and the higher term then deposes a leader that all other nodes follow. It also makes a node that once lost
-//! to a longer log wait two extra election timeouts the next time, however long ago that was.
+//! openraft's own election timer is switched off, for two reasons:
+//! - It lets any voter that hears no leader start an election. The higher term then deposes the leader, even if all
+//!   other nodes still follow it.
+//! - After a node loses an election to a node with a longer log, it delays that node's next election by two extra
+//!   timeouts, even much later.
 //!
-//! Here a node starts an election only after a pre-vote, in which a majority confirms that it hears no leader and has
-//! no longer log.
+//! Here a node starts an election only after a pre-vote. In it, a majority must confirm that they hear no leader and
+//! that their logs are not ahead of this node's.
 
 use std::{
     collections::BTreeSet,
@@ -33,16 +35,18 @@ use crate::{
     types::LogId,
 };
 
-/// Maximum number of election timeouts between two attempts. The wait grows because a node of an earlier release cannot
-/// report that its log is longer. That node needs a period in which no other node raises the term.
+/// Maximum wait between two election attempts, in election timeouts. The wait grows with each attempt, to give other
+/// nodes a chance to win. This matters for a node of an earlier release, which cannot report in a pre-vote that its log
+/// is longer.
 const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
     leader_client: LeaderClient,
     leader_contact: LastContact,
     log: LogStore,
-    /// Number of snapshots being received or installed. The leader sends no heartbeats meanwhile, and a higher term
-    /// would make openraft reject the snapshot after the whole transfer.
+    /// Number of snapshots being received or installed. While it is not zero, this node starts no election, although
+    /// the leader sends no heartbeats. An election would raise the term, and openraft would then reject the snapshot
+    /// after the whole transfer.
     snapshots: AtomicUsize,
 }
 
@@ -78,7 +82,8 @@ impl Candidacy {
         let (mut vote, mut voted_at) = (current_vote(), Instant::now());
         let (mut timeout, mut attempts) = (random_timeout(), 0);
         loop {
-            // Other nodes grant no votes until their leader's lease has expired, so wait at least that long.
+            // Other nodes grant no votes for `quorum_timeout` after they last heard from the leader, so wait at least
+            // that long.
             let silence_left = (writer.quorum_timeout + timeout).saturating_sub(self.leader_contact.elapsed());
             if !silence_left.is_zero() {
                 attempts = 0;

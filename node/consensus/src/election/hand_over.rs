@@ -14,8 +14,8 @@ use crate::{
 
 /// Maximum number of nodes that are asked, one after another, to take over.
 const MAX_SUCCESSORS: usize = 3;
-/// Number of elections that the chosen node starts. The first may fail because the other nodes still honour the old
-/// leader's lease.
+/// Number of elections that the chosen successor starts. The first may fail, because the other nodes refuse to vote for
+/// a short time after hearing from the old leader.
 const ELECTION_ATTEMPTS: usize = 2;
 
 impl Consensus {
@@ -62,7 +62,7 @@ impl LeaderClient {
         }
         // From here on, proposals wait for the next leader.
         let leaving = HandOverGuard::begin(writer);
-        // Followers do not vote for another node until the leader's lease has expired, so allow time for that.
+        // Followers refuse to vote for a short time after hearing from the leader, so allow time for that.
         let attempt_timeout = writer.quorum_timeout * 3;
         let mut asked = Vec::new();
         let mut handed_over = false;
@@ -78,7 +78,8 @@ impl LeaderClient {
                     tracing::debug!(node = %next, %error, "a node did not take over leadership");
                     return;
                 }
-                // The node has run its elections. The other branch reports whether the leader changed.
+                // The successor has finished its election attempts. Leave it to the `another` future to report whether
+                // the leader changed.
                 std::future::pending::<()>().await;
             };
             handed_over = tokio::select! {
@@ -97,8 +98,8 @@ impl LeaderClient {
         handed_over || metrics.borrow().current_leader != Some(own)
     }
 
-    /// Returns the reachable voter with the longest log, preferring nodes that are not draining. Skips nodes in
-    /// `asked`, and nodes outside `candidates` if that is given.
+    /// Chooses the next leader: the reachable voter with the longest log, preferring nodes that are not about to stop.
+    /// Skips nodes in `asked`. If `candidates` is given, chooses only among them.
     fn successor(&self, candidates: Option<&BTreeSet<NodeId>>, asked: &[NodeId]) -> Option<NodeId> {
         let metrics = self.writer.raft.metrics();
         let now = metrics.borrow();
@@ -114,21 +115,23 @@ impl LeaderClient {
     }
 }
 
-/// The timeout of a `TakeOver` request. It allows for two elections between distant nodes, with the leader's lease
-/// expiring in between.
+/// The timeout of a `TakeOver` request. It allows for two elections between distant nodes, and for the wait between
+/// them until the old leader's lease has expired.
 pub(crate) const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Consensus {
-    /// Starts an election at the leader's request. The other nodes refuse their votes until the leader's lease expires.
-    /// No other node starts an election that early, so a second attempt right after the lease succeeds.
+    /// Starts an election because the leader asked this node to take over.
+    ///
+    /// The first attempt may fail, because the other nodes refuse to vote until the leader's lease has expired. A
+    /// second attempt follows right after that. It succeeds because no other node starts an election that early.
     pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
         let mut metrics = self.raft.metrics();
         // Wait slightly longer than the lease, but less than any other node waits before starting an election.
         let lease = self.leader_client.writer.quorum_timeout * 17 / 16;
         for _ in 0..ELECTION_ATTEMPTS {
             self.raft.trigger().elect().await?;
-            // Also check that the vote is committed, because the known leader may still be the node that asked for the
-            // hand-over.
+            // A committed vote shows that this election was won. `current_leader` alone is not enough, because it may
+            // be left over from before the election.
             let elected = metrics.wait_for(|now| now.vote.is_committed() && now.current_leader == Some(self.node));
             if timeout(lease, elected).await.is_ok_and(|now| now.is_ok()) {
                 break;

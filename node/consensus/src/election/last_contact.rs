@@ -5,8 +5,10 @@ use std::{
 
 use tokio::time::Instant;
 
-/// The time of the last contact with another node. For the leader contact, this is when this node last heard from its
-/// leader, or was last confirmed as leader itself. Clones share the same value.
+/// The time of the last contact with another node. Clones share the same value.
+///
+/// As `leader_contact`, it records when this node last heard from the leader. On the leader itself, it records when a
+/// majority last confirmed its leadership.
 #[derive(Clone)]
 pub(crate) struct LastContact(Arc<Mutex<Instant>>);
 

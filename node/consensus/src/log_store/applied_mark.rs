@@ -1,8 +1,8 @@
 //! A file next to the log that records the last entry this node has applied.
 //!
-//! The state store loses its latest writes in a crash, and without a leader a node cannot learn which entries at the
-//! end of its log are committed. The mark lets the node apply them again at startup, so it never serves an older state
-//! than before.
+//! The state store loses its latest writes in a crash. The entries are still in the log, but without a leader the node
+//! cannot tell which of them are committed. This file tells it, so it can apply them again at startup and never serves
+//! an older state than before.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -16,11 +16,12 @@ const FORMAT: u8 = 1;
 /// be overwritten in place.
 const FILE_BYTES: usize = 96;
 
-/// The open mark file. Every method blocks.
+/// The open file that records the last applied entry. All methods do blocking I/O.
 pub(crate) struct AppliedMark(Arc<dyn File>);
 
 impl AppliedMark {
-    /// Opens or creates the mark. It lives in the log's folder, so it is set aside with the log when the node rejoins.
+    /// Opens or creates the file. It is in the log's folder, so that both are moved away together when the node rejoins
+    /// under a new id.
     pub(crate) fn open(disk: &dyn Disk, log_dir: &Path) -> io::Result<Self> {
         let path = log_dir.join("applied");
         match disk.open(&path) {
@@ -33,7 +34,8 @@ impl AppliedMark {
         }
     }
 
-    /// Returns `None` if nothing was recorded, or the file is damaged. The node then catches up from a leader.
+    /// Returns the last applied entry. Returns `None` if nothing was recorded or the file is damaged, in which case the
+    /// node catches up from a leader.
     pub(crate) fn read(&self) -> Option<LogId> {
         let mut content = [0; FILE_BYTES];
         self.0.read_at(0, &mut content).ok()?;

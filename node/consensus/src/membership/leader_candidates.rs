@@ -12,10 +12,11 @@ use tokio::time::Instant;
 
 use crate::clocks::{MAX_CLOCK_SKEW, clock_of};
 
-/// How long a node must have been eligible. Counting starts when this node becomes leader, so leadership moves at most
-/// this often.
+/// How long a node must have been healthy before it may take over leadership. Counting starts when this node becomes
+/// leader, so leadership moves at most this often.
 const MIN_ELIGIBLE_TIME: Duration = Duration::from_secs(300);
-/// The minimum round-trip time to a candidate. For nearer nodes it hardly matters which one leads.
+/// Leadership only moves to a node whose round-trip time is at least this. Among nodes that are closer together, it
+/// hardly matters which one leads.
 const MIN_RTT: Duration = Duration::from_millis(10);
 
 /// The nodes that are eligible to lead, each with the time since which it has been eligible.
@@ -29,7 +30,7 @@ impl LeaderCandidates {
         let is_eligible = |node: NodeId| {
             let peer = health.get(node).filter(|peer| !peer.suspect && !peer.sample.draining);
             let is_far = peer.and_then(|peer| peer.rtt).is_some_and(|rtt| rtt >= MIN_RTT);
-            // A node with a wrong clock would hand leadership over again.
+            // Exclude a node with a wrong clock, because as leader it would hand over leadership again.
             let theirs = clock_of(health, node, clock);
             is_far && theirs.is_some_and(|theirs| theirs.since(clock).max(clock.since(theirs)) <= MAX_CLOCK_SKEW)
         };

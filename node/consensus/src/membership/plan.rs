@@ -18,13 +18,14 @@ pub(crate) struct MembershipSnapshot {
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All members of the Raft group, both voters and learners.
     pub group: BTreeSet<NodeId>,
-    /// Whether this node may try a hand-over. False for a while after an attempt.
+    /// Whether this node may try to hand over leadership. False for a while after an attempt.
     pub may_hand_over: bool,
     /// The distant nodes that have been healthy for long enough to take over leadership.
     pub leader_candidates: BTreeSet<NodeId>,
     pub nodes: Vec<NodeInfo>,
     pub desired: DesiredVoters,
-    /// Whether too many ring changes are unsettled for another node to get a share of the ring.
+    /// Whether joining nodes must wait to be activated, because blobs are still being moved for too many earlier
+    /// changes of the hash ring.
     pub is_ring_busy: bool,
     /// The version to raise the cluster to, if all nodes have supported it for long enough.
     pub raise_to: Option<u16>,
@@ -39,8 +40,8 @@ pub(crate) struct NodeInfo {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
-    /// Whether this disaster recovery node must wait to be activated, because too few such nodes know about the last
-    /// change to their set.
+    /// Whether this disaster recovery node must wait to be activated. Such nodes are added one at a time, and too few
+    /// of them know about the previous addition or removal yet.
     pub must_wait: bool,
     pub is_alive: bool,
     /// Whether the node has been silent for long enough to be declared lost.
@@ -104,7 +105,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
         let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
-        // A lost voter stays only until it is replaced, so a set that contains one is not recorded as desired.
+        // Never record a set with a lost node as the desired one. Such a node only remains a voter until it can be
+        // replaced.
         if target != snapshot.desired.set && !target.iter().any(is_gone) {
             return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
         }

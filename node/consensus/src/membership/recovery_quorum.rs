@@ -1,9 +1,11 @@
-//! Limits changes to the set of disaster recovery nodes, on which the lease depends (see `promotion::lease`). A node
-//! needs a majority of them to acknowledge changes, and a promotion needs promises from a majority of them. These two
-//! majorities only overlap if they are based on nearly the same set.
+//! Limits how fast the set of disaster recovery (DR) nodes may change.
 //!
-//! Therefore only one such node is added or removed at a time, and only after a majority knows about the previous
-//! change. A candidate that asks for promises based on an older set then learns that another node has a longer log.
+//! A node needs a lease from a majority of the DR nodes to acknowledge changes (see `promotion::lease`). A forced
+//! promotion needs the support of a majority of them too. Safety depends on these two majorities sharing a node, which
+//! is only certain if both are counted from nearly the same set.
+//!
+//! Therefore only one DR node is added or removed at a time, and only after a majority knows about the previous change.
+//! If a node with an older set tries to be promoted, it then finds a node with a longer log, and fails.
 
 use std::collections::BTreeMap;
 
@@ -26,8 +28,11 @@ impl RecoveryQuorum {
         }
     }
 
-    /// Returns whether another node may be added or removed now. If `region` is given, a majority of that region must
-    /// also know the current set, because with `dr.sync` it can be promoted with only its own nodes' promises.
+    /// Returns whether another disaster recovery node may be added or removed now. That requires a majority of these
+    /// nodes to have the log entry of the previous change.
+    ///
+    /// If `region` is given, a majority of its nodes must have the entry too. This is for `dr.sync`, which lets a
+    /// region take over the cluster with the support of only its own nodes.
     ///
     /// `applied` is the number of entries applied to the state. `entries_on` returns the number of entries that a
     /// reachable node has.
@@ -40,7 +45,8 @@ impl RecoveryQuorum {
             }
             all == 0 || knowing * 2 > all
         };
-        // Entries that are in the log but not applied yet may contain another change.
+        // Also wait until the log is applied up to `seen_at`, because an unapplied entry may add or remove another
+        // node.
         applied >= self.seen_at && majority_knows(None) && majority_knows(region)
     }
 

@@ -1,12 +1,11 @@
-//! Sends appends to one member, allowing them to take longer than a heartbeat (see
-//! `docs/design/lossy-links.md`).
+//! Sends appends to one member, allowing them to take longer than a heartbeat (see `docs/design/lossy-links.md`).
 //!
 //! openraft cancels every append after one heartbeat interval and tries again. If each attempt started from the first
-//! byte, a member behind a slow link would never get its entries. So the entries stay in flight, and later attempts
-//! only send a heartbeat.
+//! byte, a member behind a slow link would never get its entries. So the first request keeps running, and later
+//! attempts only send a heartbeat.
 //!
-//! Invariant: a success reported to openraft always answers a request sent *during that attempt*. openraft takes the
-//! attempt's start time as proof that the member still followed this leader then.
+//! Invariant: an attempt only reports success if the member answered a request that was sent *during that attempt*.
+//! openraft concludes from a success that the member still followed this leader when the attempt began.
 
 use std::time::Duration;
 
@@ -24,7 +23,8 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<AppendEntriesResponse<NodeId>, PeerError>;
 
-/// Sends appends for one leader in one term, so equal log ids always mean equal entries.
+/// Sends appends to one member. It is used for only one term of one leader, so entries with equal log ids are always
+/// equal.
 pub(super) struct Appender {
     network: Network,
     target: NodeId,
@@ -45,8 +45,8 @@ impl Appender {
         Self { network, target, in_flight: None }
     }
 
-    /// Makes one attempt, which openraft cancels after `allowed`. The entries then stay in flight for a later attempt
-    /// that starts at the same position.
+    /// Makes one attempt to send `request`. openraft cancels the attempt after `allowed`, but the entries continue to
+    /// be sent. A later attempt that starts at the same log position picks up their result.
     pub(super) async fn append(&mut self, request: Request, allowed: Duration) -> Outcome {
         let (network, target, prev) = (&self.network, self.target, request.prev_log_id);
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
@@ -79,13 +79,15 @@ impl InFlight {
         }
     }
 
-    /// Sends a heartbeat instead of `request`, to have the member confirm how far its log has got. Cancel safe.
+    /// Handles a repeated attempt for entries that were already sent. Instead of resending `request`, it sends a
+    /// heartbeat that confirms how far the member's log has got. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
         let arrived = match self.prev {
-            // Waiting a quarter of the interval paces the heartbeats and leaves time for their round trip, which takes
-            // at most half.
+            // Wait for the entries for a quarter of the allowed time. This keeps heartbeats from being sent too often,
+            // and leaves enough time for the heartbeat's round trip, which takes at most half.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
-            // Wait for the entries themselves, because openraft rejects a success that matches no log id.
+            // There is no previous entry that a heartbeat could confirm, and openraft rejects a success without a log
+            // id. So wait until the entries have arrived.
             None => Some(self.outcome(target).await),
         };
         let matched = match arrived.transpose()? {
@@ -95,7 +97,7 @@ impl InFlight {
         };
         match send(network, target, Request { prev_log_id: matched, entries: Vec::new(), ..request }).await? {
             AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            // Return an error, because openraft would read a conflict as being at `prev`.
+            // The conflict is at `matched`, but openraft would assume that it is at `prev`. Return an error instead.
             AppendEntriesResponse::Conflict if matched != self.prev => {
                 Err(PeerError::unreachable(target, "the member lost entries that it had accepted"))
             }

@@ -17,7 +17,7 @@ impl MemberContacts {
         self.contacts().insert(node, Instant::now());
     }
 
-    /// Returns the time since `node` last answered, or since `begin` if that is later or the node never answered.
+    /// Returns how long `node` has been silent, counting from `begin` at the earliest.
     pub(crate) fn silent_for(&self, node: NodeId, begin: Instant) -> Duration {
         self.contacts().get(&node).copied().unwrap_or(begin).max(begin).elapsed()
     }

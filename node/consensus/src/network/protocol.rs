@@ -37,8 +37,8 @@ macro_rules! protocol {
 
 /// An upper bound for a vote request. openraft's own timeout, which depends on the profile, is shorter.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of an append. It equals the time that the receiver waits for a request's head, and fits a full append at
-/// 105 kbit/s.
+/// The timeout of an append. The largest append fits into it on a link of 105 kbit/s. The receiver waits equally long
+/// for a request to arrive.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 protocol!(
@@ -52,9 +52,8 @@ protocol!(
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
 );
 protocol!(
-    /// Forwards operations to the leader. They keep their ids, so `leader_client` can safely resend them, even before
-    /// this deadline. They do not use the Raft connection, where heartbeat responses would queue behind them on a slow
-    /// link.
+    /// Forwards operations to the leader. Each has a unique id, so `leader_client` can safely resend them at any time.
+    /// They avoid the Raft connection, because on a slow link they would delay heartbeat responses.
     Propose = 0x0104, Control, crate::consensus::PROPOSE_TIMEOUT, Vec<Command> => ProposeResponse, after_seen false
 );
 protocol!(
@@ -63,7 +62,8 @@ protocol!(
 );
 
 protocol!(
-    /// Answered once the receiver has applied as much of the log as the requester. The router does the waiting.
+    /// Waits until the receiver has applied as much of the log as the requester. The handler is empty, because
+    /// `after_seen` makes the router wait before it dispatches the request.
     CaughtUp = 0x0106, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, () => (), after_seen true
 );
 
@@ -87,8 +87,8 @@ protocol!(
 );
 
 protocol!(
-    /// Raft's pre-vote: asks whether the receiver would vote for a candidate with this last log id. Nodes below level 7
-    /// do not know this message.
+    /// Raft's pre-vote: asks whether the receiver would vote for a candidate with this last log id. Releases before
+    /// cluster version 7 do not know this message.
     PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
 );
 
@@ -97,41 +97,45 @@ protocol!(
     FollowedLeader = 0x010d, Control, Duration::from_secs(2), () => Option<NodeId>, after_seen false
 );
 protocol!(
-    /// Asks the receiver to support the requester's forced promotion. A node that promises no longer takes part in the
-    /// old epoch.
+    /// Asks the receiver to promise support for a forced promotion, in which the requester takes over the cluster
+    /// without a majority. A node that promises stops taking part in the existing Raft group.
     AskPromise = 0x010b, Control, Duration::from_secs(5), PromiseRequest => PromiseResponse, after_seen false
 );
 protocol!(
-    /// Releases the receiver's promise to the requester for this epoch.
+    /// Tells the receiver that the requester has given up its forced promotion to this epoch. The receiver drops its
+    /// promise to support it, and takes part in Raft again.
     ReturnPromise = 0x010c, Control, Duration::from_secs(2), Epoch => (), after_seen false
 );
 
 protocol!(
-    /// Renews the requester's disaster recovery lease (see `promotion::lease`). By answering, the receiver agrees that
-    /// any promotion must wait until this lease has expired.
+    /// Asks a disaster recovery node to renew the requester's lease, which is its permission to acknowledge changes
+    /// (see `promotion::lease`). By answering, the receiver agrees that no node takes over the cluster before this
+    /// lease has expired.
     RenewLease = 0x010e, Control, Duration::from_secs(2), () => (), after_seen false
 );
 
 protocol!(
-    /// Asks a candidate whether it still needs the requester's promise for this epoch.
+    /// Asks whether the receiver is still pursuing its forced promotion to this epoch. If not, the requester can drop
+    /// its promise to support that promotion.
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseRequest {
-    /// The epoch that the candidate wants to start.
+    /// The cluster epoch that the requester will start if it is promoted. Each forced promotion raises the epoch.
     pub epoch: Epoch,
-    /// Whether to override an existing promise, because an operator says that its candidate is gone.
+    /// Whether to override an earlier promise to support another node, because an operator says that this other node is
+    /// gone.
     pub by_force: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum PromiseResponse {
     Given {
-        /// The last entry of the promising node's log, which no longer grows.
+        /// The last entry of the responding node's log. After the promise, the node accepts no more entries.
         last: Option<LogId>,
-        /// How long until the leases that the promising node renewed have expired. `None` if there is no lease, and an
-        /// operator must confirm that the lost nodes are off.
+        /// How long the lost nodes may still acknowledge changes under the leases that the responding node granted.
+        /// `None` if the cluster uses no leases, so that an operator must confirm that the lost nodes are off.
         fenced_in: Option<Duration>,
     },
     ToAnother(NodeId),
@@ -150,8 +154,8 @@ pub(crate) struct SnapshotHeader {
 /// The leader's response to forwarded operations.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum ProposeResponse {
-    /// The entry is committed. Its [`Replies`] are sent as the response body, because they include deleted records and
-    /// can exceed the size limit of a head.
+    /// The entry is committed. Its [`Replies`] follow in the response body, because they can contain whole deleted
+    /// records and be too large for this message.
     Committed { index: LogIndex },
     /// Nothing was written because the receiver is not the leader. Names the leader, if known.
     NotLeader(Option<NodeId>),

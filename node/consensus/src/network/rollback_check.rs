@@ -1,9 +1,11 @@
 //! Detects a member whose disk was rolled back or lost. Under its old id, such a node could vote twice in one term or
-//! forget entries that it acknowledged, and openraft would not notice. Nodes therefore exchange their vote and last log
-//! id in a greeting when they connect. See `docs/protocols.md#connections`.
+//! forget entries that it acknowledged, and openraft would not notice. See `docs/protocols.md#connections`.
 //!
-//! The other nodes' positions are kept in memory and saved once a minute. After a crash they may be outdated, but never
-//! too high. Invariant: a recorded position was on the other node's disk before this node learned of it.
+//! A node's *position* is its vote and last log id. Each node sends its position in a *greeting* when it connects. The
+//! receiver checks that it is not behind the position that it has recorded for that node.
+//!
+//! Recorded positions are kept in memory and saved once a minute. After a crash they may be outdated, but never too
+//! high. Invariant: a recorded position was on the other node's disk before this node learned of it.
 
 use std::{
     collections::BTreeMap,
@@ -35,18 +37,22 @@ const LIMIT: ByteLen = ByteLen::kib(256);
 /// Maximum number of tracked nodes. This is far more than a group has, and bounds the entries left by former members.
 const MAX_NODES: usize = 1024;
 
-/// A node's vote and log position, either from its greeting or as recorded by this node.
+/// A node's vote and log position. It is either reported by that node when it connects, or recorded by this node from
+/// earlier Raft messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RaftPosition {
-    /// In a greeting, the node's last vote. In a record, the highest vote seen from it.
+    /// The node's latest known vote.
     vote: Option<Vote>,
-    /// In a greeting, the end of the node's log. In a record, the highest committed entry that it acknowledged.
-    /// Uncommitted entries do not count, because they may be truncated.
+    /// When a node reports its own position, this is the end of its log.
+    ///
+    /// When this node records another node's position, this is the last committed entry that the other node
+    /// acknowledged. Uncommitted entries do not count, because Raft may truncate them.
     log: Option<LogId>,
 }
 
-/// A greeting is only compared with positions recorded at least this long ago, because an acknowledgement on another
-/// connection can overtake an earlier greeting. Restarting from a rolled-back disk takes longer than this.
+/// The position that a connecting node reports is only compared with positions recorded at least this long ago. A more
+/// recent one may be newer than the report, because messages on different connections can overtake each other. No
+/// rollback is missed, because restarting from a rolled-back disk takes longer than this.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The recorded positions of one node.
@@ -65,7 +71,8 @@ impl PositionHistory {
         Self { latest: position, older: position, settled: position, since: Instant::now() }
     }
 
-    /// Ages the recorded positions and returns the settled one. Call this before changing `latest`.
+    /// Returns the position as it was at least [`SETTLED_AFTER`] ago, after updating the history for the time that has
+    /// passed. Call this before changing `latest`.
     fn settled(&mut self) -> RaftPosition {
         let elapsed = self.since.elapsed();
         if elapsed >= 2 * SETTLED_AFTER {
@@ -89,8 +96,8 @@ struct RollbackCheckerInner {
 }
 
 impl RollbackChecker {
-    /// Loads the saved positions. An unreadable file does not prevent startup, because it only guards against other
-    /// nodes' faults. Blocks.
+    /// Loads the saved positions. An unreadable file does not prevent startup, because it is only needed to detect
+    /// other nodes' faults. Does blocking I/O.
     pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         let read = || -> Result<BTreeMap<NodeId, RaftPosition>, String> {
             match read_file(&*disk, &path, LIMIT.0).map_err(|error| causes(&error))? {
@@ -165,8 +172,8 @@ impl RollbackChecker {
     fn check(&self, from: NodeId, encoded: &[u8]) -> Result<(), String> {
         let reported: RaftPosition = match codec::decode_version(FORMAT, LIMIT, encoded) {
             Ok(reported) => reported,
-            // The greeting may come from another release. Refuse only a proven rollback, because a refused node has to
-            // rejoin from scratch.
+            // Accept a position that cannot be decoded, since it may come from another release. A refused node has to
+            // rejoin from scratch, so refuse only if the rollback is certain.
             Err(error) => {
                 tracing::warn!(%from, error = causes(&error), "failed to decode a node's greeting, accepting it unchecked");
                 return Ok(());
@@ -204,7 +211,8 @@ impl Consensus {
         })
     }
 
-    /// Checks another node's greeting against what it acknowledged earlier.
+    /// Checks the vote and last log id that another node sent on connecting (its `greeting`) against what it
+    /// acknowledged earlier.
     ///
     /// # Errors
     /// Returns why the node must not take part under this id: its disk was rolled back or lost.

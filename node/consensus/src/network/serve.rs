@@ -47,7 +47,8 @@ impl Consensus {
             .mount::<RenewLease>(self)
     }
 
-    /// Refuses the request if this node has promised to support a promotion, and so has left the old epoch.
+    /// Refuses the request if this node has promised to support a forced promotion. After that promise it must take no
+    /// further part in this Raft group.
     fn check_promise(&self) -> Result<(), Fault> {
         if self.promises.is_given() {
             return Err(Fault::new(
@@ -89,8 +90,9 @@ impl Serve<Append> for Consensus {
         self.check_promise()?;
         self.rollback_checker.record_vote(from.node, request.vote);
         let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
-        // Check again. A promise given meanwhile may have reported a log end before these entries, so the leader must
-        // not count them.
+        // Check again. If this node has promised to support a promotion meanwhile, it may have reported the end of its
+        // log without these entries. The promoted node could then lack them, so the leader must not count them as
+        // stored.
         self.check_promise()?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.leader_contact.record();
@@ -256,7 +258,7 @@ impl Serve<AskPromise> for Consensus {
             return Ok(Answer::head(PromiseResponse::ToAnother(other)));
         }
         tracing::warn!(to = %from.node, epoch = epoch.0, "promised to support another node's promotion without the lost nodes");
-        // Wait for Raft to finish any write that was in progress when the promise was given.
+        // Wait for Raft to finish any write that is in progress, so that the end of the log reported below is final.
         let written = self.raft.with_raft_state(|_| ()).await;
         written.map_err(|fatal| self.raft_fault(&RaftError::Fatal(fatal)))?;
         Ok(Answer::head(PromiseResponse::Given { last: self.log.last(), fenced_in: self.lease.grants_expire_in() }))
@@ -279,8 +281,8 @@ impl Serve<NeedsPromise> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
         let held = self.promises.current();
         let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
-        // The promise is also needed if the epoch has begun. The router does not fence a requester that has no state,
-        // for example after damage.
+        // Also report the promise as needed if the promotion has already happened. The router normally rejects requests
+        // from the old epoch, but not from a node that has no state, for example after damage.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
     }
@@ -288,12 +290,13 @@ impl Serve<NeedsPromise> for Consensus {
 
 impl Serve<RenewLease> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        // Check before recording the grant, so that a refused request does not delay a promotion. Check again
-        // afterwards, in case a promise was given in between.
+        // A node that supports a promotion grants no leases. Check before recording the grant, so that a refused
+        // request does not delay the promotion. Check again afterwards, in case the promise was given in between.
         self.check_promise()?;
         self.lease.record_grant();
         self.check_promise()?;
-        // A halted node grants no leases. This includes a node that a promotion has left behind.
+        // A halted node grants no leases. This includes a node that halted because the cluster continued without it
+        // after a forced promotion.
         if self.halt.reason().is_some() {
             return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
         }

@@ -14,18 +14,20 @@ use crate::{halt::Halt, types::Raft};
 /// The reason why the process has to restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestartReason {
-    /// This node was promoted. The next start makes it the only member.
+    /// This node was chosen to take over the cluster in a forced promotion. The next start makes it the only member.
     Promoted,
-    /// Node `by` reported a promotion that left this node behind. This node can rejoin under a new id.
+    /// Node `by` reported that the cluster has continued without this node after a forced promotion. This node can
+    /// rejoin under a new id.
     LeftBehind { by: NodeId },
 }
 
-/// The halt reason of a node that a promotion left behind.
+/// The reason for halting a node when the cluster has continued without it after a forced promotion.
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
 struct LeftBehind(NodeId);
 
-/// The signal that a promotion has ended this node's membership. Clones share the same state.
+/// Signals that a forced promotion has ended this node's part in the current Raft group, so that the process must
+/// restart. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Fence {
     node: NodeId,
@@ -39,17 +41,19 @@ impl Fence {
         Self { node, view, halt, reason: Arc::default() }
     }
 
-    /// Fences this node if `error` shows that the node `from` is in a later epoch.
+    /// Halts this node if `error` shows that the cluster has continued without it, as reported by the node `from`.
     pub(crate) fn check_error(&self, from: NodeId, error: &PeerError) {
         if error.fault() == Some(FaultKind::Fenced) {
             self.left_behind(from);
         }
     }
 
-    /// Fences this node: it acknowledges no more changes (invariant 15), but keeps serving what it has stored. Returns
-    /// `false`, and does nothing, if this node has no record in the state yet.
+    /// Halts this node, because the cluster has continued without it. It acknowledges no more changes (invariant 15 in
+    /// `docs/invariants.md`), but keeps serving what it has stored. Returns `false`, and does nothing, if this node has
+    /// no record in the state yet.
     pub(crate) fn left_behind(&self, by: NodeId) -> bool {
-        // A joining node replays old epochs while it catches up, and must not be fenced for that.
+        // A node without a record is still joining. It only looks outdated because it is replaying the log from before
+        // the promotion.
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
@@ -83,8 +87,8 @@ impl Fence {
         }
     }
 
-    /// Shuts Raft down if this node is left behind, so that it does not help commit entries that the cluster will
-    /// discard. Runs until then, or until the node stops.
+    /// Shuts Raft down if the cluster continues without this node, so that it does not help commit entries that the
+    /// cluster will discard. Runs until then, or until the node stops.
     pub(crate) async fn run(self, raft: Raft, mut stopping: watch::Receiver<bool>) {
         let stopped = async { stopping.wait_for(|stopping| *stopping).await.is_ok() };
         let reason = tokio::select! {

@@ -1,4 +1,5 @@
-//! Reads the old log of a node that a promotion left behind, to find the entries that the cluster does not have.
+//! Reads the old Raft log of a node that was cut off while another node took over the cluster in a forced promotion.
+//! The purpose is to find the entries that the cluster does not have.
 
 use std::{path::Path, sync::Arc, vec};
 
@@ -24,21 +25,21 @@ pub enum FormerLogError {
     Purged(#[source] CodecError),
 }
 
-/// An iterator over the command batches of a log that was set aside, in log order. The commands are only requests: any
-/// of them may have been refused, and the last ones may never have been committed.
+/// An iterator over the command batches in the log that a node had before it rejoined, in log order. The commands are
+/// only requests: any of them may have been refused, and the last ones may never have been committed.
 ///
-/// Reading does not modify the folder, and holds one log segment in memory at a time. All methods block.
+/// Reading does not modify the folder, and holds one log segment in memory at a time. All methods do blocking I/O.
 pub struct FormerLog {
     reader: LogReader,
     entries: vec::IntoIter<(LogIndex, Bytes)>,
-    /// The last entry that the promoted node has. It also has all earlier entries.
+    /// The last entry that the cluster kept in the forced promotion. Entries up to this one are skipped.
     last_common: Option<LogId>,
     purged: Option<LogId>,
 }
 
 impl FormerLog {
-    /// Opens the log in `dir`. With a `promotion`, only the entries that it discarded are returned. Otherwise all
-    /// entries are.
+    /// Opens the log in `dir`. If `promotion` is given, the iterator yields only the entries that the cluster discarded
+    /// in that promotion. Otherwise it yields all entries.
     ///
     /// # Errors
     /// [`FormerLogError`].
@@ -49,8 +50,8 @@ impl FormerLog {
         Ok(Self { reader, entries: Vec::new().into_iter(), last_common: promotion.map(last_log_id_of), purged })
     }
 
-    /// Returns the index of the last purged entry, if some entries that the cluster lacks were purged and can no longer
-    /// be read.
+    /// Returns `Some` if entries that the cluster lacks have been purged from this log and can no longer be read. The
+    /// value is the index of the last purged entry.
     pub fn missing_up_to(&self) -> Option<LogIndex> {
         let purged = self.purged.filter(|purged| self.last_common.is_some_and(|last_common| *purged > last_common))?;
         Some(LogIndex(purged.index))
@@ -67,8 +68,8 @@ impl FormerLog {
     }
 }
 
-/// Returns the id of the promoted node's last entry. Log ids are ordered by leader, then by index, so an entry of a
-/// later leader sorts above an earlier leader's leftover entries, whatever their index.
+/// Returns the id of the last entry that the cluster kept in `promotion`. Log ids are compared by leader first, so an
+/// earlier leader's uncommitted entries sort below this id even if their index is higher.
 fn last_log_id_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
     LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)

@@ -1,10 +1,13 @@
-//! The disaster recovery lease (`dr.fence`). A node only acknowledges a change if a majority of the disaster recovery
-//! nodes has recently renewed its lease. Once a majority of them has promised to support a promotion, all other leases
-//! expire by a known time, so no operator has to confirm that the lost nodes are off. See
+//! The disaster recovery lease (`dr.fence`), which is a node's time-limited permission to acknowledge changes. See
 //! `docs/protocols.md#losing-the-majority`.
 //!
-//! This is safe because any two majorities share a node. That node last renewed a lease before it gave its promise, and
-//! it reports how long ago that was. The lease holder counts from when it *sent* the request, which is earlier still.
+//! A node holds the lease while a majority of the disaster recovery (DR) nodes has recently renewed it. A DR node stops
+//! renewing leases once it promises to support a forced promotion. When a majority has promised, all leases expire by a
+//! known time, so no operator has to confirm that the lost nodes are off.
+//!
+//! This is safe because the majority that renewed a lease and the majority that promised share a node. That node
+//! reports when it last renewed a lease, and the promotion waits accordingly. The holder counts its lease from when it
+//! *sent* the request, which is earlier still.
 //!
 //! Each node has its own lease and checks it as the last step before acknowledging. It therefore does not matter which
 //! node leads, or how long a process was suspended between a change and its response.
@@ -29,8 +32,8 @@ use crate::{
     network::protocol::RenewLease, proposal::leader_client::LeaderClient, ticker::Ticker,
 };
 
-/// Extra time that a promotion waits after the lease. It covers clock drift, and a response that is still on its way to
-/// the client after the last lease check.
+/// Extra time that a forced promotion waits after the lost nodes' leases have expired. It covers clock drift, and a
+/// response that is still on its way to the client after the last lease check.
 const SAFETY_MARGIN: Duration = Duration::from_secs(10);
 /// How often the lease is renewed. Several renewals fit into the shortest lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,15 +45,16 @@ pub(crate) struct RecoveryLease {
     leader_client: LeaderClient,
     /// When this node last heard from the leader.
     leader_contact: LastContact,
-    /// For each disaster recovery node, the time at which this node sent the last renewal request that it granted.
+    /// For each disaster recovery node, when it last renewed this node's lease. The time is that of sending the
+    /// request, not of the response.
     renewed: watch::Sender<BTreeMap<NodeId, DualTimestamp>>,
     /// When this node last renewed another node's lease.
     last_grant: LastContact,
     metrics: Metrics,
 }
 
-/// A point in time on both the monotonic clock and the wall clock. The monotonic clock may stop while the machine
-/// sleeps, and the wall clock may be set back.
+/// A point in time on both the monotonic clock and the wall clock. Either one alone could underestimate the elapsed
+/// time: the monotonic clock may stop while the machine sleeps, and the wall clock may be set back.
 #[derive(Clone, Copy)]
 struct DualTimestamp {
     instant: Instant,
@@ -69,7 +73,7 @@ impl DualTimestamp {
 
 impl RecoveryLease {
     pub(crate) fn new(leader_client: LeaderClient, leader_contact: LastContact, metrics: Metrics) -> Arc<Self> {
-        // Grants from before this start are unknown, so assume that the last one was just now.
+        // This node does not know when it last granted a lease before this start, so assume that it was just now.
         Arc::new(Self {
             leader_client,
             leader_contact,
@@ -97,8 +101,8 @@ impl RecoveryLease {
         if view.recovery().lease.is_none() || writer.promises.is_given() {
             return;
         }
-        // Do not renew without a leader that has a majority. Nothing can be acknowledged anyway, and a promotion may be
-        // waiting for this lease to expire.
+        // Do not renew the lease unless there is a leader with a majority. No change can be acknowledged without one
+        // anyway, and a forced promotion may be waiting for this lease to expire.
         if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
             return;
         }
@@ -155,21 +159,22 @@ impl RecoveryLease {
         };
         let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
         left.sort_unstable();
-        // Take the longest time that a majority of the grants still covers. Without disaster recovery nodes no
-        // promotion can rely on a lease, so the full lease applies.
+        // Take the median, which is how long a majority of the renewals stays valid. If there are no disaster recovery
+        // nodes, no promotion can rely on the lease, so its full duration applies.
         let majority_index = left.len().saturating_sub(1) / 2;
         Some(left.get(majority_index).copied().unwrap_or(lease))
     }
 
-    /// Records that this node is renewing another node's lease. Call this before the final check for a promise, so that
-    /// a promise given right afterwards accounts for this grant.
+    /// Records that this node is renewing another node's lease. Call this before the last check that this node supports
+    /// no promotion. A promotion that starts right after that check then waits for this lease too.
     pub(crate) fn record_grant(&self) {
         self.last_grant.record();
     }
 
-    /// Returns how long until all leases that this node has granted have safely expired. Only meaningful once it has
-    /// stopped granting them. Returns `None` if the cluster uses no lease, so an operator must confirm that the lost
-    /// nodes are off.
+    /// Returns how long until all leases that this node has granted have expired, including a safety margin. The result
+    /// only holds once this node has stopped granting leases.
+    ///
+    /// Returns `None` if the cluster uses no lease. An operator must then confirm that the lost nodes are off.
     pub(crate) fn grants_expire_in(&self) -> Option<Duration> {
         let recovery = self.leader_client.writer.view.load().recovery();
         let lease = recovery.lease.filter(|_| !recovery.is_ending)?;

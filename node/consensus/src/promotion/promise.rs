@@ -1,7 +1,8 @@
-//! Stores this node's promise to support a forced promotion. After promising, the node takes no part in any epoch
-//! before the one that the candidate will start. See `docs/protocols.md#losing-the-majority`.
+//! Stores this node's promise to support a forced promotion, in which one node (the *candidate*) takes over the cluster
+//! and starts a new epoch. After promising, this node takes no part in Raft in any earlier epoch. See
+//! `docs/protocols.md#losing-the-majority`.
 //!
-//! The promise is a file next to the state, and is set aside with the state when the node rejoins under a new id.
+//! The promise is a file next to the state, and is moved away with the state when the node rejoins under a new id.
 //!
 //! Invariant: a promise is on disk before any other node learns of it. Only one candidate gets it per epoch, unless an
 //! operator forces it.
@@ -27,15 +28,16 @@ const LIMIT: ByteLen = ByteLen::kib(4);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    /// The epoch that the candidate wants to start. This node takes no part in earlier epochs.
+    /// The cluster epoch that the promotion will start. This node takes no part in Raft in earlier epochs.
     pub epoch: Epoch,
-    /// The candidate that may start the epoch, which can be this node.
+    /// The node that is to be promoted, which can be this node.
     pub to: NodeId,
-    /// This node's own promotion, once it is decided. It is carried out at the next start and cannot be withdrawn.
+    /// Set once the promotion of this node itself is final. It is carried out at the next start and cannot be
+    /// withdrawn.
     pub decided: Option<Promotion>,
 }
 
-/// This node's current promise, if any, backed by a file. Clones share the same state.
+/// This node's promise to support a forced promotion, if any, backed by a file. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct PromiseStore(Arc<PromiseStoreInner>);
 
@@ -43,14 +45,14 @@ struct PromiseStoreInner {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     current: Mutex<Option<Promise>>,
-    /// Whether a promise exists. This is separate from the lock because every Raft write checks it, even while the file
-    /// is being written.
+    /// Whether `current` holds a promise. Every Raft write checks this, so it must be readable without the lock, which
+    /// is held while the file is written.
     is_given: AtomicBool,
     request_count: AtomicU64,
 }
 
 impl PromiseStore {
-    /// Loads the promise from its file. Blocks, as do all methods that change the promise.
+    /// Loads the promise from its file. Does blocking I/O, as do all methods that change the promise.
     pub(crate) fn open(disk: Arc<dyn Disk>, state_dir: &Path) -> Result<Self, StartError> {
         let path = state_dir.join("promise");
         let read = read_file(&*disk, &path, LIMIT.0);
@@ -69,8 +71,8 @@ impl PromiseStore {
         })))
     }
 
-    /// Returns whether this node has given a promise. While it has, it does not vote, follow a leader, write entries or
-    /// confirm reads.
+    /// Returns whether this node has promised to support a forced promotion. If so, it does not vote, follow a leader,
+    /// write entries or confirm reads.
     pub(crate) fn is_given(&self) -> bool {
         self.0.is_given.load(Ordering::Relaxed)
     }
@@ -79,13 +81,14 @@ impl PromiseStore {
         self.lock().clone()
     }
 
-    /// Returns the number of promise requests since the start, including repeated requests from the same candidate.
+    /// Returns how often this node has been asked for its promise since it started, including repeated requests from
+    /// the same node.
     pub(crate) fn request_count(&self) -> u64 {
         self.0.request_count.load(Ordering::Relaxed)
     }
 
-    /// Gives the promise for `epoch` to node `to`. Returns the other candidate if one already holds a conflicting
-    /// promise. Repeating the same promise changes nothing.
+    /// Promises to support the promotion of node `to`, which would start `epoch`. Returns `None` on success. If a
+    /// conflicting promise exists, returns the node that it was given to. Repeating the same promise changes nothing.
     pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
         let mut current = self.lock();
         self.0.request_count.fetch_add(1, Ordering::Relaxed);
@@ -100,8 +103,8 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: None }).map(|()| None)
     }
 
-    /// Records the decision to promote this node. Returns `false` if the node holds no promise to itself for that
-    /// epoch.
+    /// Makes the promotion of this node final. Returns `false` unless the stored promise is for this node and the
+    /// promotion's epoch.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
         let mut current = self.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
@@ -111,7 +114,8 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: Some(promotion) }).map(|()| true)
     }
 
-    /// Releases and returns the promise if `should_release` returns true for it. A decided promise is never released.
+    /// Removes and returns the promise if `should_release` returns true for it. The promise is kept if its promotion is
+    /// already final.
     pub(crate) fn release_if(&self, should_release: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
         let mut current = self.lock();
         match &*current {
@@ -121,7 +125,8 @@ impl PromiseStore {
         self.clear(&mut current)
     }
 
-    /// Removes any promise up to `epoch`, which has begun on this node.
+    /// Removes the promise if it is for `epoch` or an earlier one. It is no longer needed once this node has reached
+    /// that epoch.
     pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
         let mut current = self.lock();
         if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
@@ -132,8 +137,8 @@ impl PromiseStore {
 
     fn store(&self, current: &mut Option<Promise>, promise: Promise) -> io::Result<()> {
         let bytes = codec::encode(FORMAT, &promise).map_err(io::Error::other)?;
-        // Set the flag before writing the file. An entry appended meanwhile could be missing from the log end that is
-        // reported to the candidate.
+        // Set the flag first, which stops Raft from accepting entries while the file is written. The node to be
+        // promoted is told where this log ends, and could miss an entry that is accepted later.
         self.0.is_given.store(true, Ordering::Relaxed);
         if let Err(error) = write_file(&*self.0.disk, &self.0.path, &bytes) {
             self.0.is_given.store(current.is_some(), Ordering::Relaxed);

@@ -1,8 +1,8 @@
-//! Releases a promotion promise whose candidate crashed before deciding. The candidate forgets the attempt when it
-//! restarts, so without this check the promising node would stay out of Raft forever.
+//! Releases this node's promise to support a forced promotion if the node to be promoted (the *candidate*) has crashed.
+//! A restarted candidate forgets an unfinished attempt, so without this check this node would stay out of Raft forever.
 //!
-//! This is safe because a candidate cannot decide without a promise to itself, which it gives before asking the other
-//! nodes. If it has none, it must ask them again, and a promise that was requested again meanwhile is kept.
+//! Releasing is safe if the candidate holds no promise to itself. It cannot finish a promotion without one, and a new
+//! attempt asks all nodes again. If such a request arrives during the check, the promise is kept.
 
 use std::time::Duration;
 
@@ -12,10 +12,12 @@ use tokio::sync::watch;
 
 use crate::{network::protocol::NeedsPromise, proposal::leader_client::LeaderClient, ticker::Ticker};
 
-/// How often to check for a stale promise. Only an operator waits for this, so it can be slow.
+/// How often to check whether the promotion that this node supports was abandoned. Only an operator waits for this, so
+/// it can be slow.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Checks for a stale promise periodically, until the node stops.
+/// Periodically releases this node's promise if the promotion that it supports was abandoned. Runs until the node
+/// stops.
 pub(crate) async fn run(leader_client: LeaderClient, blocking: Blocking, stopping: watch::Receiver<bool>) {
     let mut ticker = Ticker::every(CHECK_INTERVAL, stopping);
     while ticker.tick().await {
@@ -33,8 +35,8 @@ async fn release_if_stale(leader_client: &LeaderClient, blocking: Blocking) {
         promises.current().filter(|promise| promise.decided.is_none() && promise.to != leader_client.writer.node);
     let Some(promise) = foreign_promise else { return };
     let (to, epoch) = (promise.to, promise.epoch);
-    // Keep the promise unless the candidate answers that it is not needed. An unreachable candidate, or one in a later
-    // epoch, may rely on it.
+    // Keep the promise unless the node to be promoted answers that it no longer needs it. If the call fails, that node
+    // may still rely on the promise, or may already have been promoted.
     if !leader_client.peers.call::<NeedsPromise>(to, &epoch).await.is_ok_and(|answer| !answer.head) {
         return;
     }

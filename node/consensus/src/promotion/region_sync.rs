@@ -1,6 +1,6 @@
 //! Waits until the disaster recovery regions have a change before it is acknowledged, if `dr.sync` is set. Their nodes
-//! are asked directly, as in `proposal::visibility`. An entry that a node has applied is in its log, and so survives
-//! that node's promotion.
+//! are asked directly whether they have applied it. An applied entry is in the node's log, so it survives if that node
+//! takes over the cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,14 +13,15 @@ use tokio::{
 
 use crate::{Consensus, DisasterRecoveryError, consensus::PROPOSE_TIMEOUT, network::protocol::CaughtUp};
 
-/// Number of nodes per region that must have a change. With two, one of them may be lost in the disaster as well.
+/// Number of nodes per region that must have a change. With two, the change survives even if one of them is also lost
+/// in the disaster.
 const REQUIRED_NODES: usize = 2;
-/// The delay before asking a node again that had not caught up.
+/// The delay before asking a node again after it failed to confirm the change.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 impl Consensus {
-    /// Waits until two nodes in each disaster recovery region, or the only node of a smaller one, have applied
-    /// everything that this node has. Cancel safe.
+    /// Waits until two nodes in each disaster recovery region have applied everything that this node has applied. In a
+    /// region with only one node, that node is enough. Cancel safe.
     ///
     /// # Errors
     /// `Behind` after 5 s.

@@ -1,16 +1,18 @@
 //! Carries out a forced promotion at startup, by making this node the only member of the Raft group. See
 //! `docs/protocols.md#losing-the-majority`.
 //!
-//! The node appends two entries without any agreement: a membership of only itself, and `Op::Promote`, which starts the
-//! new epoch. Raft then finds a group of one, which elects itself and applies the whole log. That includes uncommitted
-//! entries, so nothing that this node acknowledged is lost.
+//! The node appends two entries directly to its log: a membership of only itself, and `Op::Promote`, which starts the
+//! new cluster epoch. Raft then finds a group of one, which elects itself and applies the whole log. That includes
+//! uncommitted entries, so nothing that this node acknowledged is lost.
 //!
-//! After a crash at any point, the steps are repeated. The vote is written first, because an unused term is harmless. A
-//! second `Op::Promote` for the same epoch is refused. The promise is removed last, after the epoch has begun.
+//! After a crash at any point, the steps can safely be repeated:
+//! - The vote is written first, and an unused term is harmless.
+//! - A second `Op::Promote` for the same epoch is refused.
+//! - The promise file, which triggers these steps, is removed only after the epoch has begun.
 //!
-//! A rejected alternative is to keep the state and drop the log, as installing a snapshot does. It would require a
-//! crash-safe ordering of the snapshot, the generation pointer and the purge. It would gain nothing, because only nodes
-//! with an empty log ever follow this one.
+//! An alternative would be to keep the state and drop the log, as installing a snapshot does. That would need a
+//! crash-safe order for writing the snapshot, switching the state and purging the log. It would gain nothing, because
+//! all future followers start with an empty log.
 
 use std::collections::BTreeMap;
 
@@ -25,12 +27,12 @@ use crate::{
     types::{Entry, LogId, Proposal, Vote},
 };
 
-/// How far the term is raised. This is above any term that the other nodes may have reached meanwhile, with or without
-/// a majority.
+/// How far a forced promotion raises the Raft term. The result exceeds any term that the unreachable nodes may have
+/// reached in their own elections meanwhile.
 const TERM_INCREMENT: u64 = 1_000;
 
-/// Writes the vote and the two entries of a forced promotion. `id` is the id of the `Op::Promote` command. Blocks, and
-/// must be called before Raft starts.
+/// Writes the vote and the two entries of a forced promotion. `id` is the id of the `Op::Promote` command. Does
+/// blocking I/O, and must be called before Raft starts.
 pub(crate) fn write_promotion_entries(
     log: &LogStore,
     applied: Option<LogId>,
@@ -43,7 +45,7 @@ pub(crate) fn write_promotion_entries(
     let vote = Vote::new(term, id.node);
     let op = Op::Promote(Box::new(promotion));
     let command = Command { id, acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
-    // A zero timestamp leaves the state's time unchanged. Only a leader advances it.
+    // A zero timestamp leaves the time in the replicated state unchanged. Only a leader may advance that time.
     let batch = CommandBatch { at: Timestamp(0), commands: vec![command] };
     let bytes = batch.encode().map_err(StartError::LogRecord)?;
     let next = last.map_or(0, |last| last.index.saturating_add(1));

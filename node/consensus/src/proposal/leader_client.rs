@@ -24,8 +24,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's response before resending, in addition to the time needed to transmit the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The speed of the slowest supported link, the same as for appends. If a large batch were resent sooner than this
-/// allows, it would never get through such a link.
+/// The speed of the slowest supported link, as also assumed for Raft appends. A batch gets enough time to be sent at
+/// this speed. With less, a large batch would be resent forever and never arrive.
 const MIN_BYTES_PER_SECOND: u64 = 13_000;
 
 /// Finds the leader and sends requests to it. Cheap to clone.
@@ -40,7 +40,7 @@ pub(crate) struct LeaderClient {
 
 enum SendOutcome {
     Committed(LogIndex, Replies),
-    /// Retry immediately with this node as the leader.
+    /// Retry immediately, sending to the given node as the leader.
     Redirected(NodeId),
     /// No leader is known, or the attempt failed. Retry after a pause.
     Retry,
@@ -52,7 +52,7 @@ impl LeaderClient {
     /// `len_bytes` is their encoded size.
     ///
     /// The commands are resent while no leader answers. Their ids ensure that they take effect only once. The call
-    /// fails immediately when a promotion fences this node.
+    /// fails immediately if a forced promotion ends this node's part in the Raft group.
     pub(crate) async fn propose(
         &self,
         commands: &[Command],
@@ -94,8 +94,8 @@ impl LeaderClient {
                     let mut view = self.view.clone();
                     let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
                     return match applied {
-                        // A halted node must not acknowledge: entries committed by nodes that a promotion left behind
-                        // are discarded (invariant 15).
+                        // A halted node must not acknowledge the change. The cluster may have continued without this
+                        // node after a forced promotion, and would then discard the entry.
                         Ok(Some(_)) if self.halt.reason().is_none() => Ok(replies),
                         Ok(_) => Err(ProposeError::Stopped),
                         Err(_) => Err(unavailable()),
@@ -214,7 +214,8 @@ impl LeaderWriter {
             return ReadIndexResponse::NoQuorum;
         }
         match self.raft.get_read_log_id().await {
-            // Compare by log id, not by index, because an older leader's uncommitted entries may have been truncated.
+            // Also wait for the entries that were in the log at startup, which may be committed. Compare by log id, not
+            // by index, because an older leader's uncommitted entries may have been truncated.
             Ok((read, _)) => {
                 ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
             }

@@ -6,8 +6,10 @@ use std::{
 use flotilla_base::{BootId, NodeId, OpId};
 use flotilla_state::Command;
 
-/// Assigns ids to this process's operations and tracks which are still unanswered. The state remembers results to
-/// deduplicate retries, and can forget the results below the lowest unanswered id.
+/// Assigns ids to this process's operations and tracks which are still unanswered.
+///
+/// The replicated state remembers each result, so that a resent operation is not applied twice. Each command carries
+/// the lowest unanswered id, which lets the state forget all older results.
 pub(crate) struct OpIdAllocator {
     node: NodeId,
     boot: BootId,

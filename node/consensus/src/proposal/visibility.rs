@@ -17,8 +17,8 @@ use crate::network::protocol::CaughtUp;
 /// moment later.
 pub(crate) const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits until all `nodes` that are not suspect have applied everything that this node has. Returns the nodes that did
-/// not confirm in time.
+/// Waits until all `nodes` have applied everything that this node has applied, skipping those that the failure detector
+/// suspects. Returns the nodes that did not confirm in time.
 pub(crate) async fn wait_until_applied_on(
     peers: &Peers,
     health: &Published<Health>,

@@ -25,7 +25,8 @@ use crate::{
     types::{LogId, Proposal, Raft, Replies},
 };
 
-/// The largest jump of the state's time that a normal entry may make. A larger jump needs its own `AdvanceTime` entry.
+/// How far a normal entry may advance the time in the replicated state. A larger jump needs its own `AdvanceTime`
+/// entry, which a majority of the nodes' clocks must confirm.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
 /// After this long without a leader, a node counts as isolated and may be serving outdated data.
@@ -45,10 +46,10 @@ pub(crate) struct LeaderWriter {
     pub quorum_timeout: Duration,
     /// The latest timestamp put on an entry, which may not be applied yet.
     pub last_timestamp: Mutex<Timestamp>,
-    /// The last log id when this process started. openraft resumes as leader after a restart, but only knows the
-    /// applied entries to be committed. Reads must therefore wait for this id too.
+    /// The last log id when this process started. Reads must wait until it is applied. A restarted leader resumes at
+    /// once, but openraft does not yet know which of its unapplied entries were committed.
     pub last_log_at_start: Option<LogId>,
-    /// This node's promotion promise. A node that has given one writes nothing more.
+    /// This node's promise to support a forced promotion, if any. A node that has given one writes no more entries.
     pub promises: PromiseStore,
     /// Whether leadership is being handed over. Nothing is written meanwhile.
     pub is_handing_over: AtomicBool,
@@ -96,8 +97,8 @@ impl LeaderWriter {
         }
     }
 
-    /// Returns the leader as far as this node knows, or `None` if it has been silent for so long that it should have
-    /// been replaced.
+    /// Returns the leader as far as this node knows. Returns `None` if that leader has been silent for so long that a
+    /// new one should have been elected.
     pub(crate) fn leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> Option<NodeId> {
         let is_heard = |leader: &NodeId| *leader == self.node || leader_contact.elapsed() <= self.quorum_timeout * 2;
         now.current_leader.filter(is_heard)
@@ -109,8 +110,8 @@ impl LeaderWriter {
         self.check_leadership(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
     }
 
-    /// Returns whether `leader` itself reports that no majority has answered it for [`ISOLATED_AFTER`]. Such a leader
-    /// keeps sending heartbeats to the remaining nodes, so they cannot tell from silence.
+    /// Returns whether `leader` reports that no majority has answered it for [`ISOLATED_AFTER`]. Its remaining
+    /// followers cannot detect this by themselves, because they still receive its heartbeats.
     pub(crate) fn has_lost_majority(&self, leader: NodeId) -> bool {
         self.health.load().get(leader).is_some_and(|peer| {
             let led = Duration::from_millis(peer.sample.leader_heard_ms);
@@ -118,8 +119,8 @@ impl LeaderWriter {
         })
     }
 
-    /// Returns the timestamp for the next entry. That is this node's clock if the other nodes agree with it, and never
-    /// earlier than the state's time.
+    /// Returns the timestamp for the next entry. This is the current time if this node's clock agrees with the other
+    /// voters' clocks. Otherwise the latest timestamp is used again. Timestamps never decrease.
     async fn next_timestamp(&self) -> Result<Timestamp, WriteError> {
         let now = self.clock.now();
         let view = self.view.load();
@@ -143,7 +144,8 @@ impl LeaderWriter {
         clocks::check_clock(self.node, now, &voters, &self.health.load())
     }
 
-    /// Commits a large jump of the state's time. Returns `false` if too few nodes' clocks confirm it.
+    /// Commits an entry that advances the time in the replicated state by a large step. Returns `false` if too few
+    /// nodes' clocks confirm the new time.
     async fn advance_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
         let health = self.health.load();
         let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
@@ -184,7 +186,8 @@ impl LeaderWriter {
         tokio::select! {
             biased;
             response = response => match response {
-                // This node gave a promotion promise meanwhile, so the promoted node may lack the entry.
+                // This node has promised meanwhile to support a forced promotion. The promoted node may lack this
+                // entry, so its outcome is unknown.
                 Ok(Ok(_)) if self.promises.is_given() => Err(WriteError::Unknown),
                 Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(WriteError::NotLeader(forward.leader_id)),

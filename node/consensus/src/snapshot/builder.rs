@@ -14,12 +14,12 @@ use crate::{
     types::{Snapshot, StorageError, StorageIoError, TypeConfig},
 };
 
-/// The delay before a failed snapshot is retried. A full disk takes a while to clear, but the log keeps growing
-/// meanwhile.
+/// The delay before a failed snapshot is retried. It is a compromise: a full disk takes a while to clear, but the log
+/// keeps growing until a snapshot succeeds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Maximum attempts that may fail because too many entries were applied while writing. After that, applying is paused
-/// for the snapshot. Otherwise the log, which can only be purged up to a snapshot, would grow forever.
+/// Maximum attempts to write a snapshot while entries continue to be applied. Such an attempt fails if the state
+/// changes too much meanwhile. Further attempts pause applying, because without a snapshot the log would grow forever.
 const MAX_CONCURRENT_ATTEMPTS: u32 = 3;
 
 /// The stop signal and the metrics of the snapshot builder.
@@ -42,7 +42,8 @@ impl SnapshotBuilder {
 }
 
 impl StateMachineInner {
-    /// Writes a snapshot of the `frozen` rows. Blocks until the entire state is written.
+    /// Writes a snapshot of `frozen`, a fixed copy of the state at one log entry. Blocks until the entire state is
+    /// written.
     pub(crate) fn write_snapshot(&self, frozen: &dyn Rows) -> Result<Snapshot, SnapshotError> {
         let meta = AppliedRecord::load(frozen)?.snapshot_meta();
         let (meta, file) = self.snapshots.write(&meta, frozen)?;

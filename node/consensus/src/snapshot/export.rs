@@ -14,8 +14,8 @@ use crate::{
     state_machine::{StateMachineInner, applied_record::AppliedRecord, marker_files::catch_store_panic},
 };
 
-/// Maximum attempts if the state changes too much during the export. Applying is never paused for a backup, which can
-/// be made later.
+/// Maximum attempts of an export, which fails if the state changes too much while it runs. Unlike a snapshot, an export
+/// never pauses the applying of entries, because a backup can be made later.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// A file with all rows of the state as of one log entry. [`crate::StateRows`] reads it.

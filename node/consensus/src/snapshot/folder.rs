@@ -22,7 +22,7 @@ const TEMP_SUFFIX: &str = "tmp";
 /// The buffer size for copying a snapshot file.
 const COPY_BYTES: usize = 1 << 20;
 
-/// The folder with this node's newest snapshot and any that are being written. All methods block.
+/// The folder with this node's newest snapshot and any that are being written. All methods do blocking I/O.
 pub(crate) struct SnapshotFolder {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -142,8 +142,8 @@ impl SnapshotFolder {
         let temp = self.temp_path();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
         let _guard = self.rename_lock();
-        // Keep a newer snapshot that was installed while this one was written. The log entries between the two are
-        // gone.
+        // If a newer snapshot was installed while this one was written, keep the newer one. This one is useless,
+        // because the log entries that follow it are gone.
         if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
             self.discard(&temp);
             return Ok(newer);

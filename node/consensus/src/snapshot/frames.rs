@@ -14,11 +14,10 @@ use serde::{Deserialize, Serialize};
 use crate::{SnapshotError, types::SnapshotMeta};
 
 const FORMAT: u8 = 1;
-/// The target size of the rows in one frame. Even when exceeded by one row, it is far below the codec's limit.
+/// The target size of the rows in one frame. A frame may exceed it by one row, and still stays far below `FRAME_LIMIT`.
 const FRAME_BYTES: usize = 1 << 20;
 const FRAME_LIMIT: ByteLen = ByteLen::mib(8);
-/// Number of rows requested from the store at once. Most values are small but a few are large, so this is below the
-/// store's page limit.
+/// Number of rows requested from the store at once. It is lower than the store allows, because a few rows are large.
 const PAGE_ROWS: usize = 256;
 const HASH_BYTES: u64 = 32;
 
@@ -111,7 +110,8 @@ pub(crate) fn load(file: &dyn File, store: &dyn Store) -> Result<SnapshotMeta, S
 /// A row of the state: table, key and value.
 pub type TableRow = (Table, Bytes, Bytes);
 
-/// Reads the rows of a snapshot or exported state in order, with one frame in memory at a time. All methods block.
+/// Reads the rows of a snapshot or exported state in order, with one frame in memory at a time. All methods do blocking
+/// I/O.
 pub struct StateRows<'a> {
     /// The frame reader, or `None` after the last frame or an error.
     frames: Option<FrameReader<'a>>,
@@ -160,7 +160,7 @@ pub(super) fn read_header(file: &dyn File) -> Result<SnapshotMeta, SnapshotError
     FrameReader::over(file)?.read_header()
 }
 
-/// Verifies the file's checksum without decoding its frames. Blocks.
+/// Verifies the file's checksum without decoding its frames. Does blocking I/O.
 pub(crate) fn verify(file: &dyn File) -> Result<(), SnapshotError> {
     let mut frames = FrameReader::over(file)?;
     while frames.offset < frames.end {

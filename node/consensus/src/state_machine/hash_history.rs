@@ -8,10 +8,11 @@ use std::{
 use flotilla_base::{LogIndex, codec};
 use flotilla_state::StateHash;
 
-/// Maximum number of hashes kept. Nodes that are further apart than this are compared later.
+/// Maximum number of hashes kept. A node that lags by more than this has no hash in common with the leader, and is
+/// compared once it has caught up.
 const MAX_HISTORY: usize = 4_096;
-/// Each node applies entries in batches of its own choosing, but always ends a batch at a multiple of this index. All
-/// nodes therefore have hashes at those indexes.
+/// Every node records a state hash at each log index that is a multiple of this, so that there are hashes to compare.
+/// Other hashes are at the ends of apply batches, which differ between nodes.
 pub(crate) const HASH_INTERVAL: u64 = 64;
 /// Maximum number of hashes sent to another node at once.
 pub(crate) const MAX_REPORTED: usize = 64;

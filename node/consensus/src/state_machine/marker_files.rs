@@ -10,7 +10,7 @@ use flotilla_runtime::{Disk, read_file, write_file};
 
 const MAX_CONTENT_BYTES: u64 = 64;
 
-/// Small marker files next to the state that tell the next start how to open it. All methods block.
+/// Small marker files next to the state that tell the next start how to open it. All methods do blocking I/O.
 pub(crate) struct MarkerFiles {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
@@ -18,7 +18,8 @@ pub(crate) struct MarkerFiles {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Marker {
-    /// The node stopped cleanly, with all applied entries synced to disk. The file contains the store's fingerprint.
+    /// The node stopped cleanly, with all applied entries synced to disk. The file contains a hash of some of the
+    /// store's files, to detect later changes to them.
     Clean,
     /// The store is corrupt, so the state must be rebuilt.
     Damaged,

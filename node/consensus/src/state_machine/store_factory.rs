@@ -1,6 +1,6 @@
-//! Opens and deletes the stores that hold the applied state, one store per generation. Installing a snapshot creates a
-//! new generation. Switching to it only rewrites one small file, and readers of the old generation can finish
-//! undisturbed.
+//! Opens and deletes the stores that hold the applied state. Each store has a number, its *generation*. Installing a
+//! snapshot creates a new generation. Switching to it only rewrites one small file, and readers of the old generation
+//! can finish undisturbed.
 
 use std::{
     fs, io,
@@ -17,7 +17,8 @@ use flotilla_storage::{Sled, lock_with_retry};
 
 use crate::StartError;
 
-/// Creates and manages state stores: sled in production, memory in tests. All methods block.
+/// Creates and manages state stores: sled in production, memory in tests. Each store is identified by a number, its
+/// generation. All methods do blocking I/O.
 pub(crate) trait StoreFactory: Send + Sync + 'static {
     /// Opens the store of a generation, creating it if necessary.
     fn open(&self, generation: u64) -> Result<Arc<dyn Store>, StoreError>;
@@ -26,7 +27,8 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
     fn discard(&self, generation: u64) -> io::Result<()>;
     /// Moves a damaged generation aside for inspection, replacing any that was set aside earlier.
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
-    /// Returns a hash of the files whose loss the store would not notice when it is opened.
+    /// Returns a hash of the store's files that could go missing without causing an error on opening. Startup compares
+    /// it with the hash from the last clean shutdown.
     fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
@@ -40,8 +42,8 @@ pub(crate) struct SledStoreFactory {
 }
 
 impl SledStoreFactory {
-    /// Opens and locks the folder. Waits briefly for the lock, because the openraft tasks of a node that has just
-    /// stopped in this process release the state asynchronously.
+    /// Opens and locks the folder. Waits briefly for the lock, because a node that has just stopped in this process may
+    /// still hold it until its openraft tasks have ended.
     pub(crate) fn open(dir: &Path) -> Result<Self, StartError> {
         let io = |operation| move |source| StartError::Io { operation, path: dir.to_owned(), source };
         fs::create_dir_all(dir).map_err(io("create"))?;
@@ -100,7 +102,8 @@ impl StoreFactory for SledStoreFactory {
     }
 }
 
-/// The store of one generation. Once it is superseded, its folder is deleted when the last reader drops it.
+/// One numbered copy of the state store. After a newer copy has replaced it, its folder is deleted when the last reader
+/// drops it.
 pub(crate) struct Generation {
     // Fields are dropped in order, so the store is closed before its folder is removed.
     store: Arc<dyn Store>,

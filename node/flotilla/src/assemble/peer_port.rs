@@ -104,8 +104,10 @@ impl PeerPort {
         self.draining.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the factory with which consensus creates its peer client once it has a view. That client dials no node
-    /// until [`PeerPort::set_consensus`] is called, because the connection greeting must describe this node's log.
+    /// Returns the callback with which consensus creates its client for calls to other nodes.
+    ///
+    /// The client's calls wait until [`PeerPort::set_consensus`] is called. Each new connection must report this node's
+    /// log position, and only consensus knows it.
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
         let (quic, seeds, consensus) = (self.quic.clone(), self.credentials.seed_peers.clone(), self.consensus.clone());
         let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refused: self.refused.clone() });
@@ -131,7 +133,8 @@ impl PeerPort {
         let _set_once = self.blobs.set(blobs.clone());
     }
 
-    /// Provides the upstreams, whose rate-limit pauses are passed to other nodes in ping responses.
+    /// Provides the upstream clients. When a registry tells them to back off, this node passes that on to the other
+    /// nodes in its ping responses.
     pub fn set_upstreams(&self, upstreams: &Upstreams) {
         let _set_once = self.upstreams.set(upstreams.clone());
     }
@@ -151,7 +154,8 @@ impl PeerPort {
         self.refused.subscribe()
     }
 
-    /// Returns a sender for reporting refusals that were received elsewhere, such as at a join port.
+    /// Returns a sender for reporting that the cluster has refused this node. It is for refusals that arrive another
+    /// way, such as in response to a certificate renewal.
     pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
         self.refused.clone()
     }
@@ -162,8 +166,8 @@ impl PeerPort {
     }
 }
 
-/// A peer network that delays each exchange until consensus has started and can supply a greeting. The exchange's own
-/// deadline still applies.
+/// A peer network that delays each request until consensus has started, because opening a connection requires this
+/// node's log position. The request's own deadline still applies.
 struct DeferredNetwork {
     quic: Arc<Quic>,
     opened: watch::Receiver<bool>,
@@ -233,7 +237,8 @@ impl RollbackCheck {
 }
 
 impl Greeting for RollbackCheck {
-    /// Returns an empty greeting until consensus has started. The other node refuses it, and retries later.
+    /// Returns this node's vote and log position. The result is empty until consensus has started, which makes the
+    /// other node refuse the connection and retry later.
     fn own(&self) -> Bytes {
         self.consensus().map(|consensus| consensus.greeting()).unwrap_or_default()
     }
@@ -255,8 +260,8 @@ impl Greeting for RollbackCheck {
             if why == PeerRefusal::Lost
                 && let Some(consensus) = self.consensus()
             {
-                // A promotion may have left this node behind, so it must stop acknowledging changes, which would be
-                // void (invariant 15).
+                // The cluster may have continued without this node after a forced promotion. The node must stop
+                // acknowledging changes, because the cluster would discard them.
                 consensus.reported_lost(by);
             }
             self.refused.send_replace(Some(why));

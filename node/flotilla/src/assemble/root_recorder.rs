@@ -1,5 +1,6 @@
-//! Records the BLAKE3 hashes (roots) of blobs that this node has fetched in the replicated state, in batches. Copies
-//! are then verified against the recorded hash, not against one supplied by the sending node.
+//! Records the BLAKE3 hash (the *root*) of each blob that this node fetches. The hashes are written to the replicated
+//! state in batches. Copies between nodes are then verified against the recorded hash, not against one supplied by the
+//! sending node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,17 +15,18 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Maximum number of roots per proposal, which is the most that `apply` accepts.
+/// Maximum number of blob hashes per proposal, which is the most that the state machine accepts.
 const MAX_BATCH: usize = 256;
-/// Maximum number of queued roots. Further roots are dropped, and those blobs are verified by their digest alone.
+/// Maximum number of queued BLAKE3 hashes. Further ones are dropped, and those blobs are verified by their digest
+/// alone.
 const MAX_QUEUED: usize = 4 * MAX_BATCH;
-/// How long to collect roots for one batch. An image pull completes about a dozen blobs in this time.
+/// How long to collect hashes for one batch. An image pull completes about a dozen blobs in this time.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) struct RootRecorder(mpsc::Sender<(Digest, [u8; 32])>);
 
 impl RootRecorder {
-    /// Spawns the task that proposes the roots, until the node shuts down.
+    /// Spawns the task that writes the queued hashes to the replicated state, until the node shuts down.
     pub(crate) fn start(host: &Host, consensus: &Arc<Consensus>) -> Arc<Self> {
         let (sender, receiver) = mpsc::channel(MAX_QUEUED);
         let (consensus, drain) = (consensus.clone(), host.tasks.drain());

@@ -10,7 +10,8 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_upstream::Upstreams;
 
-/// Spawns a task that updates `upstreams` whenever the failure detector publishes, until the node shuts down.
+/// Spawns a task that passes the number of live nodes, and the back-off requests that they received, to `upstreams`. It
+/// runs whenever the nodes' health changes, until this node shuts down.
 pub(crate) fn share(
     host: &Host,
     node: NodeId,

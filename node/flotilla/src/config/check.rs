@@ -31,7 +31,8 @@ impl Config {
         Ok(())
     }
 
-    /// Returns a warning if docker on other machines can reach the mirror without TLS.
+    /// Returns a warning if the mirror endpoint is reachable from other machines without TLS. docker sends its Docker
+    /// Hub login to a registry mirror, so the login would be exposed.
     pub(crate) fn plain_mirror_warning(&self) -> Option<String> {
         // A trusted proxy is expected to terminate TLS.
         if self.http.tls.is_some() || !self.http.trusted_proxies.is_empty() {

@@ -26,7 +26,8 @@ impl EnvironmentProxies {
         let no_proxy = text(["no_proxy", "NO_PROXY"]);
         Self {
             https: text(["https_proxy", "HTTPS_PROXY"]).map(Secret::from),
-            // `HTTP_PROXY` is unsafe only under CGI, where request headers set environment variables.
+            // Some programs ignore `HTTP_PROXY`, because under CGI a request header can set it. That does not apply
+            // here.
             http: text(["http_proxy", "HTTP_PROXY"]).map(Secret::from),
             no_proxy: no_proxy.map(|list| {
                 let entries = list.split(|c: char| c == ',' || c.is_whitespace());

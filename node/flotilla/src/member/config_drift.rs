@@ -1,5 +1,5 @@
-//! Detects a node whose configured name, region or zone differs from the values that it joined with. Owners and voters
-//! are chosen by the joined values, and later changes of the file have no effect.
+//! Detects a node whose configured name, region or zone differs from the values that it joined with. The cluster keeps
+//! using the original values to place blobs and choose voters, so later changes to the file have no effect.
 
 use flotilla_registry::NodeRecord;
 

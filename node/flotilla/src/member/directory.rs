@@ -9,9 +9,10 @@ use flotilla_state::View;
 
 use super::seed_peers::SeedPeer;
 
-/// Looks up members for the peer transport. It prefers the seed peers until this node's own record appears in the
-/// state, and uses the state from then on. An earlier state predates this node's joining, so it may lack members or
-/// have outdated addresses.
+/// Looks up members' addresses and keys for the peer transport.
+///
+/// Until this node appears in its own copy of the replicated state, it prefers `seeds`, the list from the `members`
+/// file. Such an early state may lack members or have outdated addresses. After that it uses only the state.
 pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,
@@ -45,8 +46,8 @@ impl Directory for MemberDirectory {
             return Some(known);
         }
         let known = view.cluster.get(node)?;
-        // A node that was founded standalone has no member record until it announces its addresses, and cannot be
-        // contacted.
+        // A node that started out standalone has no `member` data until it announces its addresses. It cannot be
+        // contacted before then.
         let member = known.member.as_ref()?;
         let gone = match known.record.state {
             NodeState::Lost => Some(Departure::Lost),

@@ -15,13 +15,13 @@ use tokio::time::{Instant, sleep};
 
 use super::{Addresses, MemberError};
 
-/// How long to retry, the same as for a cluster's first command. No other node can take over these proposals, and the
-/// disk may be busy.
+/// How long to keep trying to issue the first node's certificate. It is generous because the disk may be busy, and
+/// there is no other node that could commit the changes.
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Creates the certificate authority if there is none, and issues this node's certificate. The node's record pins its
-/// key. Retries for a minute on a slow disk, and can be called again after a crash.
+/// Creates the certificate authority if there is none, issues this node's certificate, and records the node's key in
+/// the replicated state. Retries for a minute on a slow disk, and can be called again after a crash.
 ///
 /// # Errors
 /// Any [`MemberError`].
@@ -77,8 +77,8 @@ async fn try_certify(
     Ok(identity)
 }
 
-/// Issues a certificate for the node's own key from the newest authority, which any node can do. The certificate is
-/// usable on return.
+/// Issues this node a certificate for its own key, signed by the cluster's newest authority. Every node can do this for
+/// itself. The certificate is usable on return.
 ///
 /// # Errors
 /// Any [`MemberError`].

@@ -23,7 +23,8 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// each attempt.
 const MIN_APPROVAL_PAUSE: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: MAX_RETRY_PAUSE };
-/// How long a founding node waits for each seed when it checks for an existing cluster.
+/// How long a node that is about to create a cluster waits for each address in `cluster.join`, when it checks that no
+/// cluster exists there.
 const SEED_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the token file. A token is one line of fewer than a hundred characters.
 const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
@@ -130,8 +131,9 @@ fn request(
     EnrolRequest::Join(Box::new(ask)).encode().map_err(MemberError::Answer)
 }
 
-/// Stores the assigned node id, the seed peers and the certificate, in that crash-safe order. Does not import the
-/// cluster's keys: an existing keyring catches up from the other nodes once this node is connected.
+/// Stores the assigned node id, the list of members and the certificate, in that crash-safe order. It does not import
+/// the cluster's encryption keys. A node that already has a keyring fetches newer keys from the other nodes once it is
+/// connected.
 pub(super) async fn store_admission(
     host: &Host,
     folder: &mut DataFolder,
@@ -146,7 +148,7 @@ pub(super) async fn store_admission(
         .map(|member| SeedPeer { node: member.node, addresses: member.peer_addresses.clone(), spki: member.spki })
         .collect();
     let (writer, path, saved, saved_peers) = (host.clone(), folder.path().to_owned(), identity.clone(), peers.clone());
-    // A request that an operator approved is assigned its own node id.
+    // Use the id from the response. It can differ from the requested one if an operator had to approve the request.
     folder.set_node_id(host, admitted.node).await?;
     let write = move || {
         seed_peers::write(&writer, &path, &saved_peers)?;
@@ -158,8 +160,8 @@ pub(super) async fn store_admission(
     Ok(NodeCredentials { identity, seed_peers: peers })
 }
 
-/// Imports the cluster's keys. A conflicting keyring left by a failed start is renamed first. It protects nothing,
-/// because the folder belongs to no cluster yet.
+/// Imports the cluster's encryption keys into the keyring. If a failed start left a keyring with conflicting keys, that
+/// one is renamed first. No data depends on it, because the folder belongs to no cluster yet.
 fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedKeys) -> Result<(), MemberError> {
     match Keyring::open_or_import(host, dir, passphrase, keys) {
         Err(KeyringError::ConflictingKey { .. }) => {
@@ -182,8 +184,8 @@ fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedK
 /// [`MemberError::SeedInCluster`] if a seed responds as a node of any cluster.
 pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &NodeKey) -> Result<(), MemberError> {
     for seed in seeds {
-        // No authority has this fingerprint, so a live node reveals itself by failing the handshake instead of being
-        // unreachable.
+        // Probe with an all-zero authority fingerprint, which no node can match. A running node then fails the
+        // handshake, while an unused address is unreachable.
         let probe = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
         match timeout(SEED_PROBE_TIMEOUT, probe).await {
             Err(_) | Ok(Err(EnrolError::Unreachable { .. } | EnrolError::NoAddress | EnrolError::Socket(_))) => {}

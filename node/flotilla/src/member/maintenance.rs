@@ -12,7 +12,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long maintenance lasts after a clean shutdown: enough for a restart, an upgrade or a disk replacement.
 const MAINTENANCE_WINDOW: Duration = Duration::from_secs(15 * 60);
-/// How long shutdown waits for maintenance to be recorded. Without a majority that would never happen.
+/// How long shutdown waits for the start of maintenance to be committed. The limit is needed because without a majority
+/// it would wait in vain.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 

@@ -1,9 +1,10 @@
-//! Notifies the nodes that a promotion left behind (see `docs/protocols.md#losing-the-majority`).
+//! Tells the lost nodes that the cluster has continued without them after a forced promotion (see
+//! `docs/protocols.md#losing-the-majority`).
 //!
-//! Those nodes may still form a majority among themselves. Each side then considers the other lost, so neither dials
-//! the other even after the network heals. This task therefore presents the promotion, signed by the cluster's
-//! authority, at their join ports. They accept it only from a node that they know: the promoted node, or the leader
-//! unless it joined later.
+//! Those nodes may still form a majority among themselves. Each side then considers the other lost, so they do not
+//! reconnect even after the network heals. This task therefore sends them the promotion, signed by the cluster's
+//! authority, over the protocol for joining. They accept it only from a node that they know, so it is sent by the
+//! promoted node and by the leader.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,14 +20,15 @@ use tokio::time::{sleep, timeout};
 use super::MembershipUpkeep;
 use crate::PeerPort;
 
-/// How often the lost nodes are notified. It is short because they accept void changes until then, but stays below a
-/// join port's limit of ten requests a minute per address.
+/// How often the lost nodes are notified. It is short because until they know, they accept changes that the cluster
+/// will discard. It still stays within their limit of ten join requests a minute per address.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MembershipUpkeep {
-    /// Spawns the task that periodically notifies all lost nodes of the latest promotion.
+    /// Spawns the task that periodically tells all lost nodes about the latest forced promotion, so that they stop
+    /// accepting changes.
     pub(crate) fn notify_lost_nodes(&self, port: &PeerPort) {
         let (host, consensus, quic) = (self.host.clone(), self.consensus.clone(), port.quic().clone());
         let notifier = PromotionNotifier { host, node: self.node, consensus, quic };

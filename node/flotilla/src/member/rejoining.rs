@@ -1,7 +1,8 @@
 //! Rejoins a node under a new id, after its disk was rolled back or the cluster declared it lost (see
-//! `docs/protocols.md#connections`). Its Raft log is set aside, because it lacks entries that the node acknowledged, or
-//! because the leader no longer replicates to it. Its name, region, zone, key and blobs are kept. This module also
-//! renews expired certificates.
+//! `docs/protocols.md#connections`). This module also renews expired certificates.
+//!
+//! The old Raft log is moved away. After a rollback it lacks entries that the node acknowledged, and the leader no
+//! longer replicates to a lost node. The node keeps its name, region, zone, key and blobs.
 //!
 //! Invariant: a member trusts only the peer keys that it already knows, and a response never changes its cluster or its
 //! keyring.
@@ -24,8 +25,9 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
-/// Returns the other members according to this node's state. The node that reported a promotion comes first, because
-/// many of the rest may be gone, and each of those costs a timeout.
+/// Returns the other members according to this node's state, in the order in which to contact them. If a node reported
+/// that the cluster continued without this one, it comes first. Many of the others may be gone, and each would cost a
+/// timeout.
 pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
     let mut others = seed_peers::from_view(&consensus.view().load(), node);
     if let Some(RestartReason::LeftBehind { by }) = consensus.restart_reason() {
@@ -36,8 +38,8 @@ pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
 
 /// Renews a certificate that expired while the node was down. Peers refuse the node until then.
 ///
-/// Only the keys of `others` are trusted, even at the addresses in `seeds`. If no node responds within a minute, as
-/// when all were down, returns the expired identity so that the node can still serve its data.
+/// It tries the addresses of `others` and `seeds`, but only trusts the keys of `others`. If no node responds within a
+/// minute, for example because all are down, it returns the expired identity so that the node can still serve its data.
 ///
 /// # Errors
 /// A [`MemberError`] for an unusable response. `Refused(NodeGone)` means that the node was declared lost.
@@ -87,12 +89,14 @@ pub(super) async fn request_certificate(
     admitted(identity, &answer)
 }
 
-/// Requests admission under a new id until one of `others` responds, then sets the log aside and stores the new
+/// Asks `others` to admit this node under a new id, until one responds. Then moves the old log away and stores the new
 /// identity.
 ///
-/// With `is_lost`, only nodes that consider this node lost admit it. `epoch` is the cluster's epoch as this node last
-/// knew it, if known. The old id is invalid as soon as the cluster responds, so after a crash between then and the
-/// return, the folder must be emptied.
+/// With `is_lost`, a node only admits this one if it considers it lost. `epoch` is the last cluster epoch that this
+/// node knew, which is saved with the old log.
+///
+/// The old id is invalid as soon as the cluster responds. If the process crashes before the new identity is stored, the
+/// data folder must be emptied.
 ///
 /// # Errors
 /// Any [`MemberError`].
@@ -131,8 +135,8 @@ pub(crate) async fn rejoin(
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // The peer runs a release without promotions, which does not know `Return`. Its cluster cannot have left a
-            // node behind, so a plain `Rejoin` is safe.
+            // The peer runs an older release that does not know `Return`. That release has no forced promotions, so the
+            // cluster cannot have split and a plain `Rejoin` is safe.
             Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
                 request = plain_rejoin.clone();
                 continue;
@@ -154,7 +158,7 @@ pub(crate) async fn rejoin(
     joining::store_admission(host, folder, identity.key().clone(), admitted, max_level).await
 }
 
-/// Returns the distinct addresses of `others`, in order, and their distinct key pins.
+/// Returns the addresses of `others` in order, and the hashes of their public keys, both without duplicates.
 fn addresses_and_pins(others: &[SeedPeer]) -> (Vec<String>, Vec<[u8; 32]>) {
     let mut addresses: Vec<String> = Vec::new();
     for address in others.iter().flat_map(|stored| &stored.addresses) {

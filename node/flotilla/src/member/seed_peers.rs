@@ -22,11 +22,12 @@ pub(crate) struct SeedPeer {
     pub node: NodeId,
     /// Peer addresses, as `host:port`.
     pub addresses: Vec<String>,
-    /// The pin of the node's public key.
+    /// The SHA-256 of the node's public key, by which it is authenticated.
     pub spki: [u8; 32],
 }
 
-/// Reads the `members` file. Returns an empty list if it does not exist, as on a new founding node. Blocks.
+/// Reads the `members` file. Returns an empty list if it does not exist, as on the first node of a new cluster. Does
+/// blocking I/O.
 ///
 /// # Errors
 /// Fails if the file cannot be read or decoded.
@@ -51,7 +52,7 @@ pub(super) fn from_view(view: &View, node: NodeId) -> Vec<SeedPeer> {
     peers.collect()
 }
 
-/// Durably replaces the `members` file. Blocks.
+/// Replaces the `members` file and syncs it to disk. Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the file cannot be written.

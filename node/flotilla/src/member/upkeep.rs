@@ -34,8 +34,8 @@ pub(crate) struct MembershipUpkeep {
 }
 
 impl MembershipUpkeep {
-    /// Spawns a task that records this node's addresses and supported level in the state, if they have changed. It
-    /// retries until it succeeds.
+    /// Spawns a task that records this node's addresses and its highest supported cluster version in the state, if they
+    /// have changed. It retries until it succeeds.
     pub(crate) fn announce(&self, addresses: Addresses) {
         let Self { host, node, consensus } = self;
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
@@ -153,7 +153,8 @@ impl CredentialRenewer {
     async fn renew_if_needed(&self, view: &View) -> Result<(), MemberError> {
         let identity = self.quic.identity();
         let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
-        // A node that is still receiving the state has newer credentials than its state shows.
+        // Do nothing while this node is still receiving the state. Its credentials are newer than the authorities in
+        // that partial state.
         if view.cluster.get(self.node).is_none() || authorities.is_empty() {
             return Ok(());
         }
@@ -185,10 +186,11 @@ impl CredentialRenewer {
         Ok(())
     }
 
-    /// Requests new credentials at the other nodes' join ports while this node is isolated.
+    /// Asks the other nodes for new credentials whenever this node hears no leader.
     ///
-    /// A node that missed a change of authority rejects the other nodes' certificates, so they cannot even tell it that
-    /// it was declared lost. The join port still works, because both sides authenticate there with pinned keys.
+    /// A node that missed a change of the certificate authority rejects the other nodes' certificates. They then cannot
+    /// reach it, not even to tell it that it was declared lost. A renewal request still works, because both sides
+    /// authenticate it by their known public keys.
     async fn recover_from_isolation(&self) {
         let mut pause = ISOLATION_CHECK_INTERVAL;
         loop {

@@ -1,4 +1,4 @@
-//! Starts the node of a restore drill, which runs in this process and has no peers.
+//! Starts the temporary node on which a restore drill tests a backup. It runs in this process and has no peers.
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
@@ -21,8 +21,9 @@ pub(crate) fn start_for_drill(host: Host, folder: DataFolder, region: String, ma
     Box::pin(async move { Ok(Box::pin(start(config(folder.path(), &region), host, folder, max_level)).await?) })
 }
 
-/// Returns the drill node's configuration: a random loopback port, and no outgoing connections. The restored state
-/// contains the rules and webhooks of a cluster that may still be live.
+/// Returns the configuration of the node that tests a backup. It listens on a random loopback port. It makes no
+/// outgoing connections, because the restored state contains the rules and webhooks of a cluster that may still be
+/// live.
 fn config(data: &Path, region: &str) -> Config {
     let mut config = Config::for_folder(data.to_owned());
     config.node.region = region.to_owned();

@@ -29,8 +29,10 @@ pub(super) fn reexec(sockets: &[TcpListener]) -> io::Error {
     command.exec()
 }
 
-/// Returns the sockets that were passed to [`reexec`]. Call this before the process has other threads or sockets. It
-/// modifies the environment, and new descriptors could reuse the unused numbers in the passed range.
+/// Returns the sockets that were passed to [`reexec`].
+///
+/// Call this before starting other threads, because it modifies the environment. Also call it before opening any
+/// socket, which could get an unused descriptor number in the passed range and be mistaken for an inherited one.
 pub(super) fn inherited_sockets() -> Vec<TcpListener> {
     let mut passed = ListenFd::from_env();
     (0..passed.len()).filter_map(|index| passed.take_tcp_listener(index).ok().flatten()).collect()

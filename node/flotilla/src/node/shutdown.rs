@@ -15,44 +15,47 @@ use crate::{
     member::{self, SeedPeer},
 };
 
-/// How long shutdown waits for pending usage counters and blob links to be committed. If they are lost, the next pull
-/// recreates them.
+/// How long shutdown waits for pending writes of pulls to be committed: usage counters, and the records of which
+/// repository has which blob. If they are lost, the next pull recreates them.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of each shutdown step when a promoted node restarts. It is short because the cluster accepts no changes,
-/// and new clients wait, until the node is back. Longer downloads are interrupted, and clients resume them with a range
-/// request.
+/// The timeout of each shutdown step when a node restarts to take over the cluster in a forced promotion. It is short
+/// because the cluster accepts no changes until the node is back. Longer downloads are interrupted, and clients resume
+/// them with a range request.
 const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) enum StopOutcome {
     Stopped,
-    /// Restart immediately, passing on these listening sockets. The next start completes the promotion.
+    /// Restart immediately, passing on these listening sockets. The next start completes this node's forced promotion,
+    /// in which it takes over the cluster.
     Restart(Vec<TcpListener>),
     /// Rejoin under a new id. The other nodes refuse the current id, because the log lacks acknowledged entries or the
     /// node was declared lost.
     Rejoin {
         others: Vec<SeedPeer>,
         is_lost: bool,
-        /// The cluster's epoch, as this node last knew it.
+        /// The last cluster epoch that this node knew. Each forced promotion raises the epoch.
         epoch: Epoch,
     },
 }
 
-/// Decides how to react to a permanent refusal by the other nodes. A rolled-back or lost node rejoins, and any other
-/// refusal is fatal.
+/// Decides what to do when the other nodes permanently refuse this node. If its disk was rolled back or it was declared
+/// lost, it rejoins under a new id. Any other refusal is fatal.
 pub(super) fn after_refusal(
     refusal: PeerRefusal,
     consensus: &Consensus,
     node: NodeId,
 ) -> Result<StopOutcome, NodeError> {
     match refusal {
-        // This node has been promoted, so the nodes that refuse it are no longer members.
+        // This node is taking over the cluster in a forced promotion. The nodes that refuse it are no longer members,
+        // so ignore them.
         _ if consensus.restart_reason() == Some(RestartReason::Promoted) => Ok(StopOutcome::Restart(Vec::new())),
         PeerRefusal::RolledBack | PeerRefusal::Lost => Ok(rejoin(consensus, node, refusal == PeerRefusal::Lost)),
         refusal => Err(NodeError::NotAdmitted(refusal)),
     }
 }
 
-/// Decides how to continue after a promotion: restart if this node was promoted, or rejoin if it was left behind.
+/// Decides how to continue after a forced promotion. The promoted node restarts, and any other node rejoins under a new
+/// id.
 pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
     match restart_reason {
         RestartReason::Promoted => {
@@ -91,16 +94,16 @@ pub(super) async fn shut_down(
 ) -> bool {
     let step_timeout =
         if consensus.restart_reason() == Some(RestartReason::Promoted) { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
-    // This ends the fills that have no readers. Pending links and counters must be proposed next, while consensus is
-    // still running.
+    // This ends the blob downloads that no client is reading. The pulls' pending writes must be proposed next, while
+    // consensus is still running.
     host.tasks.begin_drain();
-    // Use a timeout, because without a majority they can never be committed.
+    // Use a timeout, because without a majority the pending writes can never be committed.
     let _ = tokio::time::timeout(FLUSH_TIMEOUT.min(step_timeout), services.pull.finish_pending_writes()).await;
     // Stop consensus before closing the peer port, because handing over leadership needs the other nodes.
     consensus.stop().await;
     services.audit.flush().await;
     if let Some(port) = port {
-        // Give other nodes time to finish reading blobs and following fills on this node.
+        // Give other nodes time to finish reading blobs from this node, including blobs that it is still downloading.
         let _ = tokio::time::timeout(step_timeout, services.pull.until_free()).await;
         port.close().await;
     }

@@ -1,7 +1,7 @@
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Raises the soft limit of open files to the hard limit. The usual soft limit of 1,024 exists only for old programs,
-/// and a node that cannot open its Raft log drops out of consensus.
+/// Raises the soft limit of open files to the hard limit. A busy node can exceed the usual soft limit of 1,024. It
+/// could then fail to open a Raft log file, which would halt consensus.
 pub(crate) fn raise_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     match setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {

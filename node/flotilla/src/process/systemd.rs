@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_runtime::Host;
 use sd_notify::NotifyState;
 
-/// The extension of the start timeout that a slow start requests repeatedly, in microseconds.
+/// By how much each request extends systemd's start timeout, in microseconds. A slow start repeats the request.
 const TIMEOUT_EXTENSION_USEC: u32 = 120_000_000;
 
 pub fn ready() {
@@ -25,8 +25,10 @@ pub fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-/// Disables the watchdog before the process re-executes itself, until [`start_watchdog`] enables it again. No stop is
-/// reported, because the process keeps its id, and the service manager would kill a stopping service a minute later.
+/// Disables the watchdog before the process re-executes itself, until [`start_watchdog`] enables it again.
+///
+/// It does not report that the service is stopping. The process keeps running under the same id, so the service manager
+/// would kill it a minute later for not having stopped.
 pub fn restarting() {
     if watchdog_period().is_some() {
         send(&[NotifyState::WatchdogUsec(0)]);
@@ -41,7 +43,7 @@ pub async fn extend_start_timeout() {
     }
 }
 
-/// Spawns a task that pings the watchdog twice per period, which shows that timers, tasks and the blocking pool all
+/// Spawns a task that pings the watchdog twice per period. Each ping shows that timers, tasks and the blocking pool all
 /// work. The task ends at shutdown, when the service manager's stop timeout applies instead.
 pub fn start_watchdog(host: &Host) {
     let Some(period) = watchdog_period() else { return };
@@ -62,7 +64,7 @@ pub fn start_watchdog(host: &Host) {
 fn watchdog_period() -> Option<Duration> {
     let number = |name| std::env::var(name).ok()?.parse::<u64>().ok();
     let period = number("WATCHDOG_USEC").filter(|usec| *usec > 0)?;
-    // The variables may have been inherited from a parent process that the watchdog is meant for.
+    // Ignore a watchdog that is meant for another process. The variables may have been inherited from a parent.
     let ours = number("WATCHDOG_PID").is_none_or(|pid| pid == u64::from(std::process::id()));
     ours.then(|| Duration::from_micros(period))
 }

@@ -6,8 +6,9 @@ use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload,
 
 use crate::config::{LogConfig, LogFormat};
 
-/// Default filters for libraries that log their internals at `info`. openraft logs several lines a second while a
-/// member is down, so it is switched off. `consensus` logs that condition once, and also openraft's fatal errors.
+/// Default filters for libraries that log their internals at `info`. openraft is switched off, because it logs several
+/// lines a second while a member is down. The `consensus` crate logs the missing member once instead, and also logs
+/// openraft's fatal errors.
 const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn";
 
 fn filter(level: &str) -> Result<EnvFilter, String> {

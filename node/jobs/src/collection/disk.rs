@@ -16,7 +16,8 @@ use crate::{RaftGroup, run_error::RunError};
 struct DeletionBarrier<'a> {
     group: &'a dyn RaftGroup,
     grace: Duration,
-    /// Whether the last read barrier failed, so that the local state may be too old to delete anything.
+    /// Whether the last attempt to catch up with the leader failed. The local state may then be too old to decide what
+    /// to delete.
     has_failed: AtomicBool,
 }
 

@@ -1,8 +1,8 @@
 //! The part of garbage collection that the leader runs: it deletes the records of unreferenced blobs.
 //!
-//! A durable blob is first marked as condemned, so that nothing can reference it while the nodes delete it. Its record
-//! is deleted once no disk has the blob. The record of a cached blob is deleted immediately, because the upstream still
-//! has the blob.
+//! A durable blob (one that was pushed or replicated) is first marked as condemned, so that nothing can reference it
+//! while the nodes delete it. Its record is deleted once no disk has the blob. The record of a cached blob is deleted
+//! immediately, because the upstream still has the blob.
 
 use std::time::Duration;
 
@@ -21,8 +21,8 @@ enum RecordAction {
     DeleteOnceOffDisk,
 }
 
-/// Returns the next step for a blob that has been unreferenced for `grace`. `now` is the state's time, which stops
-/// while the cluster's clocks are unreliable.
+/// Returns the next step for a blob's record, or `None` unless the blob has been unreferenced for at least `grace`.
+/// `now` is the time in the replicated state, which stands still while the cluster's clocks are unreliable.
 fn next_action(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<RecordAction> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
     Some(match (record.is_durable(), record.condemned) {
@@ -38,7 +38,8 @@ fn is_orphaned_push(blob: &BlobRecord) -> bool {
 }
 
 impl Collection {
-    /// Unlinks pushed blobs whose manifest never arrived. Links that pulls created stay as long as the blob is cached.
+    /// Removes pushed blobs from their repositories if no manifest has referenced them within the grace period. Blobs
+    /// that were only pulled are not affected, and stay in their repositories as long as they are cached.
     pub(super) async fn unlink_orphaned_blobs(&self) -> Result<(), RunError> {
         let older_than = self.grace();
         let (mut after, mut ended) = (None, 0);
@@ -109,8 +110,8 @@ impl Collection {
         Ok(())
     }
 
-    /// Returns the digests that no node has any more. An unreachable node blocks this, but a lost node does not: when
-    /// it returns, it finds no record and deletes its copy.
+    /// Returns the digests that no node has any more. While a node is unreachable, none can be confirmed. A node that
+    /// was declared lost is ignored: if it returns, it finds no record and deletes its copy.
     async fn absent_everywhere(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>, RunError> {
         if digests.is_empty() {
             return Ok(digests);

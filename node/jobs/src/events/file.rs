@@ -91,6 +91,7 @@ impl Events {
 fn after(line: &[u8], view: &View) -> Option<u64> {
     let line: LastLine = serde_json::from_slice(line).ok()?;
     let (cluster, number) = read_id(&line.id)?;
-    // A number beyond the current end means that the cluster was restored from a backup, so the line no longer applies.
+    // If the line's event number is beyond the cluster's latest event, the cluster was restored from an older backup.
+    // The line then does not say where to resume.
     (Some(cluster) == view.meta.cluster && number < view.events.next).then(|| number.saturating_add(1))
 }

@@ -21,8 +21,8 @@ use crate::{metrics::Lag, run_error::RunError};
 /// Maximum number of concurrent deliveries to one receiver.
 const MAX_CONCURRENT_DELIVERIES: usize = 4;
 
-/// How often the receiver's position is recorded. Events delivered within this interval may be sent again after a
-/// leader change.
+/// How often the delivery progress is recorded in the replicated state. Events delivered since the last record may be
+/// sent again after a leader change.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The pause before delivery restarts after the events could not be read.
@@ -48,7 +48,7 @@ pub(super) struct Receiver {
     events: Arc<Events>,
     rule: Arc<EventRule>,
     window: Window,
-    /// The receiver's position as recorded in the replicated state.
+    /// The number of the first undelivered event, as last recorded in the replicated state.
     recorded_position: u64,
     checkpoint_at: Instant,
     lag: Lag,
@@ -86,7 +86,7 @@ impl Receiver {
                 running.spawn(self.deliver(&current, number, event));
             }
             self.lag.set(current.events.next.saturating_sub(self.window.position()));
-            // Release the view before waiting, because it pins an old version of the store.
+            // Release this snapshot of the state before waiting, because it keeps an old version of the store alive.
             drop(current);
             let (seen, has_room) = (self.window.next(), self.window.room() > 0);
             let starts_at = self.window.starts_at().filter(|_| running.len() < MAX_CONCURRENT_DELIVERIES);
@@ -113,7 +113,7 @@ impl Receiver {
         }
     }
 
-    /// Reads new events, and adds those that match the rule to the window.
+    /// Reads new events, and adds those that match the rule to `window`, the set of events awaiting delivery.
     fn fill_window(&mut self, view: &View) -> Result<(), RunError> {
         while self.window.room() > 0 && self.window.next() < view.events.next {
             let page = view.tables().events(self.window.next(), self.window.room())?;
@@ -176,7 +176,8 @@ impl Receiver {
         }
     }
 
-    /// Records the receiver's position in the replicated state. Returns `false` if the rule no longer exists.
+    /// Records in the replicated state how far the events have been delivered. Returns `false` if the rule no longer
+    /// exists.
     async fn checkpoint(&mut self) -> Result<bool, RunError> {
         let below = self.window.position();
         self.checkpoint_at = Instant::now() + CHECKPOINT_INTERVAL;

@@ -12,8 +12,8 @@ use flotilla_registry::event::Event;
 use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
-/// Maximum number of events in the window. While one repository's event is retried, those of other repositories in the
-/// window are still sent.
+/// Maximum number of events that await delivery in memory. While one repository's event is being retried, the other
+/// repositories' events among them are still sent.
 const MAX_WAITING: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -71,8 +71,8 @@ impl Window {
         Some((number, waiting.event.clone()))
     }
 
-    /// Returns the earliest time at which [`Window::start`] will return an event, or `None` if no event is just waiting
-    /// for its time.
+    /// Returns the earliest time at which [`Window::start`] will return an event. Returns `None` if there are no
+    /// events, or all are in flight or queued behind one that is.
     pub(super) fn starts_at(&self) -> Option<Instant> {
         let times = self.heads().filter_map(|(_, state)| if let State::DueAt(at) = state { Some(at) } else { None });
         times.min()

@@ -1,6 +1,6 @@
-//! Repairs replicas that can only be copied from another region over a bandwidth-limited link. They are copied one at a
-//! time, in a separate walk, so that they do not delay local copies. Only the blob's region head copies it; the other
-//! owners then copy from the region head.
+//! Repairs replicas that can only be copied from another region, under a bandwidth limit. They are copied one at a
+//! time, in a separate pass over the blob records, so that they do not delay local copies. Only one node per region
+//! (the blob's *region head*) fetches each blob. The region's other nodes then copy it from that node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,11 +11,12 @@ use crate::{
     run_error::RunError,
 };
 
-/// The delay between a push and the walk that it triggers, so that a series of pushes shares one walk.
+/// The delay between a push and the repair pass that it triggers, so that a series of pushes shares one pass.
 const DEBOUNCE: Duration = Duration::from_secs(5);
 
 impl Replicas {
-    /// Runs a walk at startup, after a push or a ring change, and at the interval of the regular repair runs.
+    /// Copies missing blobs from other regions until the node stops. A pass runs at startup, after a push or a change
+    /// of the hash ring, and at the regular repair interval.
     pub(crate) async fn run_cross_region_repair(self: Arc<Self>) {
         let drain = self.host.tasks.drain();
         let interval = Duration::from_secs(self.config.every_seconds.max(1));
@@ -53,8 +54,8 @@ impl Replicas {
             page.retain(|missing| {
                 missing.action() == RepairAction::CopyThrottled && self.transfer.is_region_head(&missing.digest)
             });
-            // Copy the blobs with the fewest copies first, and among those the small ones, so that many blobs are safe
-            // early.
+            // Start with the blobs that have the fewest copies. Among those, copy the small ones first, so that many
+            // blobs are safe early.
             page.sort_by_key(|missing| (missing.holders.len(), missing.len));
             for copy in page {
                 // Replication or a pull may have fetched the blob in the meantime.

@@ -20,7 +20,8 @@ use crate::metrics::Metrics;
 const MAX_OPEN: usize = 16_384;
 /// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
-/// Maximum number of state changes that wait for their image names and their event. Further changes get neither.
+/// Maximum number of changes to blobs' damage states that wait to be reported. Further changes cause no event, and
+/// their images are not looked up.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]
@@ -37,7 +38,7 @@ struct State {
     /// The most recently repaired or discarded blobs, newest first.
     closed: VecDeque<DamagedBlob>,
     unreported: VecDeque<(Digest, CopyState)>,
-    /// Blobs that have not been passed to the immediate repair yet.
+    /// Blobs that the task for immediate repairs has not picked up yet.
     unscheduled: Vec<Digest>,
 }
 
@@ -52,9 +53,11 @@ impl DamageLog {
         Self { metrics, ..Self::default() }
     }
 
-    /// Records the damage that the store has found. Returns whether there was more than can be tracked.
+    /// Records the damaged blobs that the blob store has found. Returns `true` if there were too many to track, so that
+    /// a full repair run is needed.
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
-        // Take the lock first, so that a concurrent report cannot miss a blob that has already left the store's list.
+        // Take the lock before removing the blobs from the store's list. Otherwise a concurrent report could miss them
+        // while they are in no list.
         let mut state = self.state();
         let found = blobs.take_damaged();
         self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
@@ -88,7 +91,8 @@ impl DamageLog {
         }
     }
 
-    /// Records how a repair ended. A blob that was not damaged is recorded only if it is unrecoverable.
+    /// Records how a repair ended. For a blob that was not known to be damaged, only the outcome `Unrecoverable` is
+    /// recorded.
     pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
         let mut state = self.state();
         let before = state.open.get(&digest).map(|open| open.blob.state);

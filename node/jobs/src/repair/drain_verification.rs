@@ -1,5 +1,5 @@
-//! Verifies copies before a drain completes. Each owner reads its own copies of the blobs that the draining node has. A
-//! damaged copy can then still be repaired from that node, which may have the last good one.
+//! Verifies copies before a node is drained from the cluster. The remaining nodes read their own copies of that node's
+//! blobs. A damaged copy can then still be repaired from the draining node, which may have the last good one.
 
 use std::{collections::BTreeSet, sync::atomic::Ordering};
 
@@ -10,9 +10,11 @@ use flotilla_runtime::Throttle;
 use crate::{RepairPhase, Replicas, repair::walk::Walk, run_error::RunError};
 
 impl Replicas {
-    /// Verifies this node's copies of the blobs that leaving nodes have, and returns whether all were read. A damaged
-    /// copy counts as missing afterwards. This can take hours, so it runs after the copying and stops when the ring
-    /// changes: blobs with a single copy must not wait for it.
+    /// Verifies this node's copies of the blobs that leaving nodes also have, and returns whether all were read. A
+    /// damaged copy counts as missing afterwards.
+    ///
+    /// This can take hours, and must not delay the repair of blobs that have only one copy. It therefore runs after the
+    /// copying, and stops when the hash ring changes.
     pub(crate) async fn verify_before_drain(&self, epoch: u64) -> Result<bool, RunError> {
         let leaving = self.leaving_nodes();
         if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {
@@ -43,7 +45,7 @@ impl Replicas {
         Ok(true)
     }
 
-    /// Returns the nodes that have lost their share, by a drain or by a weight of 0.
+    /// Returns the nodes that are giving up their blobs, because they are being drained or their weight was set to 0.
     fn leaving_nodes(&self) -> BTreeSet<NodeId> {
         let cluster = &self.view.load().cluster;
         let leaving = cluster.present().filter(|node| node.weight() == 0 && node.record.state != NodeState::Joining);

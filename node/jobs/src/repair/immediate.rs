@@ -133,7 +133,7 @@ impl Replicas {
         }
     }
 
-    /// Tries to fetch the blob and returns the new state of the copy, or `None` if the outcome is still open.
+    /// Tries to fetch the blob and returns the new state of this node's copy, or `None` if another attempt is needed.
     async fn repair(&self, digest: Digest, failures: u32) -> Result<Option<CopyState>, RunError> {
         if self.transfer.holds(&digest).await? {
             return Ok(Some(CopyState::Repaired));
@@ -144,8 +144,8 @@ impl Replicas {
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
-        // Leave a region's first copy to the replication job, so that the blob crosses between regions only once and is
-        // counted there.
+        // If only other regions have the blob, leave the first copy to the replication job. The blob then crosses
+        // between regions only once, and shows in that job's metrics.
         if !is_damaged
             && !missing.holders.is_empty()
             && !missing.holders.iter().any(|node| self.is_regional_peer(*node))
@@ -157,7 +157,8 @@ impl Replicas {
                 Some(CopyState::Discarded)
             }
             RepairAction::Copy(_) => {
-                // Throttle only repairs of damage. Pushes are not throttled, so their copies have to keep up.
+                // Throttle only repairs of damage. Copies of newly pushed blobs must keep up with the pushes, which are
+                // not throttled.
                 if is_damaged {
                     self.throttle.acquire(missing.len.0).await;
                 }
@@ -171,16 +172,18 @@ impl Replicas {
                 None
             }
             RepairAction::Nowhere => Some(CopyState::Discarded),
-            // Declare a blob unrecoverable only on a retry. A copy that is in transit or briefly hidden looks like no
-            // copy at all.
+            // Declare a blob unrecoverable only on a retry. The first attempt may have missed a copy that was in
+            // transit or briefly unavailable.
             RepairAction::Lost if failures > 0 => Some(CopyState::Unrecoverable),
             RepairAction::Lost | RepairAction::HoldersUnreachable => None,
         })
     }
 
-    /// Returns the blob's description if this node should copy it immediately, with the holders in this region that its
-    /// record lists. A damaged copy is replaced even if this node does not own the blob. Cached blobs are skipped,
-    /// because their fill already brings them to their owners.
+    /// Returns the blob's details if this node should copy it immediately. The holders in the result are the nodes of
+    /// this region that the blob's record lists.
+    ///
+    /// A damaged copy is always replaced. Any other blob is copied only if the hash ring assigns it to this node and it
+    /// is not merely cached. A cached blob already reaches its nodes when it is downloaded.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {
         let view = self.view.load();
         let map = &view.cluster.map;

@@ -3,20 +3,21 @@
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 
-/// A blob that this node owns and does not have.
+/// A blob that the hash ring assigns to this node, but that is not on its disk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct MissingBlob {
     pub digest: Digest,
     pub len: ByteLen,
-    /// Whether this region must keep the blob durably. Other blobs can be fetched again from elsewhere.
+    /// Whether this region must keep the blob permanently. Other blobs can be fetched again from elsewhere.
     pub is_durable: bool,
-    /// Whether the blob is only copied within this region. If no node here has it, no client here has needed it.
+    /// Whether the blob is merely cached, so that repair only copies it between the nodes of this region. If none of
+    /// them has it, it is not fetched until a client asks for it.
     pub is_shared: bool,
     /// The nodes that have a complete copy, best source first.
     pub holders: Vec<NodeId>,
     /// Whether all nodes that may have the blob responded.
     pub is_complete: bool,
-    /// Whether all holders are in other regions, behind a bandwidth limit.
+    /// Whether the blob can only be copied from another region, under a bandwidth limit.
     pub is_throttled: bool,
 }
 
@@ -33,13 +34,15 @@ pub(crate) enum Tier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairAction {
     Copy(Tier),
-    /// The blob is copied separately, so that it does not delay the others (see `cross_region_repair`).
+    /// The blob must come from another region under a bandwidth limit. `cross_region_repair` copies it, so that it does
+    /// not delay the other blobs.
     CopyThrottled,
     /// No holder was found, but some nodes that may have the blob did not respond.
     HoldersUnreachable,
-    /// The blob is not durable here, and none of the queried nodes has it. The next pull fetches it again.
+    /// None of the queried nodes has the blob, but this region does not have to keep it. The next pull fetches it
+    /// again.
     Nowhere,
-    /// The blob is durable, and no node has it.
+    /// The blob must be kept permanently, but no node has it.
     Lost,
 }
 
@@ -57,8 +60,8 @@ impl MissingBlob {
     }
 }
 
-/// Returns the page's blobs that belong to `tier`, in copy order: durable blobs first, and small before large, so that
-/// many are safe early.
+/// Returns the page's blobs that belong to `tier`, in the order in which to copy them. Blobs that must be kept
+/// permanently come first. Small blobs come before large ones, so that many are safe early.
 pub(crate) fn plan(page: Vec<MissingBlob>, tier: Tier) -> Vec<MissingBlob> {
     let mut copies: Vec<MissingBlob> =
         page.into_iter().filter(|missing| missing.action() == RepairAction::Copy(tier)).collect();

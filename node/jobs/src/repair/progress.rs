@@ -2,27 +2,30 @@ use std::time::Duration;
 
 use flotilla_base::Timestamp;
 
-/// This node's progress in fetching its required replicas.
+/// This node's progress in fetching the blobs that the hash ring assigns to it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairProgress {
     pub phase: RepairPhase,
-    /// The ring epoch that the current run is for.
+    /// The version (epoch) of the hash ring that the current run works on.
     pub epoch: u64,
-    /// The latest epoch for which this node has all obtainable blobs that it owns.
+    /// The latest version of the hash ring for which this node has fetched all of its blobs, as far as they can be
+    /// obtained.
     pub placed: u64,
-    /// Number of finished runs that had work to check, whatever their outcome.
+    /// Number of finished runs, whatever their outcome. Runs that had nothing to check, as on a single node, do not
+    /// count.
     pub runs: u64,
     /// When copying began.
     pub copying_since: Timestamp,
-    /// Blobs that had only one copy left: in the cluster or, for cached content, in this region.
+    /// The progress in copying blobs of which only one copy was left when the run began. For cached blobs, only the
+    /// copies in this region count.
     pub repair: CopyCounts,
-    /// Blobs that had enough copies, but on nodes that no longer own them.
+    /// The progress in copying blobs that have enough copies, but belong on this node after a change of the hash ring.
     pub rebalance: CopyCounts,
     /// Number of cached blobs that no node of this region has. The next pull fetches them.
     pub nowhere_blobs: u64,
-    /// Number of durable blobs that no node has.
+    /// Number of blobs that must be kept permanently, but that no node has.
     pub lost_blobs: u64,
-    /// Number of blobs with no known holder, where some nodes did not respond.
+    /// Number of blobs that were not found, but may be on a node that did not respond.
     pub unreachable_blobs: u64,
     /// Number of cached blobs that were skipped for lack of disk space.
     pub no_room_blobs: u64,
@@ -83,7 +86,8 @@ impl CopyCounts {
 }
 
 impl RepairProgress {
-    /// Describes why this node has not confirmed the ring of `epoch`, worded to follow the node's name.
+    /// Describes why this node has not yet reported that it has all its blobs for version `epoch` of the hash ring. The
+    /// text follows the node's name in a message, as in "n2 is copying 5 blobs".
     pub(crate) fn describe(&self, epoch: u64) -> String {
         let left = self.repair.blobs_left() + self.rebalance.blobs_left();
         match self.phase {
@@ -104,8 +108,8 @@ impl RepairProgress {
         }
     }
 
-    /// Estimates, at the rate so far, the time until the repairs are done, and until the rebalancing that follows them
-    /// is done too. Returns `None` for both unless copying is in progress and has made some progress.
+    /// Estimates two durations from the copy rate so far: until the repairs are done, and until the rebalancing after
+    /// them is done too. Both are `None` unless copying is running and has copied something.
     pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {
         let moved = self.repair.moved_bytes.saturating_add(self.rebalance.moved_bytes);
         if self.phase != RepairPhase::Copying || moved == 0 {

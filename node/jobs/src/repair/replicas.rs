@@ -1,8 +1,9 @@
-//! The repair job: fetches this node's required replicas. These are the blobs that its region must have, that the ring
-//! assigns to this node, and that some other node has.
+//! The repair job: copies the blobs that this node must keep from other nodes. These are the blobs that its region must
+//! have and that the hash ring assigns to this node, their *owner*.
 //!
-//! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. The ring determines
-//! the owners, the owners fetch what they lack, and the ring epoch settles when all of them are done.
+//! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. In each case the
+//! ring changes, and every owner fetches what it lacks. When all are done, the new version of the ring (its *epoch*) is
+//! *settled*.
 //!
 //! This job does not mark or delete copies that the node no longer owns. The blob store consults the ring when it needs
 //! room, and evicts those first.
@@ -21,7 +22,8 @@ use tokio::sync::Notify;
 
 use crate::{CrossRegionLimiter, Propose, RepairConfig, RepairProgress, metrics::Metrics, repair::damage::DamageLog};
 
-/// The delay between a ring change and its run, so that several changes in quick succession share one run.
+/// The delay between a change of the hash ring and the repair run that it triggers, so that several changes in quick
+/// succession share one run.
 const RING_CHANGE_DEBOUNCE: Duration = Duration::from_millis(500);
 /// The pause after a run that left work undone, to let unreachable nodes return. It doubles with each such run.
 const INITIAL_RETRY: Duration = Duration::from_secs(15);
@@ -52,7 +54,8 @@ pub struct Replicas {
     pub(crate) wake_immediate: Notify,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
-    /// The last ring epoch for which this node verified its copies of the blobs that leaving nodes have.
+    /// The last version (epoch) of the hash ring for which this node has verified its copies of the leaving nodes'
+    /// blobs. It keeps that slow check from being repeated.
     pub(crate) verified_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }
@@ -107,7 +110,7 @@ impl Replicas {
         self.wake.notify_one();
     }
 
-    /// Passes the damage that the store has found to the immediate repair.
+    /// Schedules an immediate repair for the damaged blobs that the blob store has found.
     pub(crate) fn collect_damage(&self) {
         if self.damage.collect(self.transfer.blobs()) {
             self.run_now();
@@ -120,7 +123,7 @@ impl Replicas {
         let mut view = self.view.clone();
         let mut seen = 0;
         let mut wait = Duration::ZERO;
-        // Counts the consecutive runs for this epoch that left work undone.
+        // Counts the consecutive runs that left work undone since the hash ring last changed.
         let mut tries = 0;
         while !drain.is_begun() {
             let due = tokio::select! {

@@ -1,6 +1,8 @@
-//! One full repair run for one ring epoch. It first checks for files that have disappeared. Then it walks the blob
-//! records once to count the missing blobs, and once per tier to copy them: blobs with one copy left, durable blobs,
-//! and the rest. Finished copies are kept, so an interrupted run only has to repeat the walk.
+//! One full repair run, for one version (epoch) of the hash ring.
+//!
+//! It first checks for files that have disappeared. Then it scans the blob records once to count the missing blobs, and
+//! once per tier to copy them. The tiers are blobs with one copy left, other blobs that must be kept permanently, and
+//! the rest. Finished copies are kept, so an interrupted run only has to repeat the scan.
 
 use std::time::Duration;
 
@@ -18,8 +20,8 @@ use crate::{
     run_error::RunError,
 };
 
-/// Number of runs for which failed copies of cached blobs delay the epoch. After that the ring settles without them,
-/// because they can be fetched from the upstream again.
+/// Number of runs in which this node tries to copy its cached blobs after a change of the hash ring. After that it
+/// reports the change as done without them, because they can be fetched from the upstream again.
 const MAX_RUNS_FOR_CACHED: u32 = 3;
 
 /// Maximum number of lost blobs that one run logs.
@@ -28,14 +30,14 @@ const MAX_LOGGED_LOST_BLOBS: u64 = 10;
 /// The reason why a run ended early without an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum StopReason {
-    /// The ring has changed. The next run handles the new epoch.
+    /// The hash ring has changed. The next run works on the new ring.
     RingChanged,
     DiskFull,
 }
 
 impl Replicas {
-    /// Performs one run, and returns whether work remains for a later one. `tries` is the number of earlier runs for
-    /// this epoch that left work undone. Cancel safe.
+    /// Performs one repair run for version `epoch` of the hash ring, and returns whether work remains for a later run.
+    /// `tries` is the number of earlier runs for this version that left work undone. Cancel safe.
     pub(crate) async fn run(&self, epoch: u64, tries: u32) -> Result<bool, RunError> {
         self.update_progress(|progress| {
             let RepairProgress { placed, runs, .. } = *progress;
@@ -43,7 +45,8 @@ impl Replicas {
         });
         self.transfer.blobs().check_files().await;
         if !self.has_work() {
-            // A single node has no peers to copy from, but it still has to report the durable blobs that it has lost.
+            // A single node has no peers to copy from, but it still has to report missing blobs that must be kept
+            // permanently.
             let mut walk = Walk::new();
             while let Some(page) = self.next_durable(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
@@ -96,14 +99,17 @@ impl Replicas {
         Ok(None)
     }
 
-    /// Copies the durable blobs that arrived during the run, and then confirms the ring. It does not wait until nothing
-    /// is missing, which would never happen under continuous pushes. Blobs pushed after this walk are already on two
-    /// nodes of the new ring.
+    /// Copies the permanent blobs that were pushed during the run, then reports that this node has all its blobs for
+    /// version `epoch` of the hash ring.
+    ///
+    /// It makes only one pass, because under continuous pushes there would always be more to copy. That is safe,
+    /// because later pushes already go to two nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_durable(&mut walk).await? {
             self.find_holders(&mut page, false).await;
-            // A blob that no node has must not keep the ring from settling.
+            // Ignore blobs that no node has. Waiting for them would keep the change of the hash ring from ever
+            // completing.
             page.retain(|missing| missing.action() != RepairAction::Lost);
             let copies =
                 page.iter().filter(|missing| matches!(missing.action(), RepairAction::Copy(_))).cloned().collect();
@@ -187,8 +193,8 @@ impl Replicas {
             }
             let ended = tokio::select! {
                 ended = running.join_next() => ended,
-                // The ring has changed. Copies that have started continue for a while, and most are still needed under
-                // the new ring.
+                // The hash ring has changed, so end the run. Copies that have started continue for a while, and most
+                // are still needed under the new ring.
                 _ = view.wait_until(|view| view.cluster.map.epoch() != epoch) => return Ok(Some(StopReason::RingChanged)),
             };
             let Some(ended) = ended else { return Ok(None) };
@@ -239,8 +245,8 @@ impl Replicas {
         self.view.load().cluster.map.epoch()
     }
 
-    /// Returns whether this node has a share of the ring, and either has peers to copy from or has to confirm an
-    /// unsettled ring.
+    /// Returns whether a repair run has anything to do. That requires the hash ring to assign blobs to this node. There
+    /// must also be other nodes to copy from, or a change of the ring that is not complete yet.
     fn has_work(&self) -> bool {
         let cluster = &self.view.load().cluster;
         let shares = |is_self: bool| {
@@ -250,7 +256,8 @@ impl Replicas {
         shares(true) && (shares(false) || !cluster.map.is_settled())
     }
 
-    /// Returns whether the cluster waits for this node to confirm that it has what it owns at `epoch`.
+    /// Returns whether the cluster is waiting for this node to report that it has all its blobs for version `epoch` of
+    /// the hash ring.
     pub(crate) fn is_awaited(&self, epoch: u64) -> bool {
         let cluster = &self.view.load().cluster;
         let confirmed_epoch =

@@ -23,7 +23,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
 /// Maximum sleep before the clock is read again, in case it was changed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
-/// A scheduled scrub reads at least at the configured rate divided by this.
+/// The minimum read rate of a scheduled scrub is the configured maximum divided by this.
 const SLOWEST_DIVISOR: u64 = 16;
 
 pub struct Scrub {
@@ -144,7 +144,8 @@ impl Scrub {
         }
     }
 
-    /// Changes the state, unless a requested scrub has replaced `pass`.
+    /// Applies `change` to the scrub state. Does nothing if an operator has meanwhile requested a scrub that replaced
+    /// `pass`.
     fn update(&self, pass: &Pass, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         if state.running.is_some_and(|running| running.is_requested == pass.is_requested) {
@@ -197,8 +198,8 @@ impl Integrity for Scrub {
 
     fn start_scrub(&self) {
         let mut state = self.state();
-        // Replace a running scheduled scrub, because it read some blobs before the operator had a reason to request
-        // one.
+        // Replace a running scheduled scrub instead of waiting for it. It would miss recent damage to the blobs that it
+        // has already read.
         if !state.running.is_some_and(|running| running.is_requested) {
             let began_at = self.replicas.host.clock.now();
             state.running = Some(Pass { began_at, is_requested: true, ..Pass::default() });

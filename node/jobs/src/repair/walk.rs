@@ -1,6 +1,6 @@
-//! Walks the blob records page by page, to find the blobs that this node owns but lacks. A region must have its durable
-//! blobs, wherever they have to come from. Cached blobs are only copied within the region, and never fetched from
-//! another region just for repair.
+//! Walks the blob records page by page, to find the blobs that the hash ring assigns to this node but that it lacks. A
+//! blob that the region must keep permanently (a *durable* blob) is copied from any region. A cached blob is only
+//! copied within the region.
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;
@@ -15,17 +15,19 @@ use crate::{
     run_error::RunError,
 };
 
-/// Number of blob records examined at a time. This is also the maximum for one presence query or one command.
+/// Number of blob records examined at a time. It is also the most that one query to another node, or one Raft command,
+/// can hold.
 const PAGE_SIZE: usize = 256;
 
 /// The records of one page that concern this node.
 #[derive(Default)]
 struct Page {
     owned: Vec<MissingBlob>,
-    /// Blobs that this node owns and has, after they are moved out of `owned`.
+    /// The blobs that are assigned to this node and are on its disk. They are moved here from `owned` once the disk has
+    /// been checked.
     stored: Vec<(Digest, Option<ByteLen>)>,
-    /// Blobs whose record still lists the nodes that acknowledged the push, each with the nodes that must keep it. Only
-    /// includes blobs for which this node is the first of those.
+    /// Pushed blobs that are still located through the nodes that received the push, instead of through the hash ring.
+    /// Each comes with the nodes that must keep it. A blob is only listed on the first of those nodes.
     to_place: Vec<(Digest, Vec<NodeId>)>,
     next: Option<Digest>,
 }
@@ -43,8 +45,9 @@ impl Walk {
 }
 
 impl Replicas {
-    /// Returns the blobs of the next page that this node owns but lacks, with their holders, or `None` at the end. Also
-    /// marks blobs as placed once all of their owners have them.
+    /// Returns the blobs of the next page that are assigned to this node but missing here, with the nodes that have
+    /// them. Returns `None` at the end. It also records which pushed blobs have reached all the nodes that must keep
+    /// them.
     pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
         self.mark_placed(to_place).await?;
@@ -52,15 +55,16 @@ impl Replicas {
         Ok(Some(lacked))
     }
 
-    /// Fills in the holders of each blob. With `is_damaged`, all nodes are asked as a last resort even for cached
-    /// blobs.
+    /// Finds the nodes that have each blob. If the expected nodes lack a blob that must be kept permanently, all nodes
+    /// are asked. With `is_damaged`, that is done for cached blobs too.
     pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
         let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
         fill_in(shared, surveyed);
         let surveyed = self.transfer.survey(&digests_of(&required)).await;
         fill_in(required, surveyed);
-        // If no owner has a durable or damaged blob, ask all nodes: an edge copy can still save it.
+        // If none of the expected nodes has a permanent or damaged blob, ask all nodes. Any of them may have a copy by
+        // chance.
         let without_holders =
             lacked.iter_mut().filter(|missing| (missing.is_durable || is_damaged) && missing.holders.is_empty());
         let without_holders: Vec<&mut MissingBlob> = without_holders.collect();
@@ -71,13 +75,14 @@ impl Replicas {
         }
     }
 
-    /// Returns the durable blobs of the next page that this node owns but lacks, without their holders.
+    /// Returns the blobs of the next page that this node must keep permanently but lacks. It does not look up which
+    /// nodes have them.
     pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let page = self.next_page(walk).await?;
         Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
     }
 
-    /// Returns the blobs of the next page that this node owns and has, with their lengths.
+    /// Returns the blobs of the next page that are assigned to this node and are on its disk, with their lengths.
     pub(crate) async fn next_stored(
         &self,
         walk: &mut Walk,
@@ -94,8 +99,8 @@ impl Replicas {
                 || blobs.verify(&blob.digest).await?))
     }
 
-    /// Returns the description of a blob, without its holders, and whether this node owns it. Returns `None` if nothing
-    /// needs the blob.
+    /// Returns the details of a blob, and whether the hash ring assigns it to this node. The list of nodes that have it
+    /// is left empty. Returns `None` if nothing needs the blob.
     pub(crate) fn describe(
         &self,
         map: &ClusterMap,
@@ -152,8 +157,8 @@ impl Replicas {
         Ok(page)
     }
 
-    /// Marks blobs as placed once all nodes that must keep them have a copy. From then on the ring locates them,
-    /// instead of the list of nodes that acknowledged the push.
+    /// Marks pushed blobs as placed once all nodes that must keep them have a copy. From then on, readers find them
+    /// through the hash ring instead of through the list of nodes that received the push.
     async fn mark_placed(&self, to_place: Vec<(Digest, Vec<NodeId>)>) -> Result<(), RunError> {
         let (mut stored, mut keepers) = (Vec::new(), Vec::new());
         for (digest, of_blob) in to_place {

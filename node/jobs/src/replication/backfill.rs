@@ -1,5 +1,6 @@
-//! The leader's part of replication. It finds and queues the images of backfills. It also removes images that no rule
-//! wants any more from the queues of regions without nodes.
+//! The leader's part of replication. It finds and queues the images for *backfills*, which replicate images that
+//! existed before their rule. It also cleans the queues of regions that have no nodes to do so, by removing images that
+//! no rule wants any more.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,7 +23,7 @@ const PAGE_SIZE: usize = 100;
 /// The pause between two pages.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);
 
-/// A position in a backfill's scan, as in [`Backfill::position`].
+/// How far a scan for existing images has got: a repository, and optionally an image in it. See [`Backfill::position`].
 type Position = (Name, Option<Digest>);
 /// A list of images, as in [`BackfillPage::images`].
 type Images = Vec<(Name, Digest)>;
@@ -57,8 +58,8 @@ impl Replication {
         }
     }
 
-    /// Extends the backfills that are being prepared, and cleans the queues of regions without nodes. `swept` is the
-    /// revision of the rules for which those queues were last cleaned.
+    /// Queues more images for each unfinished backfill (a job that replicates existing images). Also removes unwanted
+    /// images from the queues of regions without nodes. `swept` is the revision of the rules at the last such removal.
     async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
@@ -76,7 +77,7 @@ impl Replication {
         Ok(())
     }
 
-    /// Queues the images of a backfill, continuing from its recorded position. Cancel safe.
+    /// Queues the existing images that `backfill` has to replicate, continuing from its recorded position. Cancel safe.
     async fn extend(&self, backfill: Backfill) -> Result<(), RunError> {
         let Backfill { number, region, mut position, .. } = backfill;
         let mut images = Vec::new();

@@ -1,5 +1,5 @@
-//! Copies an image's blobs into a region. Each blob's first owner there copies it from the nearest holder, and the next
-//! owner copies it from the first.
+//! Copies an image's blobs to the nodes that the region's hash ring assigns them to. For each blob, the first of those
+//! nodes copies it from the nearest node that has it. The next one copies it from the first.
 
 use std::sync::Arc;
 
@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 
 use super::Replication;
 
-/// Number of attempts, taking over a minute, after which missing blobs of a cached image count as a failure. Until
-/// then, a pull may still be fetching them.
+/// Number of attempts after which a cached image counts as failed if its blobs are on no node. These attempts take over
+/// a minute, during which a pull may still be fetching the blobs.
 const MISSING_BLOB_ATTEMPTS: u32 = 4;
 
 /// An image that this node has to replicate to its region.
@@ -28,7 +28,7 @@ pub(super) struct ReplicationTask {
     pub(super) blobs: Vec<(Digest, ByteLen)>,
 }
 
-/// Why a blob was not copied, ordered from least to most specific.
+/// Why a blob was not copied, ordered from least to most specific. For an image, the most specific failure is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CopyFailure {
     Unreachable,
@@ -143,8 +143,8 @@ impl Replication {
                 StoreOutcome::Failed => Err(CopyFailure::Failed),
                 StoreOutcome::Unreachable => Err(CopyFailure::Unreachable),
             };
-            // Continue with the next owner even after a failure. If that one succeeds, a retry can copy from within the
-            // region.
+            // Continue with the next destination node even after a failure. If that node gets the blob, a retry can
+            // copy it from within the region.
             result = worse(result, copied);
         }
         result

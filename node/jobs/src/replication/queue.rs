@@ -26,7 +26,7 @@ pub(super) struct QueueWorker {
     /// The images that are being replicated, or whose result is not recorded yet.
     pub(super) running: BTreeSet<WaitingImage>,
     pub(super) reports: Vec<ReplicationReport>,
-    /// The earliest time for the next report.
+    /// The earliest time at which the next batch of results may be recorded.
     pub(super) report_at: Instant,
     pub(super) schedule: ScanSchedule,
     page: VecDeque<WaitingImage>,
@@ -36,7 +36,7 @@ pub(super) struct QueueWorker {
 pub(super) enum QueueAction {
     /// There is nothing to do, or another node is responsible.
     Skip,
-    /// The image's next attempt is due after this time.
+    /// Wait this long before the next attempt to replicate the image.
     Wait(Duration),
     Report(ReplicationReport),
     Replicate(ReplicationTask),
@@ -117,7 +117,8 @@ impl Replication {
         }
         let is_index = stored.media_type.is_index();
         if is_index {
-            // While a backfill is being prepared, it is not yet known which children of the index it will queue.
+            // The index was queued by a backfill (a job that replicates existing images) that is still finding its
+            // images. Wait, because it may queue more of the index's children.
             if status_of_backfill(&view, &record)? == Some(BackfillStatus::Preparing) {
                 return Ok(QueueAction::Skip);
             }
@@ -160,7 +161,7 @@ impl Replication {
     }
 }
 
-/// Orders blobs for copying: the largest first, then the rest by ascending size. The largest one keeps the link busy
+/// Orders blobs for copying: the largest first, then the rest by ascending size. The largest one keeps the network busy
 /// while the small ones, which mostly cost round trips, are copied alongside it.
 fn copy_order(blobs: BTreeMap<Digest, ByteLen>) -> Vec<(Digest, ByteLen)> {
     let mut blobs: Vec<_> = blobs.into_iter().collect();
@@ -176,11 +177,12 @@ enum IndexStatus {
     /// These children exist in the repository, but are not queued for the region yet. At most [`MAX_REPLICATIONS`] are
     /// listed.
     UnqueuedChildren(Vec<Digest>),
-    /// All children are queued. Holds the outcome to report, if there is a new one.
+    /// All children are queued. Holds the index's outcome if it has changed and must be recorded.
     AllQueued(Option<ReplicationOutcome>),
 }
 
-/// Derives the status of an index from its children. It is complete when all children that exist in the repository are.
+/// Derives the replication status of an index from its children. The index is complete when all of its children are
+/// complete, ignoring those that are not in the repository.
 fn index_status(
     tables: Tables<'_>,
     region: &str,
@@ -196,8 +198,8 @@ fn index_status(
             (_, Some(ReplicationState::Waiting)) => ReplicationState::Waiting,
             (state, Some(ReplicationState::Complete)) => state,
             (state, None) => {
-                // Do not queue children for a backfill. It queues its images itself, and deliberately leaves out
-                // archived ones.
+                // Do not queue the children if a backfill (a job that replicates existing images) queued the index. The
+                // backfill queues them itself, and deliberately leaves out archived ones.
                 if stored.backfill.is_none() && tables.image(&image.repository, &child.digest)?.is_some() {
                     unqueued.push(child.digest);
                 }

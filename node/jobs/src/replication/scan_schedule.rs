@@ -14,15 +14,17 @@ use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, RESCAN_AFTER_FAILURE};
 
 /// After a full scan, the next one waits this many times as long as the scan took.
 const PAUSE_FACTOR: u32 = 20;
-/// Number of failed attempts after which a scan starts no more retries. This many results fit into one log entry.
+/// Number of failed attempts after which a scan starts no more retries. It is the number of results that fit into one
+/// log entry, so failures add few entries to the log.
 const MAX_FAILURES_PER_SCAN: usize = MAX_REPLICATIONS;
 
 pub(super) struct ScanSchedule {
-    /// The log index of the latest replication change when the last scan began.
+    /// The log index of the last change to the queues or rules, as of the start of the last scan. A different index
+    /// means that there is something new to scan.
     pub(super) seen: LogIndex,
     pub(super) is_finished: bool,
     began: Instant,
-    /// When the next scan, of at least the new entries, is due.
+    /// When the next scan is due. Unless a full scan is due too, it only reads the new entries.
     incremental_at: Instant,
     /// When the next full scan is due.
     full_scan_at: Instant,
@@ -37,10 +39,9 @@ pub(super) struct ScanSchedule {
     newest: Option<WaitingImage>,
     /// Number of failed attempts since the last full scan began.
     failures: usize,
-    /// Only images from this one on are retried in this scan, because the earlier ones were retried in the previous
-    /// scan.
+    /// The image at which this scan starts retrying failed images. Those before it had their turn in the previous scan.
     retry_from: Option<WaitingImage>,
-    /// The first image whose retry was due but skipped.
+    /// The first image that was due for a retry but was skipped because too many attempts had failed.
     first_skipped: Option<WaitingImage>,
 }
 
@@ -83,7 +84,8 @@ impl ScanSchedule {
         self.full_scan_at = self.full_scan_at.min(self.incremental_at);
     }
 
-    /// Begins a scan. It is a full scan if one is due and allowed; otherwise it starts at the newest known image.
+    /// Begins a scan. It covers the whole queue if a full scan is due and allowed. Otherwise it only covers the images
+    /// queued since the previous scan.
     pub(super) fn begin(&mut self, seen: LogIndex, now: Instant) {
         self.is_full_scan = now >= self.full_scan_at.max(self.full_scan_not_before);
         (self.seen, self.began, self.is_finished) = (seen, now, false);
@@ -94,7 +96,7 @@ impl ScanSchedule {
             (self.took, self.failures) = (Duration::ZERO, 0);
             self.retry_from = self.first_skipped.take();
         } else if let Some(newest) = &self.newest {
-            // Step back a millisecond: the state's time may not have advanced, so new images can have the same
+            // Start a millisecond before the newest known image, because images queued after it can have the same
             // timestamp.
             let wanted_at = Timestamp(newest.wanted_at.0.saturating_sub(1));
             self.after = Some(WaitingImage { wanted_at, ..newest.clone() });
@@ -128,7 +130,7 @@ impl ScanSchedule {
         self.took += time;
     }
 
-    /// Schedules a full scan for an image that is due after `time`.
+    /// Schedules a full scan at most `time` from now, because an image is due for a retry then.
     pub(super) fn rescan_in(&mut self, time: Duration, now: Instant) {
         self.full_scan_at = self.full_scan_at.min(now + time.min(MAX_SCAN_INTERVAL));
     }

@@ -83,7 +83,7 @@ pub async fn join(
     try_addresses(addresses, tls, request).await
 }
 
-/// Like [`join`], for a current or former member. The server is trusted if it has one of the keys in `pins`.
+/// Like [`join`], for a current or former member. The server is trusted if the hash of its public key is in `pins`.
 ///
 /// # Errors
 /// As [`join`].

@@ -67,8 +67,8 @@ impl JoinRateLimiter {
         if in_flight.0 >= limit {
             return None;
         }
-        // New requests do not extend the window, because a node that waits for approval asks every ten seconds for
-        // hours.
+        // Keep the original end of the window. A node that waits for approval asks every ten seconds for hours, and
+        // would reach the limit if each request extended the window.
         self.recent.put(key, (count + 1, until), until.saturating_duration_since(now));
         Some(in_flight.1)
     }

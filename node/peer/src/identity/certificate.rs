@@ -31,7 +31,8 @@ fn hex64(text: &str) -> Option<u64> {
     canonical.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
-/// Returns the SHA-256 of the certificate's SubjectPublicKeyInfo, which is the value that a node's record pins.
+/// Returns the SHA-256 of the certificate's SubjectPublicKeyInfo. The cluster records this hash (the *pin*) for each
+/// node, to recognize its key.
 ///
 /// # Errors
 /// [`IdentityError::NotNodeCertificate`] if the bytes are not a certificate.
@@ -45,7 +46,7 @@ pub(super) fn pin(certificate: &EndEntityCert<'_>) -> [u8; 32] {
     sha256(certificate.subject_public_key_info().as_ref())
 }
 
-/// Returns the pin of the key that signed a certificate request (DER).
+/// Returns the SHA-256 of the public key that signed a certificate request (DER).
 ///
 /// # Errors
 /// [`IdentityError::Request`] if the request is malformed or not signed by its own key.

@@ -23,7 +23,7 @@ impl NodeKey {
         KeyPair::generate().map(Self).map_err(IdentityError::Make)
     }
 
-    /// Loads the key from `folder`, or creates it there. Blocks. A crash never leaves a partial key file.
+    /// Loads the key from `folder`, or creates it there. A crash never leaves a partial key file. Does blocking I/O.
     ///
     /// # Errors
     /// [`IdentityError`]. In particular `Exposed` if other users may have been able to read the key.
@@ -50,7 +50,7 @@ impl NodeKey {
         Ok(key)
     }
 
-    /// Returns the hash of the public key, which the node's record pins.
+    /// Returns the SHA-256 of the public key. The cluster records this hash to recognize the node.
     pub fn pin(&self) -> [u8; 32] {
         certificate::sha256(&self.0.subject_public_key_info())
     }

@@ -50,7 +50,7 @@ impl NodeIdentity {
         Ok(Self { node: proof.node, cluster: proof.cluster, key, not_after: proof.not_after, certificate, authorities })
     }
 
-    /// Loads the certificates from `folder`. Returns `None` if the node has not joined a cluster. Blocks.
+    /// Loads the certificates from `folder`. Returns `None` if the node has not joined a cluster. Does blocking I/O.
     ///
     /// # Errors
     /// [`IdentityError`].
@@ -106,8 +106,8 @@ impl NodeIdentity {
         self.authorities.iter().map(|authority| &**authority)
     }
 
-    /// Returns the fingerprint of the authority that this node presents to joining nodes. A join token created here
-    /// must contain it.
+    /// Returns the fingerprint of the authority that issued this node's certificate. A join token created on this node
+    /// must contain it, so that the joining node trusts this node.
     pub fn fingerprint(&self) -> [u8; 32] {
         fingerprint(&self.authorities[0])
     }

@@ -1,5 +1,5 @@
-//! The certificate authority for the TLS certificates that nodes present to clients. It is separate from the authority
-//! that nodes use between each other, and neither side accepts the other's certificates.
+//! The certificate authority for the TLS certificates that nodes present to registry clients. Connections between nodes
+//! use a separate authority, so a certificate for one purpose is never accepted for the other.
 
 use std::time::Duration;
 

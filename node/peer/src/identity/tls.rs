@@ -1,6 +1,8 @@
-//! The configurations for mutual TLS 1.3. During the handshake, the dialling side only checks the server's authority
-//! and cluster. All other checks, and all of the server's checks, follow right after the handshake. The node records
-//! are available there, and the reason for a refusal can be sent to the other side.
+//! The configurations for mutual TLS 1.3.
+//!
+//! The handshake itself checks little: only the dialling side verifies the server's authority and cluster. All other
+//! checks follow right after the handshake, when the node records are available and the reason for a refusal can be
+//! sent to the other side.
 //!
 //! Invariant: sessions are never resumed, so every connection presents and proves its certificate again.
 
@@ -29,8 +31,8 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-/// Returns the server configuration for both ALPNs. The client only proves that it owns a key. The key is compared with
-/// the node records after the handshake.
+/// Returns the server configuration for both members and joining nodes. In the handshake, the client only proves that
+/// it owns a key. That key is compared with the node records afterwards.
 pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, IdentityError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
@@ -64,8 +66,8 @@ pub(crate) fn join_client_config(
     client(ServerTrust::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
 }
 
-/// Returns the client configuration for a returning node. It trusts only the pinned keys, because an authority may have
-/// been stolen or replaced while it was away.
+/// Returns the client configuration for a node that returns after an absence. It trusts only servers whose public key
+/// hash is in `pins`, because a certificate authority may have been stolen or replaced meanwhile.
 pub(crate) fn renew_client_config(
     identity: &NodeIdentity,
     pins: &[[u8; 32]],

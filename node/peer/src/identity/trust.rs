@@ -17,8 +17,8 @@ pub(crate) struct VerifiedCertificate {
     pub(crate) not_after: Timestamp,
 }
 
-/// The contents of a certificate whose issuer was not checked. The handshake proves the key. The names only count if a
-/// node's record pins that key.
+/// The contents of a certificate whose issuer was not checked. The handshake shows that the peer owns the key. The
+/// names can only be trusted if the cluster has recorded this key for the named node.
 pub(crate) struct UnverifiedCertificate {
     pub(crate) names: Option<(ClusterId, NodeId)>,
     pub(crate) spki: [u8; 32],
@@ -43,8 +43,8 @@ impl VerifiedCertificate {
             let usage = KeyUsage::client_auth();
             parsed.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], at, usage, None, None).map(|_| ())
         };
-        // Read the expiry date by verifying at the maximum time, because the resulting error contains it. Then verify
-        // again at that date.
+        // To learn the expiry date, verify at the latest possible time: the resulting "expired" error contains the
+        // date. Then do the real verification as of that date.
         let not_after = match verify(Timestamp(u64::MAX)) {
             Err(Error::CertExpired { not_after, .. }) => Timestamp(not_after.as_secs().saturating_mul(1000)),
             _ => return None,

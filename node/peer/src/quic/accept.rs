@@ -17,7 +17,8 @@ use crate::{
     identity::{JOIN_ALPN, VerifiedCertificate},
 };
 
-/// The timeout for the handshake, and again for admission and greeting. Admission may wait 2 s for a read barrier.
+/// The timeout for the TLS handshake, and again for the membership check and greeting that follow it. The membership
+/// check may spend 2 s catching up with the log.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(6);
 const ENROLMENT_WINDOW: u32 = 128 << 10;
 
@@ -66,7 +67,7 @@ async fn handle_connection(shared: &Arc<QuicShared>, incoming: Incoming, half_op
     };
     if is_enrolment(&connection) {
         drop(half_open);
-        // The window is large enough for the longest request in one flight.
+        // Raise the receive window so that the client can send the largest request without waiting.
         connection.set_receive_window(VarInt::from_u32(ENROLMENT_WINDOW));
         let answered = match shared.identify_for_enrolment(&connection) {
             Ok(proven) => enrol::answer(&shared.join_limiter, shared.enrol.get(), &connection, proven).await,

@@ -1,4 +1,5 @@
-//! Admission after the handshake: the key that the peer has proven must be the pinned key of a member.
+//! Decides after the TLS handshake whether to admit a peer. Its key must be the one that the cluster has recorded for a
+//! current member.
 
 use std::{any::Any, time::Duration};
 
@@ -27,7 +28,8 @@ pub(crate) fn peer_certificate(connection: &Connection) -> Option<CertificateDer
 }
 
 impl QuicShared {
-    /// Checks the certificate against the authorities and the local directory, without catching up first.
+    /// Checks the certificate against the trusted authorities and this node's current list of members, which may be out
+    /// of date.
     pub(super) fn check_certificate(
         &self,
         certificate: &CertificateDer<'_>,
@@ -50,14 +52,14 @@ impl QuicShared {
     /// connection stays open.
     pub(super) fn recheck_admission(&self, connection: &Connection, proof: &VerifiedCertificate) -> bool {
         if self.credentials().trust.is_expired(proof) {
-            // The peer may already have a new certificate. If it does not, its next handshake is refused with the
-            // reason.
+            // Ask the peer to reconnect, because it may already have a new certificate. If it does not, its next
+            // handshake is refused with the reason.
             connection.close(CLOSE_REDIAL, b"the certificate it was made with ran out");
             return false;
         }
         match self.check_record(proof.node, proof.spki) {
-            // Installing a snapshot can briefly set this node's state back. An admitted peer stays connected until it
-            // is recorded as gone.
+            // Keep a peer that has become unknown, because installing a snapshot can briefly set this node's state
+            // back. Only a peer that is recorded as gone or with another key is disconnected.
             Ok(()) | Err(PeerRefusal::Unknown) => true,
             Err(refusal) => {
                 self.refuse_connection(connection, refusal);
@@ -66,8 +68,9 @@ impl QuicShared {
         }
     }
 
-    /// Identifies the client of an enrolment request. A member is recognized by its pinned key alone, because its
-    /// certificate may have expired, or its authority been retired, while it was away.
+    /// Identifies a client that wants to join or to renew its certificate. A member is recognized by its recorded key
+    /// alone. Its certificate is not verified, because it may have expired or its authority may have been retired while
+    /// the member was away.
     pub(super) fn identify_for_enrolment(&self, connection: &Connection) -> Result<ProvenIdentity, PeerRefusal> {
         let certificate = peer_certificate(connection).ok_or(PeerRefusal::NoCertificate)?;
         let UnverifiedCertificate { names, spki } =

@@ -22,7 +22,8 @@ pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of packets that are merged into one chunk. The reader then handles one chunk per 90 KiB (400 KiB with
-/// jumbo frames) instead of one per packet. Merging also keeps a small slice from pinning a 64 KiB receive buffer.
+/// jumbo frames) instead of one per packet. Merging also copies the data, so that a small packet does not keep a whole
+/// 64 KiB receive buffer allocated.
 const MAX_PACKETS_PER_CHUNK: usize = 64;
 
 #[derive(Debug, thiserror::Error)]

@@ -53,9 +53,11 @@ pub enum CheckError {
     Refused { address: SocketAddr, refusal: PeerRefusal },
 }
 
-/// Tests the connection to the node at `name`. Without a directory, as in a tool that only has a node's credentials,
-/// the certificate is verified but not compared with the node's record. Takes about 2 s if the attempted MTU is not
-/// reached. Cancel safe.
+/// Tests the connection to the node at `name`. Takes about 2 s if the path does not support the attempted MTU. Cancel
+/// safe.
+///
+/// The other node's certificate is always verified. Its key is compared with the node's record only if the list of
+/// members is available, which it is not in a command-line tool.
 pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<ConnectivityReport, CheckError> {
     let unresolved = || CheckError::Resolve(name.to_owned());
     let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;

@@ -25,8 +25,8 @@ pub struct PeerConfig {
     /// if all of `listen` is loopback. With jumbo frames, 6500 more than doubles the throughput per core. Above 6553
     /// the kernel cannot use segmentation offload, and throughput drops.
     pub mtu: Option<u16>,
-    /// The fraction of packets, from 0 to 0.1, that a long-distance path may lose before this node slows down, provided
-    /// that the path shows no queueing.
+    /// The packet loss, as a fraction from 0 to 0.1, that this node tolerates on a long-distance path without slowing
+    /// down. It still slows down if rising round-trip times indicate congestion.
     pub loss_tolerance: f64,
 }
 
@@ -50,7 +50,8 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The initial congestion window in bytes, which is paced over one round trip. With the usual ten packets, a link to
 /// another region would take two more round trips to fill.
 const INITIAL_WINDOW: u64 = 64 << 10;
-/// The stream limit and receive window of a connection until its greeting is complete.
+/// The stream limit and receive window of an incoming connection until the peer has been admitted and has sent its
+/// first message, the greeting.
 pub(super) const PRE_GREETING_STREAMS: u32 = 1;
 pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 

@@ -17,11 +17,11 @@ use quinn_proto::RttEstimator;
 /// The minimum round-trip time for tolerating losses. On shorter paths CUBIC recovers quickly anyway, and queueing
 /// delay cannot be told apart from a busy CPU.
 const MIN_RTT: Duration = Duration::from_millis(10);
-/// A round trip that exceeds the minimum by this factor indicates a queue. CUBIC then keeps 0.7 of its window, which
-/// still nearly fills the link.
+/// A round trip that exceeds the path's minimum by this factor indicates a queue, and thus congestion. A loss then
+/// makes CUBIC cut its window to 70 %, which still nearly fills the link.
 const QUEUEING_RTT_FACTOR: f64 = 1.25;
-/// The loss rate is averaged over about this many recent packets. At 2 % loss that is 10 ± 2 packets, which is clearly
-/// distinguishable from 5 %.
+/// The loss rate is averaged over about this many recent packets. That is enough to tell 2 % loss (10 ± 2 lost packets)
+/// from 5 % (about 26).
 const HORIZON_PACKETS: f64 = 512.0;
 
 pub(super) struct LossTolerantConfig {
@@ -37,8 +37,8 @@ struct LossTolerantCubic {
     mtu: u16,
     /// The moving average of the fraction of bytes lost.
     loss_rate: f64,
-    /// The time until which the path counts as having no queue. This keeps a single late acknowledgement from counting
-    /// as one.
+    /// The path counts as free of queueing until this time. Each fast round trip extends it, so that a single late
+    /// acknowledgement is not mistaken for a queue.
     clear_until: Option<Instant>,
 }
 

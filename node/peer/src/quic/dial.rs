@@ -1,4 +1,5 @@
-//! Dials a node by its id, and returns a connection that both sides have admitted and greeted.
+//! Dials a node by its id. A connection is returned once both sides have checked each other's membership and exchanged
+//! their opening messages (greetings).
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -21,7 +22,7 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of addresses that are tried for one node.
 const MAX_ADDRESSES: usize = 8;
-/// An open connection, with the peer's boot id and verified certificate.
+/// An open connection, with the peer's verified certificate and its boot id, which changes when the peer restarts.
 pub(super) type DialedConnection = (Connection, BootId, VerifiedCertificate);
 
 /// A placeholder TLS server name. Nodes are identified by the URI in their certificate instead.
@@ -133,8 +134,8 @@ impl QuicShared {
         }
     }
 
-    /// Returns the refusal with which an authenticated member closed the connection, if any. The refusal is also logged
-    /// and passed to the `Greeting`.
+    /// If the member `by` closed the connection to refuse this node, returns the reason. The refusal is also logged and
+    /// reported to `Greeting::refused`.
     pub(super) fn handle_close_reason(
         &self,
         by: NodeId,

@@ -21,7 +21,8 @@ use crate::{Class, PeerError, Request, Response, metrics::Direction};
 
 type Upload = BoxFuture<'static, Result<(), BodyError>>;
 
-/// Sends a request and waits for the response's head. Dropping the future, or the response's body, resets the stream.
+/// Sends a request and waits for the response, except for its body, which is returned as a stream. Dropping the future
+/// or that body resets the QUIC stream.
 pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Request) -> Result<Response, PeerError> {
     let class = request.class;
     let failed = |error: &dyn std::error::Error| PeerError::unreachable(to, causes(error));
@@ -46,8 +47,8 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
     Ok(response.map(|head| (head, with_upload(receive(recv, received), upload))))
 }
 
-/// Opens a stream and writes the request's head. If the connection turns out to have just closed, dials once more. That
-/// is safe because the request never arrived completely.
+/// Opens a stream and writes the request up to its body. If the connection turns out to have just closed, dials once
+/// more. That is safe because the request never arrived completely.
 async fn start_request(
     shared: &Arc<QuicShared>,
     to: NodeId,
@@ -88,8 +89,8 @@ fn poll_upload(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result
     }
 }
 
-/// Wraps a response body that started before the request body was fully sent, so that reading the response also drives
-/// the upload.
+/// Wraps the response body so that reading it also continues sending the request body. This is needed if the response
+/// starts before the request is fully sent.
 fn with_upload(mut answer: ByteStream, mut upload: Option<Upload>) -> ByteStream {
     if upload.is_none() {
         return answer;

@@ -1,5 +1,6 @@
-//! The framing at the start of a stream. A stream begins with an encoded record, prefixed by its length (u16,
-//! big-endian). For a request or response the head follows, and the rest of the stream is the body.
+//! The framing at the start of a stream. A stream begins with an encoded header, prefixed by its length (u16,
+//! big-endian). For a request or response, the typed message (the *head*) comes next, and the rest of the stream is the
+//! body.
 //!
 //! Invariant: every length is checked against its limit before allocating, and buffers only grow as bytes arrive.
 
@@ -66,7 +67,7 @@ pub(super) enum FrameError {
 }
 
 impl FrameError {
-    /// Returns the refusal that this error counts as, or `None` if the other side merely disconnected.
+    /// Returns the reason for refusing a peer that caused this error, or `None` if the peer merely disconnected.
     pub(super) fn refusal(&self) -> Option<PeerRefusal> {
         match self {
             Self::TooLong { .. } => Some(PeerRefusal::Oversized),

@@ -1,5 +1,5 @@
-//! The greeting on the first stream of a connection. Each side sends its identity, epoch and log position, and checks
-//! the other side's greeting.
+//! The greeting: the first message that each side sends on a new connection. It contains the sender's identity, cluster
+//! epoch and log position, which the other side checks.
 
 use flotilla_runtime::BoxFuture;
 use quinn::{Connection, ConnectionError, ReadError, RecvStream, SendStream};
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{Class, Peer, PeerRefusal, identity::VerifiedCertificate};
 
-/// The reason why a greeting failed.
+/// The reason why the exchange of opening messages (greetings) on a new connection failed.
 pub(super) enum GreetingError {
     /// This side refused the peer, and must close the connection with this reason.
     Refused(PeerRefusal),
@@ -61,7 +61,8 @@ impl QuicShared {
         context.greeting.check(Peer { node: proof.node }, &hello.payload).map_err(GreetingError::Refused)
     }
 
-    /// Greets as the dialling side, which sends first.
+    /// Exchanges the opening messages of a connection as the dialling side, which sends first. Returns the peer's
+    /// message.
     pub(super) async fn greet(
         &self,
         connection: &Connection,
@@ -84,7 +85,8 @@ impl QuicShared {
         Ok(theirs)
     }
 
-    /// Greets as the accepting side. It checks the peer's greeting first, so that a refused peer is sent nothing.
+    /// Exchanges the opening messages of a connection as the accepting side. It checks the peer's message before
+    /// replying, so that a refused peer is sent nothing.
     pub(super) async fn accept_greeting(
         &self,
         connection: &Connection,

@@ -19,8 +19,8 @@ const MAX_UNVALIDATED: usize = 64;
 const MAX_HALF_OPEN: usize = 256;
 /// Number of half-open slots that are reserved for addresses from which a member has connected.
 const RESERVED_FOR_MEMBERS: usize = 64;
-/// Maximum number of half-open handshakes per address. This exceeds `MAX_UNVALIDATED`, because an attacker can open
-/// that many with a forged address.
+/// Maximum number of half-open handshakes per address. An attacker can open `MAX_UNVALIDATED` of them with a forged
+/// address, so this limit is higher to leave room for the real owner of the address.
 const MAX_PER_ADDRESS: usize = 96;
 /// Maximum number of incoming handshakes that quinn queues before they are accepted.
 pub(super) const MAX_QUEUED: usize = 1024;
@@ -39,7 +39,8 @@ const MAX_MEMBER_ADDRESSES: usize = 1024;
 
 pub(super) struct HandshakeLimiter {
     half_open: Arc<Mutex<HalfOpenCounts>>,
-    /// The token bucket of each address. Validated senders have a separate bucket, so forged packets cannot drain it.
+    /// The token bucket of each address. The `bool` says whether the sender has proven its address. Such senders have a
+    /// separate bucket, so that forged packets cannot drain it.
     rates: TtlCache<(IpAddr, bool), Bucket>,
     members: TtlCache<IpAddr, ()>,
 }

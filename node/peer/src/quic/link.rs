@@ -18,7 +18,7 @@ use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metric
 /// The delay before dialling again, which doubles with each consecutive failure. Requests fail immediately during the
 /// delay.
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
-/// The delay before dialling again after a persistent refusal, which the peer would only repeat.
+/// The delay before dialling again after a refusal that will not pass by itself, such as for a removed node.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
 
 pub(super) struct Link {
@@ -125,8 +125,8 @@ impl Link {
         self.state.send_replace(LinkState::Down { until: Instant::now() + pause, failures, reason: reason.into() });
     }
 
-    /// Handles a connection from the peer with boot id `boot`. Closes this link if it leads to an earlier run of the
-    /// peer, and ends any backoff.
+    /// Handles an incoming connection from the peer, which shows that it is up, so any backoff ends. If `boot` shows
+    /// that the peer has restarted, the outgoing connection to its previous process is closed.
     pub(super) fn peer_started(&self, boot: BootId) {
         let mut dead = None;
         self.state.send_if_modified(|state| match state {

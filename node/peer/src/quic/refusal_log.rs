@@ -7,7 +7,8 @@ use flotilla_runtime::TtlCache;
 
 use crate::PeerRefusal;
 
-/// Maximum number of remembered log entries. More addresses than this cause more log lines, not more memory use.
+/// Maximum number of recently logged refusals that are remembered to suppress repeats. Beyond this, some repeats are
+/// logged again.
 const MAX_ENTRIES: usize = 1024;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 

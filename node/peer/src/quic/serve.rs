@@ -19,10 +19,10 @@ use crate::{Class, Fault, FaultKind, Peer, Request, identity::VerifiedCertificat
 pub(super) const CLOSE_REPLACED: VarInt = VarInt::from_u32(5);
 /// The close code that asks a healthy peer to dial again.
 pub(super) const CLOSE_REDIAL: VarInt = VarInt::from_u32(6);
-/// How long to wait for the head of a request.
+/// How long to wait for a request to arrive, not counting its body.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A peer that was admitted and greeted.
+/// A peer whose membership and opening message (greeting) have been checked, so its requests may be served.
 #[derive(Clone, Copy)]
 pub(super) struct AdmittedPeer {
     pub(super) node: NodeId,
@@ -95,8 +95,8 @@ async fn serve_stream(
             Ok(Err(error)) => return refuse(shared, sending, &error, peer).await,
             Err(_) => return Err(BodyError::IdleTimeout),
         };
-        // Check on every request, not only in the periodic check. A node that was just removed might ask for the key
-        // that was rotated to lock it out.
+        // Check the peer's membership on every request, not only once a second. Otherwise a node that was just removed
+        // could fetch the new key that was created to lock it out.
         if !shared.recheck_admission(&from.connection, &from.proof) {
             return Ok(());
         }

@@ -43,7 +43,8 @@ pub(super) struct QuicShared {
     pub(super) refusal_log: RefusalLog,
     pub(super) disconnects: DisconnectNotifier,
     pub(super) closing: CancellationToken,
-    /// When the directory was last asked to catch up.
+    /// When this node last tried to catch up with the log because an unknown node connected. Used to limit how often
+    /// that happens.
     pub(super) last_refresh: Mutex<Option<Instant>>,
     credentials: Mutex<Arc<TlsCredentials>>,
     links: Mutex<BTreeMap<(NodeId, Class), Arc<Link>>>,

@@ -1,8 +1,8 @@
 //! A task that runs once a second. It checks every open connection, even an idle one, against the current node records
 //! and the certificate's expiry, and updates the path metrics.
 //!
-//! Retiring an authority closes no connection, because the peer has proven its pinned key. A peer is only expelled
-//! through its node record.
+//! A connection stays open when the authority that issued the peer's certificate is retired, because the peer's key is
+//! still the recorded one. To expel a peer, its node record must change.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -33,7 +33,7 @@ pub struct BackupArguments {
     /// Folder for the backups of one cluster
     #[arg(long, value_name = "DIR", required = true)]
     pub(super) to: Option<PathBuf>,
-    /// Which blobs: those that were pushed, all that the cluster holds, or none
+    /// Which blobs to back up: those that were pushed, all that the cluster holds, or none
     #[arg(long, value_enum, default_value = "pushed")]
     pub(super) blobs: BlobChoice,
     /// File with the passphrase that encrypts the cluster's keys
@@ -42,7 +42,7 @@ pub struct BackupArguments {
     /// Keep this many backups, including this one; delete older ones, with the blobs that only they need
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
-    /// Data folder of a node on this machine: use its socket, as root and without keys
+    /// Data folder of a node on this machine; connects through its admin socket, which needs no access keys
     #[arg(long, value_name = "DIR")]
     pub(super) data: Option<PathBuf>,
 }
@@ -51,7 +51,7 @@ pub struct BackupArguments {
 pub(crate) enum BackupCommand {
     /// Check every byte of a folder of backups against its checksum, and say what a restore would lack
     Verify {
-        /// The folder
+        /// Folder of the backups
         dir: PathBuf,
     },
 }
@@ -67,7 +67,7 @@ pub struct RestoreArguments {
     /// Folder of the backups
     #[arg(long, value_name = "DIR")]
     pub(super) from: PathBuf,
-    /// Restore the backup of this log entry, as listed in backup.json; default: the newest
+    /// Restore the backup taken at this Raft log index, as listed in backup.json; default: the newest backup
     #[arg(long, value_name = "ENTRY")]
     pub(super) at: Option<u64>,
     /// File with the passphrase that the backup was made with; without it, root gets new keys
@@ -121,7 +121,8 @@ pub(super) fn new_passphrase(file: Option<&Path>) -> Result<Option<Secret>, Back
 pub(super) fn passphrase(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
     let Some(path) = file else { return Ok(None) };
     let passphrase = Passphrase::of(read(path)?.expose());
-    // Earlier versions counted a byte order mark as a character.
+    // Accept the passphrase if any of its possible decodings has a valid length. An existing backup may have been made
+    // by a release that counted a byte order mark as part of the passphrase.
     if !passphrase.forms().any(has_valid_length) {
         return Err(BackupError::InvalidPassphrase(path.to_owned()));
     }

@@ -42,9 +42,9 @@ pub(super) struct BlobCounts {
     pub(super) held_in_bytes: u64,
     /// Number of cached blobs that are not in the backup, but can be fetched from an upstream again.
     pub(super) upstream: u64,
-    /// Number of durable blobs, such as pushed ones, that are not in the backup.
+    /// Number of blobs that are not in the backup although they must be kept permanently, such as pushed ones.
     pub(super) missing: u64,
-    /// The digests of the first missing blobs, each with a repository that links it.
+    /// The digests of the first missing blobs, each with the name of one repository that contains the blob.
     pub(super) missing_blobs: BTreeMap<String, String>,
 }
 

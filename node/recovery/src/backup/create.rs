@@ -1,5 +1,5 @@
-//! `flotilla backup`: downloads a snapshot of the state, then the blobs that it refers to and the folder lacks, and
-//! finally lists the backup in `backup.json`.
+//! `flotilla backup`: downloads a snapshot of the state, and then the blobs of that state that are not in the backup
+//! folder yet. Finally it lists the backup in `backup.json`.
 //!
 //! An interrupted backup leaves complete blobs, which the next backup reuses. Only one downloaded part is in memory at
 //! a time.
@@ -50,7 +50,8 @@ pub(super) struct BackupReport {
     blobs_in_bytes: u64,
     /// Number of blobs that were already in the folder.
     blobs_held: u64,
-    /// Number of blobs whose images were deleted during the backup.
+    /// Number of blobs that were not copied because their images were deleted while the backup ran. They do not make
+    /// the backup fail.
     blobs_gone: u64,
     /// Number of required blobs of which no reachable node has an intact copy.
     blobs_missing: u64,
@@ -137,7 +138,7 @@ async fn state(
     }
     let entry = BackupEntry {
         log_index: new.log_index,
-        // The cast saturates at zero, and no state predates 1970.
+        // The cast would turn a negative time into zero, but no state is older than 1970.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
         blobs,
@@ -150,7 +151,7 @@ async fn state(
     Ok(entry)
 }
 
-/// Downloads the selected blobs that the state refers to and the folder lacks.
+/// Downloads the blobs that the backup should include and that are not in the backup folder yet.
 async fn blobs(
     node: &Client,
     writer: &BackupWriter,
@@ -256,7 +257,7 @@ async fn fetch(
             return Err(BackupError::Truncated);
         }
     }
-    // A node of an earlier release may send damaged bytes.
+    // Verify the digest here too, because a node that runs an earlier release may send damaged bytes.
     if !sum.matches(digest) {
         return Ok(FetchOutcome::Unreadable);
     }

@@ -40,8 +40,8 @@ pub(super) struct DrillReport {
     images: ImageCounts,
 }
 
-/// The drill's temporary folder and node. The caller must call [`Scratch::stop_node`] however the drill ends. Dropping
-/// this value deletes the folder, so it must outlive every task that could write there.
+/// The drill's temporary folder and node. The caller must call [`Scratch::stop_node`], whether the drill succeeds or
+/// not. Dropping this value deletes the folder, so it must outlive every task that could write there.
 #[derive(Default)]
 pub(super) struct Scratch {
     folder: Option<PathBuf>,

@@ -163,8 +163,8 @@ fn name_of(algorithm: Algorithm) -> &'static str {
     }
 }
 
-/// Returns whether `folder` is a backup, judged by its name and all of its files. The operator may keep other folders
-/// beside the backups.
+/// Returns whether `folder` holds a backup: its name is a log index, and it contains only files that a backup writes.
+/// The check is strict because the operator may keep other folders beside the backups, and those must not be deleted.
 fn is_backup_folder(folder: &Path) -> bool {
     let is_entry = |name: &str| name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_digit());
     let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
@@ -205,8 +205,8 @@ impl BackupWriter {
         Ok(Self { folder, disk: host.disk.clone(), _lock: lock })
     }
 
-    /// Creates the temporary file, replacing any leftover one, so only one can be in use at a time. Only its owner can
-    /// read it, because backups contain private images.
+    /// Creates the temporary file `unfinished`, replacing any leftover one. The name is fixed, so only one `NewFile`
+    /// can be in use at a time. Only the file's owner can read it, because backups contain private images.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -299,7 +299,7 @@ impl NewFile {
         Ok(())
     }
 
-    /// Syncs the file and renames it to `path`. It is durable on return.
+    /// Syncs the file and renames it to `path`. Once this returns, the file survives a crash.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -29,7 +29,7 @@ pub(super) struct ImageCounts {
     pub(super) of_upstream: u64,
     /// Number of images that cannot be pulled because they are archived, blocked, or denied by a policy.
     pub(super) withheld: u64,
-    /// Number of images that were pushed and lack blobs, or whose pull failed.
+    /// Number of images that cannot be served: pushed images that lack blobs, and images whose pull failed.
     pub(super) incomplete: u64,
     /// The first incomplete images, each with the reason.
     pub(super) incomplete_images: BTreeMap<String, String>,
@@ -112,8 +112,9 @@ impl ImageChecker<'_> {
         Ok(())
     }
 
-    /// Checks that each of the image's blobs is in the store and linked to the repository, so that it can be served
-    /// without an upstream. The store verified the digests when the blobs were copied.
+    /// Checks that the image can be served without an upstream. Each of its blobs must be in the store, and must have
+    /// the link record that lets the repository serve it. The digests are not checked again, because the store verified
+    /// them when the blobs were restored.
     async fn check_blobs(&self, repository: &Name, image: &ImageRecord) -> Result<ImageStatus, BackupError> {
         if self.tables.archive(repository, &image.digest)?.is_some_and(|record| record.archived) {
             return Ok(ImageStatus::Withheld);
@@ -145,8 +146,8 @@ impl ImageChecker<'_> {
             // This error concerns the node, not this image, so abort the drill.
             Err(error) => return Err(error.into()),
         };
-        // The drill node applies lifecycle policies, so an image that expired since the backup may just have been
-        // deleted.
+        // The pull may have failed because the image no longer exists. The drill's node applies lifecycle policies, so
+        // it deletes images that have expired since the backup.
         let still_exists = self.tables.image(repository, &image.digest)?.is_some();
         Ok(if still_exists { ImageStatus::Incomplete(why) } else { ImageStatus::Deleted })
     }

@@ -40,8 +40,8 @@ pub(super) fn keep(writer: &mut BackupWriter, keep: u32) -> Result<u64, BackupEr
     Ok(removed)
 }
 
-/// Returns the first eight bytes of the hash, so that a million needed blobs fit into 8 MiB. A collision only keeps an
-/// unneeded blob.
+/// Returns the first eight bytes of the hash. Storing only these lets the list of a million needed blobs fit into 8
+/// MiB. If two prefixes collide, the only effect is that an unneeded blob is not deleted.
 fn hash_prefix(digest: &Digest) -> u64 {
     digest.hash().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }

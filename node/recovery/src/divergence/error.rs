@@ -7,7 +7,7 @@ use flotilla_oci::Digest;
 
 use crate::divergence_point::DivergencePointError;
 
-/// An error from listing void changes or replaying an image.
+/// An error from `flotilla dr divergence`, which lists lost changes and pushes lost images again.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum DivergenceError {
     #[error(transparent)]

@@ -15,7 +15,8 @@ pub(super) struct LoggedManifest {
     pub(super) content: Manifest,
 }
 
-/// Collects the parts of manifests that span several log entries, until the push operation that completes them.
+/// The parts of manifests that are split over several log entries. They are collected until the push operation for
+/// their manifest appears.
 #[derive(Debug, Default)]
 pub(super) struct ManifestParts(BTreeMap<Digest, BTreeMap<u16, Bytes>>);
 
@@ -39,7 +40,7 @@ impl ManifestParts {
             _ => return None,
         };
         let bytes = push.bytes.clone().or_else(|| self.assemble(&push.digest, push.len))?;
-        // An unparsable manifest was also refused when it was pushed.
+        // Skip a manifest that cannot be parsed, because its push was refused too.
         let content = Manifest::parse(Some(&push.media_type.0), &bytes).ok()?;
         Some(LoggedManifest { digest: push.digest, bytes, content })
     }
@@ -57,9 +58,9 @@ impl Manifests {
         }
     }
 
-    /// Returns the image's manifest and all manifests that it refers to, children before parents, so the image's own is
-    /// last. Children that are not in the log are skipped, because they may have existed before. The result is empty if
-    /// the image's own manifest is not in the log.
+    /// Returns the image's manifest and all manifests that it refers to. Children come before their parents, so the
+    /// image's own manifest is last. Children that are not in the log are skipped, because the cluster may have them
+    /// from an earlier push. The result is empty if the image's own manifest is not in the log.
     pub(super) fn in_push_order(&self, image: &Digest) -> Vec<&LoggedManifest> {
         let (mut open, mut done, mut ordered) = (vec![(*image, false)], BTreeSet::new(), Vec::new());
         while let Some((digest, is_ready)) = open.pop() {

@@ -1,5 +1,5 @@
-//! Replays a void push into the current cluster. It is an ordinary push as root, except that the layers are adopted
-//! from the nodes' disks instead of being uploaded.
+//! Pushes an image again whose original push was lost in a disaster recovery. This is an ordinary push as root, except
+//! that the layers are taken from the nodes' disks instead of being uploaded.
 //!
 //! Invariant: a tag that points to another image is not moved without `--force`. The tag is looked up just before the
 //! push.
@@ -40,7 +40,8 @@ impl ReplayReport {
     }
 }
 
-/// Replays `image`. Checks that all of its layers are available before pushing anything.
+/// Pushes `image` from an old Raft log into the current cluster. Checks that all of its layers are available before
+/// pushing anything.
 pub(super) async fn replay(
     found: &Divergence,
     image: &str,
@@ -118,7 +119,8 @@ pub(super) async fn missing_layers(node: &Client, layers: &BTreeSet<Digest>) -> 
     Ok(missing)
 }
 
-/// Links the layers to `repository`, one at a time, because each may first have to be copied to a second node.
+/// Adds layers that are already on the nodes' disks to `repository`. This is done one layer at a time, because each may
+/// first have to be copied to a second node.
 async fn adopt(
     node: &Client,
     repository: &Name,
@@ -145,8 +147,8 @@ async fn put_manifest(
 ) -> Result<bool, DivergenceError> {
     let input = PutImageInput {
         repository_name: repository.to_string(),
-        // A manifest is JSON, so the conversion is lossless. Invalid UTF-8 would change the digest, and the push would
-        // be refused.
+        // A manifest is JSON and therefore valid UTF-8, so `from_utf8_lossy` changes nothing. Even if it did, the node
+        // would notice the wrong digest and refuse the push.
         image_manifest: String::from_utf8_lossy(&manifest.bytes).into_owned(),
         image_manifest_media_type: Some(manifest.content.media_type.0.clone()),
         image_tag: tag.map(Tag::to_string),

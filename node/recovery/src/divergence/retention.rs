@@ -1,5 +1,6 @@
-//! Retains the layers of void pushes on this node's disk for a limited time. The cluster has no record of them, so they
-//! would otherwise be garbage-collected or evicted before an operator could replay the images.
+//! Keeps the layers of void pushes (pushes that were lost in a disaster recovery) on this node's disk for a limited
+//! time. The cluster has no record of these layers. Without this protection they would be garbage-collected or evicted
+//! before an operator could push the images again.
 
 use std::{
     collections::HashSet,
@@ -21,15 +22,18 @@ use crate::{
     divergence_point::{DivergencePoint, DivergencePointError, LogEnding},
 };
 
-/// How long the layers are retained after the log was set aside. It equals the time for which deleted images can be
-/// restored.
+/// How long the layers of lost pushes are kept, counted from when the node set its old Raft log aside. It equals the
+/// period in which deleted images can be restored.
 pub(super) const RETENTION: Duration = UNDELETE_WINDOW;
-/// How often the retained set is recomputed. It shrinks once the divergence point is known, and when an operator
-/// deletes a former log.
+/// How often the set of protected layers is recomputed. The set shrinks when the node learns which entries of an old
+/// Raft log are really lost, and when an operator deletes an old log.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Protects the layers referenced by recently set-aside logs, and spawns a task that keeps that set up to date. Call
-/// this before starting anything that may remove blobs.
+/// Protects the layers of pushes that were lost in a disaster recovery from deletion, so that the images can be pushed
+/// again. The pushes are found in the Raft logs that this node recently set aside. Also spawns a task that keeps the
+/// protected set up to date.
+///
+/// Call this before starting anything that may remove blobs.
 pub async fn retain_replayable_layers(host: &Host, folder: &Path, blobs: &BlobStore) {
     let retainer = LayerRetainer { host: host.clone(), folder: folder.to_owned(), blobs: blobs.clone() };
     if !retainer.refresh().await {
@@ -59,7 +63,7 @@ struct LayerRetainer {
 }
 
 impl LayerRetainer {
-    /// Updates the blob store's set of retained layers. Returns whether it needs to be refreshed again later.
+    /// Tells the blob store which layers it must not delete. Returns whether another refresh is needed later.
     async fn refresh(&self) -> bool {
         let (disk, folder, now) = (self.host.disk.clone(), self.folder.clone(), self.host.clock.now());
         match self.host.blocking.run(move || replayable(&disk, &folder, now)).await {
@@ -80,7 +84,8 @@ impl LayerRetainer {
     }
 }
 
-/// Returns the layers of all void pushes, or `None` if no log was set aside within [`RETENTION`].
+/// Returns the layers of all lost pushes in this node's old Raft logs. Returns `None` if no log was set aside within
+/// [`RETENTION`].
 fn replayable(
     disk: &Arc<dyn Disk>,
     folder: &Path,
@@ -101,13 +106,14 @@ fn replayable(
     Ok(Some(layers))
 }
 
-/// Adds the layers of one former log's void pushes to `layers`. Holds one segment of the log in memory at a time.
+/// Adds the layers of the lost pushes in the old Raft log `log` to `layers`. Holds one segment of the log in memory at
+/// a time.
 fn collect(disk: &Arc<dyn Disk>, log: &Path, layers: &mut HashSet<Digest>) -> Result<(), DivergenceError> {
     let promotion = match divergence_point::read(&**disk, log)?.map_or(LogEnding::Unknown, DivergencePoint::ending) {
-        // Nothing in this log is void: the cluster has all of its committed entries.
+        // The node was merely absent, so no push was lost: the cluster has all committed entries of this log.
         LogEnding::Absence => return Ok(()),
         LogEnding::Promotion(promotion) => Some(promotion),
-        // The divergence point is unknown, so treat the entire log as possibly void.
+        // It is unknown where this log diverged from the cluster's, so any push in it may be lost.
         LogEnding::NotRejoined | LogEnding::Unknown => None,
     };
     let mut parts = ManifestParts::default();

@@ -37,7 +37,7 @@ pub enum OnUpstreamMissing {
     Hide,
 }
 
-/// A block that prevents an image from being pulled or imported.
+/// An operator's ban that prevents an image or a whole repository from being pulled or imported.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Block {
     /// The blocked reference: `repository`, `repository:tag` or `repository@digest`.

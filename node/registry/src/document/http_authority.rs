@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Encrypted;
 
-/// The purpose under which the authority's key is encrypted.
+/// The label with which the authority's key is encrypted. The same label is needed to decrypt it.
 pub const HTTP_AUTHORITY_PURPOSE: &str = "http authority";
 
 /// The authority that issues the nodes' HTTP certificates, created by the first node that needs it. Separate from the

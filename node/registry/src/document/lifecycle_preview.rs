@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecyclePreview {
     pub repository: Name,
-    /// The repository's incarnation when the preview was requested.
+    /// The repository's incarnation when the preview was requested. It changes if the repository is deleted and created
+    /// again, which invalidates the preview.
     pub incarnation: u64,
     pub text: String,
 }

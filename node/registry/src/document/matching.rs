@@ -16,8 +16,8 @@ impl Replication {
         self.rules.iter().filter(|rule| rule.covers(repository)).flat_map(|rule| &rule.destinations).collect()
     }
 
-    /// Returns whether images deleted from the repository stay restorable for a while: a rule covers it, and no
-    /// covering rule replicates deletions.
+    /// Returns whether images deleted from the repository stay restorable for a while. They do if the repository is
+    /// replicated and none of its replication rules also replicates deletions.
     pub fn keeps_deleted(&self, repository: &Name) -> bool {
         let mut rules = self.rules.iter().filter(|rule| rule.covers(repository)).peekable();
         rules.peek().is_some() && rules.all(|rule| rule.delete_replication != Some(true))

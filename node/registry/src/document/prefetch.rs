@@ -24,10 +24,11 @@ pub struct CacheRulePrefetch {
     pub pulled: BTreeMap<String, Timestamp>,
 }
 
-/// Which images of an index are prefetched. Any mode but `None` also fetches the blobs of each imported image.
+/// Which images of a multi-platform index are fetched before a client asks for them. In every mode except `None`, the
+/// blobs of each imported image are fetched in advance too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PrefetchMode {
-    /// The platforms that clients pull through the rule, or the node's own until they have pulled one.
+    /// The platforms that clients have recently pulled through the rule. If there are none, the node's own platform.
     #[default]
     Pulled,
     All,
@@ -40,7 +41,8 @@ impl CacheRulePrefetch {
         Self { prefix, mode: PrefetchMode::default(), pulled: BTreeMap::new() }
     }
 
-    /// Returns whether an index's entry for `offered` is prefetched. An entry without a platform suits every client.
+    /// Returns whether to prefetch an index's entry for the platform `offered`. `own` is this node's platform. An entry
+    /// without a platform suits every client.
     pub fn wants(&self, offered: Option<&Platform>, own: &Platform, now: Timestamp) -> bool {
         match (self.mode, offered) {
             (PrefetchMode::None, _) => false,

@@ -20,8 +20,8 @@ pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
     /// Plain string prefixes of the repository names to replicate; empty means all repositories.
     pub prefixes: Vec<String>,
-    /// Whether deletions are replicated. All regions share one namespace, so a deletion always applies everywhere;
-    /// unless this is `true`, deleted images stay restorable for a while.
+    /// ECR's setting for replicating deletions. Here a deletion always applies to all regions, because they share their
+    /// repositories. Unless this is `true`, deleted images stay restorable for a while instead.
     pub delete_replication: Option<bool>,
 }
 

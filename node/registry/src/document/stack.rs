@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 /// stack is split into several documents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stack {
-    /// The document's name, `<stack>/<number>`. Numbers only increase. A new list is written before the old one is
-    /// deleted, so a crash in between leaves too many resources listed, never too few.
+    /// The document's name, `<stack>/<number>`. An update writes the new resource list under higher numbers before it
+    /// deletes the old documents. A crash in between therefore lists too many resources, never too few.
     pub part: String,
     pub resources: Vec<StackResource>,
 }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::PrincipalArn;
 
-/// A warming job and its progress.
+/// A job that fetches a list of images into the cache in advance, with its progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warming {
     pub id: String,
@@ -27,8 +27,8 @@ pub struct Warming {
     pub end: Option<WarmingEnd>,
 }
 
-/// The caller who started the job, with everything that policies can test. Each image is fetched with this caller's
-/// permissions.
+/// The caller who started the job, with the details that policy conditions can test. Each image is fetched with this
+/// caller's permissions.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WarmingRequester {
     pub principal: PrincipalArn,

@@ -8,13 +8,14 @@ impl EventRule {
         let passes = |list: &[String], is: &dyn Fn(&String) -> bool| list.is_empty() || list.iter().any(is);
         passes(&self.detail_types, &is_type)
             && passes(&self.repository_prefixes, &is_below)
-            // Only scan findings have severities, and there are no such events yet.
+            // A severity filter never matches. Only scan findings have a severity, and no such events are produced yet.
             && self.severities.is_empty()
     }
 }
 
 impl EventKind {
-    /// Returns the key within which events are delivered in order: the repository, or the blocked reference.
+    /// Returns the event's repository, or the blocked reference for a block event. Events with the same key are
+    /// delivered in order.
     pub fn ordering_key(&self) -> &str {
         match self {
             Self::Block { what, .. } => what,

@@ -1,12 +1,12 @@
-//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. The first rule that
-//! selects an image claims it, even if it takes no action on it.
+//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. Only the first rule that
+//! selects an image can act on it, even if that rule leaves it alone.
 //!
 //! Two kinds of images depend on others. An artifact follows its `subject`: a signature is removed with its image,
 //! never before it. And the children of a manifest list stay as long as the list does.
 //!
-//! A cache imports an index before its children, and an image before its signature, so these *parts* look newer than
-//! their *parent*. A part therefore does not count towards image counts, and takes its parent's age. Parts are the
-//! children of an index, and artifacts whose tag names an image, such as `sha256-<hex>.sig`.
+//! Some images are only *parts* of a *parent* image: the children of an index, and artifacts whose tag names an image,
+//! such as `sha256-<hex>.sig`. A cache imports parts after their parent, so they look newer than they are. A part
+//! therefore takes its parent's age, and does not count towards a rule's image count.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -49,8 +49,11 @@ impl LifecyclePolicy {
         decisions
     }
 
-    /// Returns the decisions of the rules, and for each tagged artifact the image that it must not be removed before.
-    /// An artifact has no such image if its rule selects the artifact but not that image.
+    /// Applies the rules, and returns two lists with one element per image.
+    ///
+    /// The first holds the decisions. The second is for artifacts whose tag names an image, such as a signature: it
+    /// holds the index of the image that must be removed first. That is `None` if the rule selects only the artifact
+    /// and not its image.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -65,7 +68,8 @@ impl LifecyclePolicy {
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
             let mut below_selected = vec![false; images.len()];
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
-            // A child with its own tag counts as an independent image for a rule that does not select its index.
+            // An image is a part of another one if it depends on a selected image, or is an untagged child of an index.
+            // A tagged child whose index is not selected counts as an independent image.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
             let mut counted: Vec<Recency> =
                 selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
@@ -94,9 +98,10 @@ struct Relations {
     /// Each image's subject, if it is in the repository.
     subject_of: Vec<Option<usize>>,
     lists_of: Vec<Vec<usize>>,
-    /// The image that each image names in its tags, if it is in the repository.
+    /// For each image, the image that its tags refer to by digest, as in `sha256-<hex>.sig`, if that one is in the
+    /// repository.
     tagged_for: Vec<Option<usize>>,
-    /// The reverse relation: the images that depend on each image.
+    /// For each image, the images that depend on it: its artifacts and, for an index, its children.
     dependents: Vec<Vec<usize>>,
 }
 
@@ -132,8 +137,9 @@ impl Relations {
         }
     }
 
-    /// Returns for each image the recency of the newest parent that it belongs to. A child that has its own tag, or was
-    /// restored from the archive, also counts as its own parent.
+    /// Returns for each image the age by which it is ranked when it is a part of another image. That is the age of the
+    /// newest image that it belongs to. A child's own age also counts if it has its own tag or was restored from the
+    /// archive.
     fn parent_recency(&self, images: &[LifecycleImage]) -> Vec<Recency> {
         let is_parent = |at: &usize| {
             let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();
@@ -167,8 +173,8 @@ impl Relations {
         }
     }
 
-    /// Cancels the decisions on images that a surviving image still needs, and those that would change nothing. Sparing
-    /// one image may in turn spare its dependents.
+    /// Cancels the action on each image that a surviving image still needs, and each action that would change nothing.
+    /// Keeping one image may in turn keep the images that depend on it.
     fn spare_needed_images(
         &self,
         images: &[LifecycleImage],
@@ -189,13 +195,13 @@ impl Relations {
 }
 
 impl LifecycleImage {
-    /// Returns the image's position in time. An image taken out of the archive counts as newly pushed.
+    /// Returns the key that orders images from old to new. An image taken out of the archive counts as newly pushed.
     fn recency(&self) -> Recency {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
 
-    /// Returns the digest that all tags of the image name, as `sha256-<hex>` (the referrers tag schema) or
-    /// `sha256-<hex>.<kind>` (cosign).
+    /// Returns the digest of the image that this artifact's tags refer to, if all of them refer to the same one. Such
+    /// tags have the form `sha256-<hex>` (the referrers tag schema) or `sha256-<hex>.<kind>` (cosign).
     fn named_in_tags(&self) -> Option<Digest> {
         let mut named = self.tags.iter().map(|tag| {
             let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
@@ -235,8 +241,8 @@ impl Threshold {
         matches!(self, Self::SinceArchived(_))
     }
 
-    /// Returns whether the image exceeds the threshold. `pushed_at` is the time by which it is ranked, and `rank` is
-    /// the number of counted images that are newer.
+    /// Returns whether the image is old enough for the rule to act on it. `pushed_at` is its push time, or that of the
+    /// image that it is a part of. `rank` is the number of newer images that count towards the rule's limit.
     fn is_exceeded(self, image: &LifecycleImage, pushed_at: Timestamp, rank: usize, now: Timestamp) -> bool {
         match self {
             Self::CountMoreThan(count) => rank >= count as usize,

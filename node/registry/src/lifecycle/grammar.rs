@@ -1,5 +1,5 @@
-//! Parses lifecycle policies. Schema violations get AWS's messages. For contradictory parts AWS only says `failed to
-//! match exactly one schema`; the actual conflict is appended to that.
+//! Parses lifecycle policies, with the same error messages as AWS. For settings that contradict each other, AWS only
+//! says `failed to match exactly one schema`, so a description of the conflict is appended.
 
 use std::{collections::BTreeSet, time::Duration};
 

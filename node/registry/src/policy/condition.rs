@@ -164,7 +164,7 @@ impl Test {
 
     /// Compares `value` with the condition's values. One match is enough; a negated operator requires that none match.
     fn holds(&self, value: Value<'_>, request: &Request<'_>) -> Truth {
-        // A value of the wrong type for the operator is neither equal nor unequal.
+        // If the value has the wrong type for the operator, the result is unknown instead of true or false.
         let read = |holds: Option<bool>| holds.map_or(Truth::Unknown, Truth::from);
         match self {
             Self::Text { patterns, ignore_case, negated } => {

@@ -8,8 +8,8 @@ use super::{
     statement::{Effect, Statement},
 };
 
-/// Maximum size of a policy text. This is AWS's limit for repository and registry policies, and above its limits for
-/// the others.
+/// Maximum size of a policy text. This is AWS's limit for repository and registry policies. Its limits for other
+/// policies are lower.
 pub const MAX_BYTES: usize = 10 << 10;
 
 /// The purpose of a policy, which determines the elements that it must have.
@@ -77,8 +77,8 @@ impl Policy {
         Ok(Self { statements: statements.collect::<Result<_, _>>()? })
     }
 
-    /// Returns a policy that denies everything. It replaces a stored text that cannot be parsed, because that text
-    /// might have denied anything.
+    /// Returns a policy that denies everything. It stands in for a stored policy that cannot be parsed, because
+    /// ignoring that policy could drop a Deny.
     pub fn deny_all() -> Self {
         let actions = Actions { negated: true, patterns: Vec::new() };
         let (name, effect) = ("unreadable".into(), Effect::Deny);

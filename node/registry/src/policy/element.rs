@@ -66,8 +66,8 @@ impl NamedPrincipal {
         match self {
             // In an Allow, `*` covers only signed-in callers. In a Deny, it covers anonymous callers too.
             Self::Everybody => denies || subject.kind.is_member(),
-            // `NotPrincipal` lists exemptions. An account there means only its root, or the statement would apply to
-            // none of its principals.
+            // In `NotPrincipal`, an account stands only for its root user. Otherwise naming the account would exempt
+            // all of its principals from the statement.
             Self::Account(account) if negated => subject.kind == SubjectKind::Root && **account == *subject.account,
             Self::Account(account) => subject.kind.is_member() && **account == *subject.account,
             Self::Arn(arn) => subject.kind.is_member() && is(arn),
@@ -119,8 +119,8 @@ impl Actions {
 }
 
 impl Resources {
-    /// Parses a resource pattern. Regions are ignored here, so the region is removed from the ARN, unless it contains a
-    /// `*`, which may match beyond it.
+    /// Parses a resource pattern. Regions do not matter in this registry, so the ARN's region is removed. A `*` in the
+    /// region is kept, because it may also match the parts after the region.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
         let reading = PatternSyntax { wildcards: true, variables };
         if text == "*" {

@@ -24,12 +24,13 @@ pub(super) fn parse(text: &str) -> Option<Timestamp> {
 }
 
 fn date(text: &str) -> Option<i128> {
-    // A `Z` before an offset counts as a plus sign. Stored policies may have that form, and must stay valid.
+    // Treat a `Z` that is followed by an offset as a plus sign. This is not ISO 8601, but stored policies may use it
+    // and must stay valid.
     let text = if text.ends_with(['Z', 'z']) { text.to_owned() } else { text.replace(['Z', 'z'], "+") };
     // Parts that are left out mean midnight and UTC.
     let mut parsed = Parsed::new().with_hour_24(0)?.with_minute(0)?.with_second(0)?.with_offset_hour(0)?;
     let rest = parsed.parse_items(text.as_bytes(), FORMAT).ok()?;
-    // `[year]` would also accept a sign.
+    // Reject trailing text, and a leading sign, which the format's `[year]` would accept.
     if !rest.is_empty() || text.starts_with(['+', '-']) {
         return None;
     }

@@ -82,8 +82,8 @@ impl Key {
         }
     }
 
-    /// Returns whether the key has the same value for every request of one principal on one resource, until one of
-    /// their records changes.
+    /// Returns whether a decision that uses this key can be cached. It can if the key's value depends only on the
+    /// stored principal and resource, and not on the individual request.
     pub(super) fn is_cacheable(&self) -> bool {
         match self {
             Self::PrincipalArn

@@ -85,9 +85,10 @@ impl Pattern {
         }
     }
 
-    /// Substitutes the variables and calls `test` with the resulting bytes. A variable without a value matches nothing.
-    /// If the pattern is `negated`, as in `NotResource`, that would make the statement apply, so the result is
-    /// `Unknown` instead.
+    /// Substitutes the variables and calls `test` with the resulting bytes.
+    ///
+    /// If a variable has no value, the pattern does not match. For a `negated` pattern, as in `NotResource`, the result
+    /// is `Unknown` instead, because "no match" would make the statement apply.
     pub(super) fn test(&self, request: &Request<'_>, negated: bool, test: impl Fn(&[u8]) -> bool) -> Truth {
         let parts = match self {
             Self::Fixed(bytes) => return test(bytes).into(),
@@ -109,8 +110,8 @@ impl Pattern {
     }
 }
 
-/// Returns whether `text` matches `pattern`. On a mismatch only the last `*` is extended, so the time is at most the
-/// product of both lengths.
+/// Returns whether `text` matches `pattern`. It backtracks only to the most recent `*`, so its running time is at most
+/// the product of both lengths.
 pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     let same = |a: u8, b: u8| if ignore_case { a.eq_ignore_ascii_case(&b) } else { a == b };
     let (mut p, mut t) = (0, 0);

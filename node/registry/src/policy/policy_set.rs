@@ -27,8 +27,8 @@ pub enum PolicyDecision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Evaluation {
     pub decision: PolicyDecision,
-    /// Whether the decision holds for every request of this principal for this action and resource, until one of their
-    /// records changes.
+    /// Whether the decision can be reused for later requests with the same principal, action and resource, until the
+    /// principal or resource changes.
     pub is_cacheable: bool,
 }
 

@@ -25,8 +25,8 @@ pub struct Request<'a> {
 pub enum ResourceScope {
     /// Exactly the request's resource.
     One,
-    /// Any resource: the request is allowed if it might be allowed for some resource. A caller who may see some
-    /// repositories may list them.
+    /// At least one resource: the request is allowed if it might be allowed for any resource. For example, a caller who
+    /// may see only some repositories may still request a list.
     Some,
 }
 
@@ -66,7 +66,7 @@ pub struct ConditionContext<'a> {
     pub source_ip: Option<IpAddr>,
     /// Whether the request came over TLS.
     pub secure: Option<bool>,
-    /// The region of the caller's signature.
+    /// The region that the caller named in its SigV4 signature.
     pub region: Option<&'a str>,
     /// The resource's tags; `None` if the request covers several resources.
     pub resource_tags: Option<&'a Tags>,
@@ -97,7 +97,8 @@ impl SubjectKind {
         }
     }
 
-    /// Returns whether the principal belongs to an account, and so is covered by `*`.
+    /// Returns whether the principal belongs to an AWS account. Only such principals are granted access by
+    /// `"Principal": "*"`.
     pub(super) fn is_member(self) -> bool {
         matches!(self, Self::Root | Self::User | Self::Session)
     }

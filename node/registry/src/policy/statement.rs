@@ -18,10 +18,10 @@ pub(super) struct Statement {
     /// The statement's Sid, or its position, such as `#1`.
     pub(super) name: Arc<str>,
     pub(super) effect: Effect,
-    /// `None` means the principal that has the policy.
+    /// The principals that the statement applies to. `None` means the principal that the policy is attached to.
     pub(super) principals: Option<Principals>,
     pub(super) actions: Actions,
-    /// `None` means the resource that the policy is attached to.
+    /// The resources that the statement applies to. `None` means the resource that the policy is attached to.
     pub(super) resources: Option<Resources>,
     pub(super) conditions: Vec<Condition>,
 }

@@ -1,6 +1,6 @@
 //! An in-memory disk for durability tests, which can inject faults and simulate a power loss.
 //!
-//! The model is as harsh as POSIX allows. A write is durable only after its file is synced, and a name only after its
+//! It guarantees no more than POSIX does. A write is durable only after its file is synced, and a name only after its
 //! folder is synced. Any subset of the unsynced changes may survive a crash. Only a rename is atomic.
 
 use std::{
@@ -104,7 +104,7 @@ impl MemoryDisk {
         self.lock().free_bytes = Some(bytes);
     }
 
-    /// Flips the bits of one byte, in both the cached and the durable content.
+    /// Flips the bits of one byte, both in the content that reads see and in the content that survives a crash.
     ///
     /// # Panics
     /// Panics if the file or the offset does not exist.

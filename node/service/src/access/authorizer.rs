@@ -1,4 +1,4 @@
-//! Evaluates the policies for one caller against one view of the state.
+//! Evaluates the policies for one caller against one snapshot of the replicated state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,14 +52,15 @@ pub(super) enum ResolvedPrincipal {
     Unknown,
 }
 
-/// The policy results for a list of actions, with the state versions for which they are valid.
+/// The cached policy results for a list of actions. They are valid until a policy or a repository changes, which
+/// `snapshot` and `repositories_since` detect.
 pub(super) struct CachedEvaluation {
     snapshot: u64,
     repositories_since: LogIndex,
     decisions: Vec<PolicyDecision>,
 }
 
-/// Decides what one caller may do under one view of the state.
+/// Decides what one caller may do, according to one snapshot of the replicated state.
 pub(crate) struct Authorizer<'a> {
     pub(super) engine: &'a PolicyEngine,
     pub(super) view: Arc<View>,
@@ -77,7 +78,8 @@ struct ResourceFacts<'a> {
 }
 
 impl Authorizer<'_> {
-    /// Returns whether the caller can see all or nearly all repositories.
+    /// Returns whether the caller is expected to see all or nearly all repositories. A listing then has to read only
+    /// one page of them. This holds for root, from whom only an explicit Deny can hide a repository.
     pub(crate) fn sees_nearly_all(&self) -> bool {
         matches!(self.resolved, ResolvedPrincipal::Root)
     }
@@ -145,8 +147,8 @@ impl Authorizer<'_> {
         let secret;
         let account_id = &self.snapshot.settings().account_id;
         let any_resource = |reach| ResourceFacts { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach };
-        // Results for secrets are not cached: their tags and ARN suffix can change without changing the versions that
-        // the cache checks.
+        // Do not cache results for secrets. The cache notices changes to policies and repositories, but not to a
+        // secret's tags or ARN suffix.
         let mut is_cacheable = !matches!(on, Resource::Secret(_));
         let about = match on {
             Resource::Repository(name) => {
@@ -192,7 +194,8 @@ impl Authorizer<'_> {
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
         };
-        // Include the kind of principal: a name can pass to a different principal without any document changing.
+        // Include the kind of principal. The same ARN can come to mean another kind, such as a newly created robot
+        // account, without any policy change that would invalidate the cache.
         let requester = match &self.resolved {
             ResolvedPrincipal::Root => 0,
             ResolvedPrincipal::Iam(_) => 1,
@@ -275,7 +278,8 @@ impl Authorizer<'_> {
         policy_set.evaluate(&Request { subject, action, resource: &about.arn, context }, about.reach)
     }
 
-    /// Calls the callback with the facts about the caller that matter for repository `name`.
+    /// Builds the [`Requester`] that describes the caller for a decision on repository `name`, and passes it to
+    /// `about`.
     fn with_requester<T>(&self, name: Option<&Name>, about: impl FnOnce(&Requester<'_>) -> T) -> Result<T, StoreError> {
         Ok(match &self.resolved {
             ResolvedPrincipal::Root => about(&Requester::Root),

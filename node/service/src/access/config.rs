@@ -20,7 +20,8 @@ pub struct AccessConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Anonymous {
-    /// Whether anonymous callers may pull stored images and images that cache rules cover, which causes imports.
+    /// Whether anonymous callers may pull. This covers stored images, and also images that a cache rule first has to
+    /// import from its upstream.
     pub pull: bool,
     /// The networks that anonymous callers may come from. Other addresses are treated as if `pull` were false.
     pub networks: Vec<IpNet>,

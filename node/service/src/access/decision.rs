@@ -1,7 +1,8 @@
 //! The authorization decision. It is a pure function of a few facts, so every case can be tested in a table.
 //!
-//! Invariants: for every principal except root, an action is denied unless it is listed here or a policy allows it. An
-//! explicit Deny in a policy applies to all principals (invariant 10).
+//! Invariants:
+//! - Except for root, an action is denied unless this module or a policy allows it.
+//! - An explicit Deny in a policy applies to all principals (invariant 10 in `docs/invariants.md`).
 
 #[cfg(test)]
 mod tests;
@@ -15,7 +16,7 @@ use flotilla_registry::{
 
 use super::Anonymous;
 
-/// The read actions that robots and anonymous callers may request.
+/// The read actions that robots (pull-only machine accounts) and anonymous callers may request.
 const READS: [&str; 7] = [
     "ecr:BatchGetImage",
     "ecr:GetDownloadUrlForLayer",
@@ -26,7 +27,8 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// An action that a pull through a cache rule can imply. Robots and anonymous callers may not request it directly.
+/// The action that a pull needs if its cache rule has to create the repository. Robot accounts and anonymous callers
+/// may do this only as part of a pull.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
@@ -34,8 +36,8 @@ const IMPORTS: [&str; 2] = [IMPORT, CREATE];
 /// Actions that need no permission in AWS, and that no policy can deny.
 const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken"];
 
-/// Actions open to robots that concern no single repository. The repository list is filtered to those the robot may
-/// see.
+/// The registry-wide actions that robots (pull-only machine accounts) may request. A robot's repository listing shows
+/// only the repositories that it may see.
 const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
 /// Why an action happens.
@@ -97,7 +99,8 @@ pub(super) struct AccessRequest<'a> {
 pub(super) enum AllowReason<'a> {
     Root,
     Statement(&'a DecidingStatement),
-    /// The import is implied by the permission to read the repository that the cache rule covers.
+    /// The caller may read the repository, and an account setting lets every reader import through the repository's
+    /// cache rule.
     Rule,
     Robot,
     OpenToAnonymous,
@@ -220,9 +223,11 @@ fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Deni
     if is_listed { Ok(()) } else { Err(Denial::Repository) }
 }
 
-/// Checks that the repository is open to anonymous callers. Content fetched with a credential is open only if the
-/// covering rule has a credential and explicitly allows anonymous access. This also applies if the rule that fetched
-/// the content was deleted or no longer covers the repository.
+/// Checks that the repository is open to anonymous callers.
+///
+/// Content that was fetched with an upstream credential may be private, so it stays closed even after its cache rule is
+/// deleted or replaced. It is open only if the repository's current rule has a credential and explicitly allows
+/// anonymous access.
 fn check_open_to_anonymous(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))

@@ -19,23 +19,24 @@ use super::{
 };
 use crate::Caller;
 
-/// Capacity of the robot cache, equal to the maximum number of robots.
+/// Capacity of the cache of robots (pull-only machine accounts). It fits the maximum number of robots.
 const MAX_CACHED_ROBOTS: usize = 1000;
 
-/// How long a robot stays cached. Any state change invalidates the entry, and even an idle cluster changes state about
-/// this often.
+/// How long a robot account stays cached. A longer time would gain nothing: any state change invalidates the entry, and
+/// even an idle cluster changes its state about this often.
 const ROBOT_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) struct PolicyEngine {
     clock: Clock,
     view: Published<View>,
     anonymous: Anonymous,
-    /// Robots by name, each with the log index at which it was read. An entry is valid only at that index.
+    /// Cached robot accounts by name, each with the log index at which it was read. An entry is valid only until the
+    /// next log entry is applied.
     robots: TtlCache<String, (LogIndex, Arc<Robot>)>,
     policy_cache: PolicyCache,
     /// Recent policy evaluations, keyed by a hash of the request.
     pub(super) evaluations: TtlCache<[u8; 32], Arc<CachedEvaluation>>,
-    /// The random key for that hash, private to this process.
+    /// The key for hashing requests into the keys of `evaluations`. It is random and never leaves this process.
     pub(super) hash_key: [u8; 32],
 }
 

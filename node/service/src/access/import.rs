@@ -1,4 +1,5 @@
-//! Authorizes pulls. A caller who may read but not import gets a target without an origin, and so only sees stored
+//! Authorizes pulls. A pull's [`Target`] names the repository and its origin, which is the upstream to fetch missing
+//! content from. If the caller may read but not import, the origin is removed, so that the caller sees only stored
 //! content.
 //!
 //! Invariant: if the returned target has an origin, the caller may fetch from it, import the image, and create the
@@ -17,7 +18,8 @@ use super::{
 };
 use crate::{Caller, Permit, ServiceError};
 
-/// The actions that a manifest pull needs: first the read, then the two that a first pull through a cache rule implies.
+/// The actions that a manifest pull needs. The first is the read itself. The other two are needed to import the image
+/// through a cache rule, and to create its repository.
 pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT), Action(CREATE)];
 
 /// The content that a pull requests.
@@ -25,8 +27,8 @@ pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT
 pub enum RequestedContent<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
-    /// A list of tags or referrers. A caller who may not import gets the stored entries, even if the caller is
-    /// anonymous.
+    /// A list of tags or referrers. A caller who may not import gets only the stored entries. Unlike for other content,
+    /// this also applies to anonymous callers, who would otherwise be denied.
     List,
     /// No particular content.
     Nothing,
@@ -41,12 +43,13 @@ pub(crate) enum MissingPermission {
 }
 
 impl Access {
-    /// Authorizes a pull. The first of `actions` is the read, and the rest are the actions that the pull may imply. If
-    /// the caller may not import, the returned target has no origin, so only stored content is served.
+    /// Authorizes a pull. The first of `actions` is the read, and the rest are the actions that an import would need.
+    /// If the caller may not import, the upstream (`origin`) is removed from the returned target, so only stored
+    /// content is served.
     ///
     /// # Errors
-    /// [`ServiceError::Denied`] if the caller may not read. Anonymous callers also get it if they may not import, so
-    /// that their client signs in.
+    /// [`ServiceError::Denied`] if the caller may not read. An anonymous caller who may not import also gets this
+    /// error, which prompts the client to sign in.
     pub async fn allow_pull<'a>(
         &self,
         caller: &'a Caller,
@@ -72,7 +75,8 @@ impl Access {
         Ok((permit, Target { alias, ..target }))
     }
 
-    /// Returns the target's other name, if the rule has cached that repository and the caller may do `read` there.
+    /// Returns the repository's alias, such as `hub/library/nginx` for `hub/nginx`. Returns `None` unless the same
+    /// cache rule created that repository and the caller may perform `read` on it.
     fn readable_alias(&self, caller: &Caller, read: Action, target: &Target) -> Result<Option<Name>, ServiceError> {
         let view = self.view.load();
         let Some(alias) = view.rules.alias_of(&target.repository) else { return Ok(None) };
@@ -83,8 +87,8 @@ impl Access {
         Ok(self.policy_engine.decide(caller, &[read], Cause::Pull, &on, &NO_TAGS)?.is_ok().then_some(alias))
     }
 
-    /// Returns the permission that `puller` lacks for a pull, if any. `explain` uses this too, and shows the reason to
-    /// its caller.
+    /// Returns the permission that `puller` lacks for a pull, if any. The result includes the reason for the denial,
+    /// which the `explain` command shows.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

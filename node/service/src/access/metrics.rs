@@ -14,7 +14,8 @@ pub(super) struct Metrics {
     pub(super) anonymous: Counter,
     pub(super) key: Counter,
     pub(super) token: Counter,
-    /// Mirror clients that sent their login for another registry, and are treated as anonymous.
+    /// Clients that use this cluster as a mirror and sent a login meant for another registry. They are treated as
+    /// anonymous.
     pub(super) foreign: Counter,
     /// Requests without credentials where credentials are required. Clients normally start with such a request.
     pub(super) required: Counter,

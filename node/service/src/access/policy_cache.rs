@@ -1,7 +1,8 @@
-//! Caches compiled policies until the documents or settings change.
+//! Caches compiled policies until the account settings or the state's documents (users, roles, policies and similar
+//! records) change.
 //!
-//! Invariant: a `PolicySnapshot` reflects exactly the documents and settings of the view it was built from. Views that
-//! share both also share the snapshot.
+//! Invariant: a `PolicySnapshot` is used only for requests that see exactly the documents and settings from which it
+//! was built.
 
 use std::{
     collections::HashMap,
@@ -31,15 +32,16 @@ pub(super) struct PolicyCache {
     snapshot: Mutex<Arc<PolicySnapshot>>,
 }
 
-/// The compiled policies for one version of the documents and settings. A principal's policies are compiled on first
-/// use.
+/// The compiled policies for one version of the state's documents (users, roles, policies and similar records) and
+/// settings. A principal's policies are compiled on first use.
 pub(super) struct PolicySnapshot {
     documents: Arc<Documents>,
     settings: Arc<Settings>,
     /// A number that uniquely identifies this snapshot.
     pub(super) number: u64,
     registry: Option<Policies>,
-    /// The users seen so far, by name. Bounded by the number of user documents.
+    /// The users whose policies have been compiled so far, by name. Only existing users are added, which bounds the
+    /// map.
     users: Mutex<HashMap<String, Arc<IamIdentity>>>,
     roles: Mutex<HashMap<String, Arc<IamIdentity>>>,
 }

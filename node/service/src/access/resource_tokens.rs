@@ -23,7 +23,9 @@ const LAYER_TOKEN_TTL: Duration = Duration::from_secs(600);
 pub(crate) struct UploadClaims {
     pub(crate) node: NodeId,
     pub(crate) session: u128,
-    /// The incarnation of the repository when the upload began. Ids from below state level 6 have none.
+    /// The repository's incarnation number when the upload began. The number changes if the repository is deleted and
+    /// created again, which invalidates the upload. `None` if the id was issued while the cluster's state format was
+    /// below level 6.
     pub(crate) incarnation: Option<u64>,
 }
 
@@ -31,7 +33,7 @@ impl Access {
     /// Issues the upload id for an upload by `caller` into `repository`.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] before the cluster is founded.
+    /// [`ServiceError::Unavailable`] if the cluster has not been created yet.
     pub(crate) fn upload_token(
         &self,
         caller: &Caller,

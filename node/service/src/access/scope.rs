@@ -13,7 +13,8 @@ const TEXT_LIMIT_BYTES: usize = 5 << 10;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Grant {
-    /// Access to a repository, under the name that the client sent, before mapping.
+    /// Access to a repository. `name` is the name as the client sent it, which may differ from the local repository
+    /// that it maps to.
     Repository {
         name: Name,
         pull: bool,

@@ -61,8 +61,8 @@ impl Access {
         Ok((Arc::new(signed_in), secret))
     }
 
-    /// Issues credentials for `session`. They expire after `ttl`, or earlier together with the session's access key or
-    /// role.
+    /// Issues credentials for `session`. They expire after `ttl`. They stop working earlier if the access key that
+    /// started the session, or the assumed role, is no longer valid.
     pub(crate) fn session_keys(
         &self,
         key: SessionKey,

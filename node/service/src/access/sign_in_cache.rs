@@ -1,7 +1,8 @@
-//! Caches successful sign-ins, so that the forty requests of one image pull need only one decryption.
+//! Caches successful sign-ins. One image pull makes about forty requests, and only the first has to decrypt and verify
+//! the credential.
 //!
 //! Invariant: an entry is valid only at the log index at which it was verified. Disabling, changing or deleting a key
-//! advances the index, and is acknowledged only after the new view is published.
+//! advances the index before the change is acknowledged, so the cache never accepts a revoked key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,10 +14,12 @@ use super::{Credential, Scope, SignedIn};
 /// Capacity of the cache, more than the number of clients that pull from one node within a minute.
 const MAX_ENTRIES: usize = 4096;
 
-/// How long an entry is kept. Any state change invalidates it, and even an idle cluster changes state about this often.
+/// How long an entry is kept. A longer time would gain nothing: any state change invalidates the entry, and even an
+/// idle cluster changes its state about this often.
 const ENTRY_TTL: Duration = Duration::from_secs(60);
 
-/// Tokens with more grants than this are not cached. They are rare, and their names would take a lot of memory.
+/// Tokens with more grants (repository scopes) than this are not cached. They are rare, and their repository names
+/// would take a lot of memory.
 const MAX_CACHED_GRANTS: usize = 2;
 
 type CacheKey = [u8; 32];
@@ -59,7 +62,8 @@ impl SignInCache {
         is_valid.then(|| entry.signed_in.clone())
     }
 
-    /// Caches a sign-in. `applied` must have been read before the credential was looked up.
+    /// Caches a sign-in as valid at log index `applied`. The index must have been read before the credential was
+    /// verified, or a key that was revoked in between would be cached as valid.
     pub(super) fn put(&self, cache_key: CacheKey, applied: LogIndex, signed_in: &SignedIn) {
         if matches!(&signed_in.scope, Scope::Only(grants) if grants.len() > MAX_CACHED_GRANTS) {
             return;

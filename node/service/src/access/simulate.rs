@@ -29,7 +29,8 @@ pub enum SimulatedDecision {
 }
 
 impl Access {
-    /// Returns whether the policy in `repository` would prevent the caller from setting another policy.
+    /// Returns whether the policy in `repository`, which is not stored yet, would prevent the caller from ever
+    /// replacing it.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

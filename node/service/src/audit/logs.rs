@@ -38,7 +38,8 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unwritten {
     pub lines: u64,
-    /// Records that were lost earlier, and whose `Lost` line could not be written either.
+    /// Number of records that were dropped before this write. The `Lost` line that should have reported them could not
+    /// be written either.
     pub lost_earlier: u64,
 }
 
@@ -53,7 +54,8 @@ impl Unwritten {
     }
 }
 
-/// The files of the three logs. The methods block, so call them on the blocking pool.
+/// The files of the three audit logs: changes, imports and refusals. The methods do blocking I/O, so call them on the
+/// blocking pool.
 pub(super) struct Logs {
     disk: Arc<dyn Disk>,
     dir: PathBuf,

@@ -12,7 +12,8 @@ pub struct AuditRecord {
     pub time: Timestamp,
     /// The name of the node that wrote the record.
     pub node: String,
-    /// The line's sequence number on this node. A gap that no `LOST` line explains means that a line was removed.
+    /// The line's sequence number on this node, for detecting removed lines. A gap in the numbers means that a line was
+    /// removed, unless a line with the outcome `LOST` accounts for it.
     pub number: u64,
     pub outcome: AuditOutcome,
     #[serde(skip_serializing_if = "String::is_empty")]

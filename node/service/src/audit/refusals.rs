@@ -5,9 +5,9 @@ use std::{
     net::{IpAddr, Ipv6Addr},
 };
 
-/// Maximum number of refusal lines per caller in one window.
+/// Maximum number of log lines for one caller's refused requests per one-minute window.
 const MAX_LINES_PER_CALLER: u64 = 20;
-/// Maximum number of callers that are tracked separately in one window.
+/// Maximum number of callers that get their own quota of log lines per one-minute window.
 const MAX_CALLERS: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

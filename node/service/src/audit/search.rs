@@ -18,8 +18,8 @@ use crate::{Permit, ServiceError};
 /// Maximum size of another node's response. A thousand lines need far less.
 const ANSWER_LIMIT_BYTES: usize = 8 << 20;
 
-/// Allowed difference between a file's modification time and the timestamps of its lines, which come from different
-/// clocks.
+/// How far the timestamps of a file's lines may be ahead of the file's modification time, which comes from a different
+/// clock. A search allows for this when it skips files as too old.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A filter for audit records. The text fields match substrings.
@@ -59,7 +59,7 @@ pub struct SearchAuditLog;
 impl Protocol for SearchAuditLog {
     const KIND: Kind = Kind(0x0304);
     const CLASS: Class = Class::Control;
-    /// The node may have to read its entire log.
+    /// Long, because the other node may have to read its entire audit log.
     const DEADLINE: Duration = Duration::from_secs(10);
     const AFTER_SEEN: bool = false;
     type Request = AuditQuery;

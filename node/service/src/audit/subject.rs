@@ -65,8 +65,9 @@ pub fn of(op: &Op) -> String {
     }
 }
 
-/// Returns the log and the action name for an operation that the node itself proposes. Returns `None` for bookkeeping
-/// such as counters, links and manifest parts, which is not audited.
+/// For an operation that the node proposes on its own behalf, returns which audit log records it and under which action
+/// name. Returns `None` for routine operations that are not audited, such as updating counters or adding a blob to a
+/// repository.
 pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),

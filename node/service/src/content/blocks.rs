@@ -1,5 +1,5 @@
-//! Enforces image blocks. No node serves the manifest or blobs of a blocked image under any name, and the image cannot
-//! be imported or pushed.
+//! Enforces the blocks with which an operator bans an image. No node serves the manifest or blobs of a blocked image
+//! under any name, and the image cannot be imported or pushed.
 //!
 //! A digest is blocked in all repositories, because one image can have many names. Blocking a tag also blocks the image
 //! that it points to. The parts of a blocked image may be shared with other images, so:
@@ -20,8 +20,9 @@ use flotilla_state::View;
 
 use crate::ServiceError;
 
-/// How often the blocked set is recomputed while the state changes, to catch images that were still being imported when
-/// they were blocked. A change to the blocks themselves takes effect immediately.
+/// Minimum time between two computations of the set of blocked manifests and blobs. The set must be recomputed as the
+/// state changes, because parts of a blocked image may be imported later. Adding or removing a block recomputes it
+/// immediately.
 const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Blocks {
@@ -31,7 +32,8 @@ pub(crate) struct Blocks {
 
 /// All manifests and blobs that the current blocks affect.
 struct BlockedSet {
-    /// The documents from which the set was computed.
+    /// The state's documents at the time of the computation. The blocks are stored among them, so the set is outdated
+    /// once they change.
     documents: Arc<Documents>,
     applied: LogIndex,
     computed_at: Timestamp,
@@ -56,7 +58,7 @@ impl Blocks {
         Self { clock, blocked_set: Mutex::default() }
     }
 
-    /// Checks that the repository is not blocked, nor the tag or digest if given.
+    /// Checks that no block applies to the repository, or to `tag` or `digest` if they are given.
     ///
     /// # Errors
     /// `Blocked`.
@@ -82,10 +84,10 @@ impl Blocks {
         block.map_or(Ok(()), |block| Err(blocked_error(block)))
     }
 
-    /// Checks that the repository is not blocked, and that not all images that reference the blob are.
+    /// Checks that the blob may be served from this repository.
     ///
     /// # Errors
-    /// `Blocked`.
+    /// `Blocked` if the repository is blocked, or if every image that references the blob is blocked.
     pub(crate) fn check_blob(&self, view: &View, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
         if is_empty(view) {
             return Ok(());
@@ -185,7 +187,7 @@ impl BlockedSet {
     }
 }
 
-/// Returns whether there are no blocks. This is the usual case, and then the only check that a pull pays for.
+/// Returns whether no image is blocked. That is the usual case, in which a pull can skip all further checks.
 fn is_empty(view: &View) -> bool {
     view.documents.all::<Block>().next().is_none()
 }

@@ -100,10 +100,11 @@ impl Images {
         }
     }
 
-    /// Returns the images that `ids` name, in their order and each image once.
+    /// Returns the images that `ids` identify, in the order of `ids` and without duplicates.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`; `Refused(NoImage)` for a missing one and for a tag that names another digest.
+    /// `Refused(NoRepository)`; `Refused(NoImage)` if an image is missing, or if the tag and the digest of an id
+    /// disagree.
     pub async fn describe(
         &self,
         _: Permit<'_>,
@@ -127,10 +128,11 @@ impl Images {
         Ok(found)
     }
 
-    /// Returns the size of a blob that is linked to the repository. Returns `None` only after a read barrier.
+    /// Returns the size of a blob, or `None` if the repository does not have it. Before returning `None`, this node
+    /// catches up with the leader.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the barrier fails.
+    /// Fails if the state cannot be read or the node cannot catch up.
     pub async fn layer(
         &self,
         _: Permit<'_>,
@@ -180,8 +182,10 @@ impl Images {
         }
     }
 
-    /// Deletes a manifest as the distribution API does: unlike [`Images::delete`], it removes a tag even if that is the last
-    /// one of an image that an index names. Below state level 6 the two are the same.
+    /// Deletes a tag or manifest as the OCI distribution API does.
+    ///
+    /// [`Images::delete`] refuses to remove the last tag of an image while an index references that image. This
+    /// function removes such a tag, provided that the cluster's state format has reached level 6.
     ///
     /// # Errors
     /// `Refused(NoRepository)`.
@@ -223,11 +227,13 @@ impl Images {
         Ok(deleted)
     }
 
-    /// Restores a deleted image under `tag`, or else under those of its former tags that are still free.
+    /// Restores a deleted image and gives it `tag`. Without `tag`, the image gets back those of its former tags that
+    /// are still unused.
     ///
     /// # Errors
     /// `Refused(NoRepository)`; `Refused(NoImage)` if the image cannot be restored; `Refused(Unlinked)` if something it
-    /// references cannot be restored; `Refused(FrozenTag)`; `Blocked`, as for a push.
+    /// references cannot be restored; `Refused(FrozenTag)` for an immutable tag; `Blocked` if an operator has blocked
+    /// the image or tag.
     pub async fn restore(
         &self,
         permit: Permit<'_>,

@@ -12,16 +12,17 @@ use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// Maximum number of pages to scan just for media types, which are optional in the response.
+/// Maximum number of pages of manifests to scan if only the layers' media types are needed. The scan may stop early,
+/// because media types are optional in the response.
 const MEDIA_TYPE_PAGES: usize = 20;
 
 /// A layer or configuration blob that a repository has.
 #[derive(Clone, Debug)]
 pub struct StoredLayer {
     pub size: ByteLen,
-    /// The media type that an image gives it, if one was found.
+    /// The media type with which an image's manifest lists the blob. `None` if no such manifest was found.
     pub media_type: Option<MediaType>,
-    /// Whether images of the repository reference the layer, and all of them are archived.
+    /// Whether the layer is used only by archived images of the repository. False if no image uses it.
     pub is_archived: bool,
 }
 

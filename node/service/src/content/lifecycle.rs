@@ -19,10 +19,11 @@ use crate::{Configuration, Parts, Permit, ServiceError, content::repositories, p
 
 /// Number of rows read from the state at a time.
 const PAGE_SIZE: usize = 256;
-/// How often a run that finds nothing to do is recorded, so that clients can see that the policy is being evaluated.
+/// Minimum time between recording two runs that found nothing to do. Such runs are recorded so that clients can see
+/// that the policy is still being evaluated.
 const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of passes per run. Each pass removes one level of nested indexes; deeper levels are left for the next
-/// run.
+/// Maximum number of passes per run. An image can be removed only after the index that references it, so each level of
+/// nested indexes needs its own pass. Deeper levels are left for the next run.
 const MAX_PASSES: usize = 8;
 
 pub struct Lifecycle {
@@ -221,8 +222,8 @@ impl Lifecycle {
                 }
                 !is_done
             });
-            // Stop when a pass makes no progress. The remaining images have changed since the evaluation, or an index
-            // that changed references them.
+            // Stop when all images are done, or when a pass makes no progress. In the second case, the remaining images
+            // or their indexes have changed since the policy was evaluated.
             if left.is_empty() || left.len() == before {
                 break;
             }
@@ -257,8 +258,9 @@ impl Lifecycle {
         }
     }
 
-    /// Evaluates a policy on the blocking pool; 100,000 images take about a second. Uses the state's time, which stops
-    /// while the cluster's clocks are unreliable.
+    /// Evaluates a policy on the blocking pool; 100,000 images take about a second. Image ages are measured against the
+    /// time in the replicated state. That time stops while the nodes' clocks disagree, so a wrong clock cannot expire
+    /// images early.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
         Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)

@@ -68,7 +68,8 @@ struct Annotated {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-/// An index of referrers, as an upstream returns it or as clients store it under the fallback tag.
+/// An index that lists referrers. It is either an upstream's response, or a manifest that a client pushed under the
+/// fallback tag `sha256-<hex>`.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Entry>,
@@ -86,8 +87,8 @@ struct Entry {
 
 impl Images {
     /// Lists at most `limit` stored referrers of `subject` that pass `filter`, in digest order, starting after `after`.
-    /// Also returns the digest to continue from. The first page starts with the entries under the subject's fallback
-    /// tag.
+    /// Also returns the digest to continue from. The first page begins with the referrers that clients have listed
+    /// under the fallback tag `sha256-<hex>`.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -132,7 +133,8 @@ impl Images {
         }
     }
 
-    /// Returns whether [`Images::referrers`] lists `digest` on a page after the one that ends with `page_end`.
+    /// Returns whether `digest` is a stored referrer of `subject` that sorts after `page_end`. If so, a later page of
+    /// [`Images::referrers`] will list it.
     pub fn is_later_referrer(&self, repository: &Name, subject: &Digest, digest: &Digest, page_end: &Digest) -> bool {
         let image = || self.view.load().tables().image(repository, digest).ok().flatten();
         digest.key() > page_end.key() && image().is_some_and(|image| image.subject == Some(*subject))
@@ -152,7 +154,8 @@ impl Images {
         let index = self.pull.referrers(permit, target, subject).await?.index;
         let view = self.view.load();
         let mut found = parse_referrers(&view.tables(), &target.repository, &index)?;
-        // Upstreams need not filter, and do not know what is archived here.
+        // Filter here, because an upstream may ignore filters and does not know which images are archived in this
+        // cluster.
         found.retain(|referrer| filter.passes(referrer));
         Ok(found)
     }

@@ -1,5 +1,5 @@
-//! Reports the progress of replicating images to other regions, and manages backfills. The copying is done by a job on
-//! the nodes of each destination region.
+//! Reports the progress of replicating images to other regions. Also manages backfills, which replicate the images that
+//! are older than their replication rule. The copying is done by a job on the nodes of each destination region.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,8 @@ use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Number of rows read from the state at a time. `MAX_PAGES` limits a backlog count to about a second per region.
+/// Number of rows read from the state at a time. Counting a region's waiting images stops after `MAX_PAGES` pages,
+/// which take about a second.
 const PAGE_SIZE: usize = 1_000;
 const MAX_PAGES: usize = 100;
 
@@ -58,8 +59,8 @@ impl Replications {
         Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
     }
 
-    /// Returns the image's state for each destination that the current rules name. A region whose rule was added after
-    /// the image is left out.
+    /// Returns the image's replication state for each destination of the current rules. A region is left out if its
+    /// rule was added after the image, because the image was then never queued for it.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -100,7 +101,7 @@ impl Replications {
         Ok(self.host.blocking.run(count).await?)
     }
 
-    /// Starts a backfill, which replicates the images that existed before the region's rule.
+    /// Starts a backfill, which replicates to `region` the images that are older than its replication rule.
     ///
     /// # Errors
     /// `Invalid` for a region that no rule names, or that has no nodes; `Refused(BackfillRuns)`, `Refused(Limit)`.
@@ -125,8 +126,10 @@ impl Replications {
         backfill(self.proposer.propose(permit, Op::StopBackfill { number }).await?)
     }
 
+    /// Returns the backfill with this number.
+    ///
     /// # Errors
-    /// `Refused(NoBackfill)`, after a barrier.
+    /// `Refused(NoBackfill)` if it is still unknown after this node has caught up with the leader.
     pub async fn backfill(&self, _: Permit<'_>, number: u64) -> Result<Backfill, ServiceError> {
         let find = || self.view.load().tables().backfill(number);
         if let Some(backfill) = find()? {
@@ -146,8 +149,8 @@ impl Replications {
         Ok(backfills)
     }
 
-    /// Lists at most `limit` per-image results of a backfill, starting after `after`. If `failed` is set, lists only
-    /// the failures or only the successes.
+    /// Lists at most `limit` per-image results of a backfill, starting after `after`. `failed` selects only the
+    /// failures if it is `Some(true)`, and only the successes if it is `Some(false)`.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

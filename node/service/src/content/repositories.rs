@@ -23,8 +23,9 @@ const DELETE_BATCH_SIZE: usize = 200;
 /// continues from there.
 const MAX_SCANNED: usize = 5_000;
 
-/// Maximum number of deletion passes. Each removes one level of nested indexes; deeper levels are deleted with the
-/// repository itself.
+/// Maximum number of passes when deleting a repository's images. An image can be deleted only after the index that
+/// references it, so each level of nested indexes needs its own pass. Whatever remains is deleted together with the
+/// repository.
 const MAX_PASSES: usize = 8;
 
 pub struct Repositories {
@@ -55,7 +56,7 @@ impl Repositories {
         self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
     }
 
-    /// Returns a repository. Reports it as missing only after a read barrier.
+    /// Returns a repository. Before reporting it as missing, this node catches up with the leader.
     ///
     /// # Errors
     /// `Refused(NoRepository)`.
@@ -182,7 +183,8 @@ impl Repositories {
     }
 }
 
-/// Finds a repository. Reports it as missing only after a read barrier (invariant 13).
+/// Finds a repository. Before reporting it as missing, this node catches up with the leader, because the repository may
+/// have just been created (invariant 13 in `docs/invariants.md`).
 pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, name: &Name) -> Result<Repository, ServiceError> {
     if let Some(repository) = view.load().tables().repository(name)? {
         return Ok(repository);

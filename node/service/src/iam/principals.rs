@@ -1,4 +1,4 @@
-//! Manages robots, users and roles, with their policies and access keys.
+//! Manages users, roles and robots (pull-only machine accounts), with their policies and access keys.
 
 mod active;
 mod attachments;
@@ -50,7 +50,7 @@ pub struct NewKey {
     pub principal: PrincipalArn,
 }
 
-/// A robot as shown in listings.
+/// A robot (pull-only machine account) as shown in listings.
 #[derive(Clone, Debug)]
 pub struct RobotView {
     pub robot: Robot,
@@ -70,7 +70,7 @@ impl Principals {
         }
     }
 
-    /// Creates a robot and its first access key.
+    /// Creates a robot (a machine account that may only pull) and its first access key.
     ///
     /// # Errors
     /// `Refused(RobotExists)`, `Refused(Limit)`, or `Invalid` if `expires_at` is in the past.

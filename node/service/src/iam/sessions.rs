@@ -113,7 +113,8 @@ impl Sessions {
         Ok((assumed, provider))
     }
 
-    /// Issues temporary credentials for the caller's own identity, for use where long-term keys should not be stored.
+    /// Issues temporary credentials with the caller's own identity. They are meant for machines on which a long-term
+    /// key should not be stored.
     ///
     /// # Errors
     /// `Denied` if the caller is already using a session.

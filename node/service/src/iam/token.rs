@@ -56,8 +56,8 @@ impl Purpose {
 pub struct Claims {
     pub cluster: ClusterId,
     pub principal: PrincipalArn,
-    /// The id and generation of the access key that the token was issued to, or `None` for anonymous callers. The token
-    /// becomes invalid when that key changes.
+    /// The id and generation (revocation counter) of the access key that the token was issued to, or `None` for
+    /// anonymous callers. The token becomes invalid when that key's generation changes.
     pub key: Option<(String, u64)>,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,
@@ -76,9 +76,9 @@ pub enum Body {
     },
     /// The temporary key of a session.
     Keys(SessionKey),
-    /// Wraps the body of a token that was issued to a session.
+    /// A token that was issued to a temporary session: the session, and the token's actual body.
     OfSession(Box<Session>, Box<Body>),
-    /// Identifies upload `session` on `node`.
+    /// An upload id. `node` stores the upload's bytes, and `session` identifies the upload on that node.
     Upload {
         node: NodeId,
         session: u128,
@@ -88,7 +88,8 @@ pub enum Body {
         repository: Name,
         digest: Digest,
     },
-    /// Like [`Body::Upload`], but valid only for this incarnation of the repository.
+    /// Like [`Body::Upload`], but also has the repository's incarnation number. That number changes if the repository
+    /// is deleted and created again, which invalidates the upload.
     BoundUpload {
         node: NodeId,
         session: u128,
@@ -128,8 +129,8 @@ pub enum InvalidToken {
     Expired,
 }
 
-/// Encrypts the claims into a token. The text is URL-safe Base64 without padding, so it needs no quoting and has no
-/// colon, at which the AWS CLI would split it.
+/// Encrypts the claims into a token. The text is URL-safe Base64 without padding, so it needs no quoting. It also
+/// contains no colon, which matters because the AWS CLI splits a login token at colons.
 pub fn issue(keyring: &Keyring, purpose: Purpose, claims: &Claims) -> Result<String, codec::CodecError> {
     let encrypted = keyring.encrypt(purpose.as_str(), &codec::encode(FORMAT, claims)?);
     Ok(URL_SAFE_NO_PAD.encode([&encrypted.key_id.to_be_bytes()[..], &encrypted.bytes].concat()))

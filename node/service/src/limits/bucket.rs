@@ -8,7 +8,8 @@ use super::Rate;
 /// The time that an empty bucket takes to refill, in nanoseconds. The burst size is therefore one minute's allowance.
 const WINDOW: u64 = 60_000_000_000;
 
-/// Maximum debt, as refill time in nanoseconds. A blob of any size is paid off within this time.
+/// The longest time that an overdrawn bucket can take to become full again, in nanoseconds. This caps how long one huge
+/// blob can lock a caller out.
 const MAX_DEBT: u64 = 10 * WINDOW;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -41,7 +42,7 @@ impl Bucket {
         self.full_at = now + self.missing(now).saturating_add(cost).min(MAX_DEBT);
     }
 
-    /// Checks that the bucket is not empty or in debt. Otherwise returns how long to wait.
+    /// Checks that the bucket has tokens left. Otherwise returns how long to wait until it has.
     pub(super) fn check_not_empty(&self, rate: Rate, now: u64) -> Result<(), Duration> {
         match rate {
             Rate::Unlimited => Ok(()),

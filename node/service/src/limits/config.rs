@@ -25,8 +25,9 @@ pub struct LimitsConfig {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CallerLimits {
-    /// Manifests and blobs that have to be requested from an upstream. Pulling 200 images into a new cluster causes
-    /// about 2,500. Only the first caller who requests an item is charged.
+    /// Maximum number of manifests and blobs that a caller may cause to be requested from upstreams. For scale, pulling
+    /// 200 images into a new cluster takes about 2,500. If several callers request the same item, only the first is
+    /// charged.
     pub misses_per_minute: Rate,
     /// Pulls from repositories that do not exist yet.
     pub new_repositories_per_minute: Rate,

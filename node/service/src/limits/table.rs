@@ -16,15 +16,16 @@ const SHARDS: usize = 16;
 /// Number of overflow bucket sets per shard, shared by the callers that do not fit into the table.
 const OVERFLOW_BUCKETS: usize = 16;
 
-/// How often full buckets are dropped, in nanoseconds. A shard without free space is swept at the shorter interval
-/// below.
+/// How often a shard drops the entries of callers whose buckets have refilled completely, in nanoseconds. A shard that
+/// has no room for new callers uses `CROWDED_SWEEP_INTERVAL` instead.
 const SWEEP_INTERVAL: u64 = 60_000_000_000;
 const CROWDED_SWEEP_INTERVAL: u64 = 100_000_000;
 
 /// A bounded table of token buckets, by caller.
 ///
-/// Invariant: a bucket that is not full is never dropped. When the table has no room, new callers share overflow
-/// buckets. A flood of new callers therefore only affects other new callers, and resets no bucket.
+/// Invariant: a bucket is dropped only after it has refilled completely, because dropping it would reset the caller's
+/// limit. When the table has no room, new callers share overflow buckets. A flood of new callers therefore only affects
+/// other new callers.
 pub(super) struct Table {
     shards: Vec<Mutex<Shard>>,
     shard_capacity: usize,
@@ -44,8 +45,8 @@ impl Table {
         Self { shards, shard_capacity: capacity.div_ceil(SHARDS), entries }
     }
 
-    /// Calls `change` with the buckets of `key`, which must be a hash that callers cannot choose. Blocks at most for
-    /// the sweep of one shard.
+    /// Calls `change` with the buckets of `key`, which must be a hash that callers cannot choose. This locks one shard,
+    /// and may first remove the shard's unused entries; it waits for nothing else.
     pub(super) fn with_buckets<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
         let mut shard = self.lock(key);
         let shard = &mut *shard;
@@ -65,7 +66,7 @@ impl Table {
         }
         let mut buckets = Buckets::default();
         let changed = change(&mut buckets);
-        // Full buckets are the same as new ones, so they need no entry.
+        // A caller without an entry starts with full buckets, so full buckets need not be stored.
         if !is_full(&buckets, now) {
             shard.own.insert(key, buckets);
             self.entries.inc();

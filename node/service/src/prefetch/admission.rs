@@ -13,11 +13,12 @@ use flotilla_registry::cache_rule::Target;
 use super::{Prefetch, PrefetchError};
 use crate::Caller;
 
-/// Tracks the requests that were admitted but have no response yet. The blob store and the rate limits do not count
-/// their bytes yet.
+/// Tracks the prefetch requests that were allowed but have no response yet. The blob store and the rate limits do not
+/// know about their bytes yet, so later checks must add them.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// Serializes the checks, so that a request that ends up refused never counts against another one.
+    /// Lets only one check run at a time. A request is then counted only after it has passed, and a refused request
+    /// cannot cause the refusal of another.
     check_lock: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }
@@ -45,7 +46,7 @@ impl Admission {
     }
 }
 
-/// Counts a request as admitted until it is dropped.
+/// A guard that keeps a request counted in [`Admission`] until the guard is dropped.
 pub(super) struct Admitted<'a> {
     admission: &'a Admission,
     payer: u64,
@@ -74,8 +75,8 @@ impl Prefetch {
     ) -> Result<Admitted<'_>, PrefetchError> {
         let (admission, limits) = (&self.admission, self.pull.limits());
         let _guard = admission.check_lock.lock().await;
-        // A blob that has started to arrive needs no additional disk space. An untrusted host still has to send it
-        // again, as proof that it has the blob.
+        // A blob that this node already has in part needs no additional disk space. It still costs upstream bytes if
+        // the upstream is untrusted, because such an upstream must send a blob to show that it has it.
         let has_begun = self.blobs.available_len(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {

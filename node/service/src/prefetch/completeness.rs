@@ -8,7 +8,8 @@ use flotilla_oci::{Descriptor, Digest, Name, Platform};
 use super::{Prefetch, options};
 use crate::{Permit, ServiceError};
 
-/// Maximum number of children of one index that are prefetched, and of manifests that are read to check one image.
+/// Maximum number of children of one index that are prefetched. Also the maximum number of manifests that are read to
+/// check whether an image is complete.
 const MAX_MANIFESTS: usize = 256;
 
 /// The blobs and child manifests that one manifest references.
@@ -41,8 +42,10 @@ impl Prefetch {
         Ok(Some(Contents { blobs, children, wanted_children }))
     }
 
-    /// Returns the blobs of an image, or of the wanted and the imported children of an index. Returns `None` if the state
-    /// already shows that something is missing: a manifest, a link, or every child of an index.
+    /// Returns the blobs that an image needs, if the repository has a record (link) for each of them. For an index,
+    /// this covers the children that the cache rule prefetches and those that were imported.
+    ///
+    /// Returns `None` if a manifest or link is missing, or if no child of an index is wanted or imported.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
         let (mut waiting, mut seen, mut blobs) = (vec![*digest], BTreeSet::new(), Vec::new());
         while let Some(digest) = waiting.pop().filter(|_| seen.len() < MAX_MANIFESTS) {
@@ -68,10 +71,11 @@ impl Prefetch {
         Ok(Some(blobs))
     }
 
-    /// Returns for each image whether it is complete: every blob is linked and is stored on a node that answers.
+    /// Returns for each image whether it is complete. That means that the repository has a record of each of its blobs,
+    /// and that a reachable node stores each of them.
     ///
     /// # Errors
-    /// When the state or this node's disk cannot be read.
+    /// Fails if the state or this node's disk cannot be read.
     pub async fn are_complete(
         &self,
         _: Permit<'_>,

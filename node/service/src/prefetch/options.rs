@@ -10,15 +10,16 @@ use flotilla_state::{Op, View};
 use super::Prefetch;
 use crate::{Permit, ServiceError};
 
-/// Maximum attempts to change the document while it is being changed concurrently.
+/// Maximum attempts to change a rule's prefetch settings while they are being changed concurrently.
 const MAX_ATTEMPTS: usize = 4;
 
-/// Returns the rule's prefetch document, or the defaults.
+/// Returns the rule's stored prefetch settings, or the defaults.
 pub(super) fn of_rule(view: &View, rule: &Prefix) -> CacheRulePrefetch {
     view.documents.get(rule.as_str()).cloned().unwrap_or_else(|| CacheRulePrefetch::new(rule.clone()))
 }
 
-/// Returns the platform of the containers that this machine runs. They are Linux containers on a Mac too.
+/// Returns the platform of the containers that this machine runs. The operating system is always Linux, because even a
+/// Mac runs Linux containers.
 pub(super) fn own_platform() -> Platform {
     let architecture = match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -36,13 +37,16 @@ impl Prefetch {
         of_rule(&self.view.load(), rule).mode
     }
 
+    /// Sets a cache rule's prefetch mode.
+    ///
     /// # Errors
-    /// `Refused(NoRule)`, and while the cluster is below level 6.
+    /// `Refused(NoRule)`. Also fails while the cluster's state format is below level 6, which introduced prefetching.
     pub async fn set_mode(&self, permit: Permit<'_>, rule: &Prefix, mode: PrefetchMode) -> Result<(), ServiceError> {
         self.change(Some(permit), rule, |document| document.mode = mode).await
     }
 
-    /// Records the platform under which an index of the repository lists the image that a client has pulled.
+    /// Records that a client has pulled this image's platform, so that the cache rule can prefetch the same platform
+    /// for other images. The platform is taken from an index that lists the image.
     pub(super) async fn record_platform(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
         let view = self.view.load();
         let Some(rule) = view.rules.rule_of(repository).filter(|_| view.meta.knows_prefetch()) else { return Ok(()) };
@@ -52,8 +56,8 @@ impl Prefetch {
         self.change(None, &rule.prefix, |document| document.note_pull(platform, self.host.clock.now())).await
     }
 
-    /// Applies `change` to the rule's document and proposes the result, on behalf of the permit's caller or else as the
-    /// node.
+    /// Applies `change` to the rule's prefetch settings and proposes the result. The change is attributed to the caller
+    /// in `permit`, or to the node if there is none.
     async fn change(
         &self,
         permit: Option<Permit<'_>>,

@@ -1,7 +1,8 @@
-//! Walks all cached images, to resume unfinished prefetches and to count the incomplete images.
+//! Scans ("sweeps") all cached images, to resume unfinished prefetches and to count the incomplete images.
 //!
-//! Each node sweeps once when it starts, because it may have been stopped in the middle of a prefetch. After that only the
-//! leader sweeps, which covers the nodes that never return and the upstreams that were down for long.
+//! Each node sweeps once when it starts, because it may have been stopped in the middle of a prefetch. After that only
+//! the leader sweeps. It picks up prefetches whose node never came back, and those that gave up during a long upstream
+//! outage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,10 +18,11 @@ use crate::ServiceError;
 /// The shortest pause between two sweeps. A long sweep is followed by a pause of [`PAUSE_FACTOR`] times its duration.
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
-/// The leader does not resume images younger than this. They are left to the importing node, which knows which caller
-/// to charge.
+/// The leader does not resume the prefetch of an image that was imported less than this long ago. It leaves that to the
+/// importing node, which knows whose rate limits to charge.
 const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// An image that was neither imported nor pulled within this time is not worth the upstream's bandwidth.
+/// An image's prefetch is resumed only if the image was imported or pulled within this time. Older images are not worth
+/// the upstream's bandwidth.
 const MAX_IDLE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Number of repositories or images read from the state at a time.
 const PAGE_SIZE: usize = 256;

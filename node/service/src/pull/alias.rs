@@ -13,8 +13,8 @@ use super::{Pull, context::shares};
 use crate::{RequestedContent, ServiceError};
 
 impl Pull {
-    /// Returns the alias as a target without an upstream, if the alias has the requested content and the repository
-    /// itself does not.
+    /// Returns a target for the repository's alias (such as `hub/library/nginx` for `hub/nginx`), if only the alias has
+    /// the requested content. That target has no upstream, so it serves only stored content.
     pub(super) fn alias_holding(
         &self,
         target: &Target,
@@ -44,8 +44,8 @@ impl Pull {
         Ok(only_alias_holds.then(local))
     }
 
-    /// Runs the pull `own`, and falls back to the pull `of_alias` if the upstream fails or is slow. An import that
-    /// `own` started continues.
+    /// Runs `own`, the pull from the requested repository. If its upstream fails or is slow, falls back to `of_alias`,
+    /// the same pull from the repository's alias. An import that `own` started continues in the background.
     pub(super) async fn own_or_alias<T>(
         &self,
         target: &Target,
@@ -55,7 +55,8 @@ impl Pull {
         let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
         let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
-        // `timeout` polls `own` at least once even if `wait` is zero, so the repository's blocks are always checked.
+        // `timeout` polls `own` at least once, even if `wait` is zero. So `own` always gets to check whether an
+        // operator has blocked the requested repository.
         let failure = match tokio::time::timeout(wait, &mut own).await {
             Ok(Err(error)) if is_outage(&error) => Some(error),
             Ok(outcome) => return outcome,
@@ -70,7 +71,8 @@ impl Pull {
     }
 }
 
-/// Returns whether the pull would have succeeded if the content had been cached.
+/// Returns whether the error only means that the content cannot be fetched right now. A cached copy may then be served
+/// instead.
 fn is_outage(error: &ServiceError) -> bool {
     matches!(
         error,

@@ -1,5 +1,6 @@
-//! Serves blobs. A repository needs a link to the blob, or a proof that its own upstream has the blob. A proof is then
-//! recorded as a link.
+//! Serves blobs. A repository may serve a blob only if it has a *link*: a record in the replicated state that the blob
+//! belongs to it. Without a link, the pull needs a *proof*: the repository's own upstream must show that it has the
+//! blob. A successful proof is then recorded as a link.
 
 mod delivery;
 mod links;
@@ -25,39 +26,45 @@ use super::{
 };
 use crate::{Caller, Parts, ServiceError, limits::Payer};
 
-/// How long a proof stays valid without a link. This is longer than the fill of a large blob takes.
+/// How long this node remembers that a repository's upstream has a blob. The repository may serve the blob during that
+/// time, even before this is recorded in the state. It is longer than the download of a large blob takes.
 const PROOF_TTL: Duration = Duration::from_secs(3600);
 
 /// How long a blob length reported by an upstream is cached.
 const LENGTH_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum attempts of a pull that keeps joining a fill or proof just as it ends.
+/// Maximum attempts to open a blob. A pull joins another request's download or upstream check, and has to try again if
+/// that work ends just as it joins.
 const MAX_ATTEMPTS: usize = 4;
 
-/// How long shutdown waits for pending links. Each needs a disk sync of its blob and one proposal.
+/// How long shutdown waits for recently pulled blobs to be recorded as belonging to their repositories. Each needs a
+/// disk sync and one Raft proposal.
 pub(super) const SHUTDOWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A proof that lets a repository serve a blob before its link exists. It is valid only for this origin and rule
-/// version.
+/// Notes which upstream (`origin`) has shown that it has a blob, and under which version of the cache rule. While both
+/// are unchanged, the repository may serve the blob even before that is recorded in the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
     rule_version: u64,
 }
 
-/// The result of a proof, shared with all requests that wait for the same blob in the same repository.
+/// The result of a proof, which is the check that a repository's upstream has a blob. It is shared with all requests
+/// that wait for the same blob in the same repository.
 #[derive(Clone, Debug)]
 enum ProofResult {
     /// The upstream is trusted, and confirmed that it has the blob.
     Confirmed,
-    /// The host is untrusted, so it must send the bytes. A fill from this origin is receiving them.
+    /// The upstream is untrusted, so only its bytes count as proof. A download into the store is receiving them from
+    /// this source, and other requests can read along.
     Delivering(Origin),
-    /// The host is untrusted, and no fill is receiving its bytes. One download has to pass through to a client first.
+    /// The upstream is untrusted, so only its bytes count as proof, but no download into the store is receiving them.
+    /// One request must first stream the blob from the upstream to its client.
     MustDeliver,
     Failed(Failure),
 }
 
-/// The parameters of one proof.
+/// The parameters of one proof, which checks that the repository's upstream has the blob.
 struct ProofTask<'a> {
     caller: &'a Caller,
     target: &'a Target,
@@ -66,24 +73,29 @@ struct ProofTask<'a> {
     priority: Arc<WorkPriority<(Name, Digest)>>,
 }
 
-/// Opens a repository's blobs. It proves at the upstream that the repository may serve a blob, and records the link.
+/// Opens a repository's blobs. If the repository has no link (ownership record) for a blob yet, it first obtains proof
+/// that the repository's upstream has the blob, and then records the link.
 pub(super) struct BlobProver {
     context: Arc<PullContext>,
     provisional: Arc<Provisional>,
     health: Published<Health>,
     proofs: SingleFlight<(Name, Digest), ProofResult>,
-    /// The upstream priority of each flight in `proofs`.
+    /// The priority of the upstream requests for each running check in `proofs`.
     proof_priorities: PriorityTable<(Name, Digest)>,
-    /// Links that are waiting for their blob's last byte and digest check.
+    /// Blobs that will be linked to their repository as soon as their download has finished and matched the digest.
     links: SingleFlight<(Name, Digest), ()>,
-    /// Blobs that an untrusted host is proving by sending them to this node, by host.
+    /// The blobs that this node is downloading from an untrusted upstream to verify that it has them, keyed by host and
+    /// digest.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Links that an image of their repository is known to reference. Only used below level 6.
+    /// Blobs that an image of their repository is known to reference. While the cluster's state format is below level
+    /// 6, [`BlobProver::link`] checks for such a reference, and caches the result here.
     named_links: TtlCache<(Name, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
-    /// Blob lengths that upstreams reported, each with the origin and rule version it applies to.
+    /// Blob lengths that upstreams reported. Each is stored with the upstream and the cache rule version, and is valid
+    /// only while both are unchanged.
     blob_lengths: TtlCache<(Name, Digest), (Proven, ByteLen)>,
-    /// Number of links that are waiting for their blob to complete or for their proposal to commit.
+    /// Number of pulled blobs that are not yet recorded as belonging to their repository, because the download or the
+    /// Raft proposal is still running.
     pending_links: watch::Sender<usize>,
 }
 
@@ -104,7 +116,8 @@ impl BlobProver {
         }
     }
 
-    /// Waits for at most [`SHUTDOWN_LINK_TIMEOUT`] until no link is pending.
+    /// Waits until all pulled blobs are recorded as belonging to their repositories, but at most for
+    /// [`SHUTDOWN_LINK_TIMEOUT`].
     pub(super) async fn wait_for_links(&self) {
         let mut linking = self.pending_links.subscribe();
         if tokio::time::timeout(SHUTDOWN_LINK_TIMEOUT, linking.wait_for(|linking| *linking == 0)).await.is_err() {
@@ -140,8 +153,8 @@ impl BlobProver {
                 return self.open_linked(caller, &wanted).await;
             }
             let Some(origin) = &target.origin else { break };
-            // Box the future. Most pulls find a link, and an unboxed future would make every request's state this
-            // large.
+            // Box this large future, or it would enlarge the future of every request. Most pulls return above and never
+            // need it.
             let failure = match Box::pin(self.open_by_proof(caller, target, origin, &wanted)).await {
                 Ok(Some(blob)) => return Ok(blob),
                 Ok(None) => continue,
@@ -159,8 +172,9 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// Opens a blob that has no link yet by proving it. Concurrent requests share one proof. Returns `None` if the
-    /// caller should check for a link again and retry.
+    /// Opens a blob that is not yet recorded for the repository, after obtaining proof that the repository's upstream
+    /// has it. Concurrent requests share one proof. Returns `None` if the caller should look for the record (link)
+    /// again and retry.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -189,20 +203,20 @@ impl BlobProver {
         };
         let result = flight.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
-            // The proof was made under a different rule or credential, so it does not count. The next attempt proves
-            // again.
+            // The upstream confirmed the blob under a different cache rule or credential, so that does not count. The
+            // next attempt asks again.
             Some(ProofResult::Confirmed) if !self.is_proven(target, origin, digest) => {}
             Some(ProofResult::Confirmed) => return self.open(caller, wanted).await.map(Some),
             Some(ProofResult::MustDeliver) => {
                 self.context.limits.charge_miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // The proof failed because of its low priority, and this caller joined too late to raise it. The next
-            // attempt uses this caller's priority.
+            // The shared upstream request failed because of its low priority, and this caller joined too late to raise
+            // it. The next attempt uses this caller's priority.
             Some(ProofResult::Failed(failure))
                 if failure.is_priority_specific() && wanted.class > Priority::Anonymous => {}
-            // The proof failed because the other request came through a loop of caches, or claimed to. That does not
-            // apply to this request.
+            // The request that started the shared check came through a loop of caches, or claimed to. This request may
+            // not have, so try again.
             Some(ProofResult::Failed(failure)) if failure.is_loop() => {}
             Some(ProofResult::Failed(failure)) => return Err(failure),
             Some(ProofResult::Delivering(source)) => {
@@ -217,17 +231,18 @@ impl BlobProver {
                     self.charge_passthrough(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // The fill has already completed, so wait for its link.
+                // Nothing was opened, normally because the shared download has already finished. Wait until that
+                // download has granted the repository access to the blob, and then try again.
                 self.wait_for_pending_link(target, digest).await;
             }
-            // The proof ended without a result, so the next attempt starts over.
+            // The shared check ended without a result, so the next attempt starts over.
             None => {}
         }
         Ok(None)
     }
 
-    /// Opens a linked blob. If no node has it any more, it is reported as absent only if its upstream says so, and
-    /// otherwise as lost.
+    /// Opens a blob that is recorded as belonging to the repository. If no node has a copy any more, the blob is
+    /// fetched from the upstream, which may report it as absent. Without an upstream, the blob is reported as lost.
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
         let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
@@ -242,8 +257,8 @@ impl BlobProver {
         }
     }
 
-    /// Opens a linked or proven blob. Only the caller that starts a fetch is charged a miss; callers that join it are
-    /// not.
+    /// Opens a blob that the repository is already allowed to serve. Only the caller that starts a fetch is charged a
+    /// cache miss; callers that join the fetch are not.
     async fn open(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         if let Some(blob) = self.context.transfer.open_if_started(wanted).await? {
             self.charge_passthrough(caller, &blob);
@@ -264,17 +279,19 @@ impl BlobProver {
         }
     }
 
-    /// Charges a caller that joined a fetch, but only if the blob is passed through from the upstream to that caller
-    /// alone.
+    /// Charges the caller for the blob's bytes if they are streamed from the upstream to this caller alone. Joining a
+    /// shared download is free.
     fn charge_passthrough(&self, caller: &Caller, blob: &Blob) {
         if let Blob::PassThrough { len, .. } = blob {
             self.context.limits.charge_bytes(&self.context.limits.payer(caller), *len);
         }
     }
 
-    /// Proves that the repository's own upstream has the blob, on behalf of all waiting requests. Fetching the blob is
-    /// the proof; if it is already stored, a HEAD request is enough. The proof runs in its own task, so it completes
-    /// even if the client disconnects. Returns `None` if a link appeared in the meantime.
+    /// Obtains proof that the repository's own upstream has the blob, on behalf of all waiting requests. A successful
+    /// download is such a proof. If the blob is already stored and the upstream is trusted, a HEAD request is enough.
+    ///
+    /// The work runs in its own task, so it completes even if the client disconnects. Returns `None` if another request
+    /// has already proven the blob.
     async fn prove(
         self: &Arc<Self>,
         task: ProofTask<'_>,
@@ -307,7 +324,8 @@ impl BlobProver {
         }
     }
 
-    /// Performs the proof. Returns its result, and the blob if the proof opened it.
+    /// Checks that the upstream has the blob. Returns the result, together with the blob if the check opened it.
+    /// Returns `None` if the check is no longer needed.
     async fn run_proof(
         self: &Arc<Self>,
         target: &Target,
@@ -315,7 +333,7 @@ impl BlobProver {
         wanted: &BlobRequest,
         priority: &WorkPriority<(Name, Digest)>,
     ) -> Result<Option<(ProofResult, Option<Blob>)>, Failure> {
-        // Another proof may have finished between the check for a link and claiming this one.
+        // Another request may have proven the blob just before this one claimed the work.
         if self.link(&target.repository, &wanted.digest)?.is_some() || self.is_proven(target, origin, &wanted.digest) {
             return Ok(None);
         }
@@ -349,8 +367,8 @@ impl BlobProver {
         Ok(Some((ProofResult::Confirmed, Some(blob))))
     }
 
-    /// Opens the fill that proves a blob, and raises its priority when a higher-priority caller starts to wait for the
-    /// proof.
+    /// Starts or joins the download that shows that the upstream has the blob. The download's priority is raised
+    /// whenever a caller with a higher priority starts to wait for it.
     async fn open_as_proof(
         &self,
         wanted: &BlobRequest,

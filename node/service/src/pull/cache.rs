@@ -9,8 +9,8 @@ use flotilla_oci::Digest;
 /// Maximum total size of the cached manifests, enough for about ten thousand images.
 const CAPACITY_BYTES: usize = 32 << 20;
 
-/// An in-memory cache of manifest bytes by digest, which never change. Whether a repository may serve a manifest, and
-/// with which media type, is read from the state each time.
+/// An in-memory cache of manifest bytes by digest. The bytes of a digest never change, so entries need no invalidation.
+/// Whether a repository may serve a manifest, and with which media type, is read from the state each time.
 #[derive(Default)]
 pub(super) struct ManifestCache(RwLock<CacheEntries>);
 

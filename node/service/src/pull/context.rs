@@ -1,4 +1,4 @@
-//! The handles that all parts of the pull path share, and the queries on them that several parts need. It has no caches.
+//! The handles and helper queries that all parts of the pull path share. The caches belong to the individual parts.
 
 mod alias;
 mod isolated;
@@ -23,7 +23,8 @@ pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
 use crate::{Parts, ServiceError, access::CREATE, content::blocks::Blocks, limits::Limits, proposer::Proposer};
 
-/// How far the state's time may be ahead of this node's clock (invariant 19).
+/// How far a timestamp in the replicated state may be ahead of this node's clock and still be believed. Such timestamps
+/// come from other nodes' clocks (invariant 19 in `docs/invariants.md`).
 pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 pub(super) struct PullContext {
@@ -37,7 +38,8 @@ pub(super) struct PullContext {
     pub limits: Limits,
     pub metrics: Metrics,
     upstreams: Upstreams,
-    /// Whether this node has caught up since it started or was last isolated. Only used if isolated pulls are refused.
+    /// Whether this node has caught up with the leader since it started or last lost contact. Only used if
+    /// `isolated_pulls` is `refuse`; pulls are then refused until the node has caught up.
     is_caught_up: AtomicBool,
 }
 
@@ -92,7 +94,8 @@ impl PullContext {
         view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))
     }
 
-    /// Checks that the repository, tag or digest is not blocked. Blocks apply regardless of policies.
+    /// Checks that no operator has blocked the repository, tag or digest. A block applies even if the policies allow
+    /// the pull.
     ///
     /// # Errors
     /// `Blocked`.
@@ -101,8 +104,10 @@ impl PullContext {
         self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
     }
 
-    /// Makes a "not found" error more specific where possible: the rule is offline or filters the name, the repository
-    /// does not exist, or the caller may not import.
+    /// Replaces a "not found" error with a more specific one in these cases:
+    /// - The cache rule is offline, or its filters exclude the name.
+    /// - The repository does not exist.
+    /// - The caller may not import.
     pub(super) fn refine_not_found(&self, target: &Target, absence: ServiceError) -> ServiceError {
         let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
         let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
@@ -113,8 +118,8 @@ impl PullContext {
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
-        // As in ECR, a caller who may create the repository but lacks another permission gets "no such image" rather
-        // than "no such repository".
+        // Report a missing repository, with one exception that follows ECR: a caller who may create the repository but
+        // may not import gets "no such image".
         let withheld = target.import_denied.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {
@@ -139,7 +144,7 @@ impl PullContext {
     }
 }
 
-/// Removes the origin from a target whose cache rule is offline, so that no later step can contact the upstream.
+/// Removes the upstream (`origin`) from a target whose cache rule is offline, so that no later step can contact it.
 pub(super) fn unless_offline(view: &View, target: Target) -> Target {
     let rule = target.origin.as_ref().map(|origin| &origin.rule).filter(|rule| view.is_offline(rule)).cloned();
     match rule {

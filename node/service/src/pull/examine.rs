@@ -32,7 +32,8 @@ impl CacheState {
 }
 
 impl Pull {
-    /// Evaluates all steps except the name mapping and the permission check.
+    /// Evaluates the steps of a pull for `explain`, except the name mapping and the permission check, which the caller
+    /// adds.
     pub(crate) async fn examine(
         &self,
         target: &Target,
@@ -66,7 +67,7 @@ impl Pull {
         Ok(cached.manifest().is_some())
     }
 
-    /// Checks that neither the reference nor the stored manifest it resolves to is blocked.
+    /// Checks that no operator has blocked the reference, or the stored manifest that it resolves to.
     ///
     /// # Errors
     /// `Blocked`.

@@ -98,8 +98,8 @@ impl Failure {
         matches!(self, Self::Busy | Self::Upstream(UpstreamError::Reserved { .. } | UpstreamError::Busy { .. }))
     }
 
-    /// Returns whether the request that started the work came through a loop of caches. This does not apply to other
-    /// requests that joined the work.
+    /// Returns whether the upstream request was refused because caches are forwarding to each other in a loop. That
+    /// concerns only the request that started the shared work, so other waiting requests may retry.
     pub(super) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(UpstreamError::Loop { .. }))
     }

@@ -33,12 +33,13 @@ pub(super) struct ImportBasis {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
-    /// The tag's deletion count, read when the tag does not exist. `None` at cluster levels that do not count
-    /// deletions.
+    /// A counter that rises when the tag is deleted. If it changes before the import is applied, the tag may have been
+    /// created and deleted in between, and the import is refused. `None` if the tag exists, or if the cluster's state
+    /// format is too old to have the counter.
     pub deletions: Option<u64>,
     pub resolved: ResolvedOrigin,
-    /// Whether the read barrier succeeded. Without a majority the import is not proposed, because the client would only
-    /// wait for a timeout.
+    /// Whether a majority of the nodes responded just before this state was read. If not, the import is not proposed,
+    /// because the proposal would only make the client wait for a timeout.
     pub has_quorum: bool,
 }
 
@@ -64,7 +65,8 @@ impl Importer {
         Self { context, imports_failing: AtomicBool::new(false) }
     }
 
-    /// Reads the state on which an import will be conditional.
+    /// Reads the current cache rule, repository and tag. The import will succeed only if they are still unchanged when
+    /// it is applied.
     ///
     /// # Errors
     /// `Origin` if the upstream cannot be resolved, and `Filtered` if the rule excludes the name.
@@ -134,8 +136,9 @@ impl Importer {
             bytes: (fits && !stored).then(|| image.bytes.clone()),
         };
         let mut staged = fits || stored;
-        // Staged parts can expire, and a stored manifest can be deleted, before the import is applied. In that case,
-        // stage again and retry.
+        // An import without inline bytes relies on manifest parts written earlier (`stage`), or on an already stored
+        // manifest. Either can be gone by the time the import is applied. In that case, write the parts again and
+        // retry.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
                 return Ok(ImportOutcome::NotRecorded);
@@ -158,7 +161,8 @@ impl Importer {
         Ok(ImportOutcome::NotRecorded)
     }
 
-    /// Writes a large manifest to the state in parts. Returns `None` if a part cannot be committed.
+    /// Writes a manifest that is too large for one log entry to the state in parts. Returns `None` if a part cannot be
+    /// committed.
     pub(super) async fn stage(&self, image: &VerifiedManifest) -> Option<()> {
         let part_len = usize::try_from(PART_LIMIT.0).unwrap_or(usize::MAX);
         for (index, part) in image.bytes.chunks(part_len).enumerate() {
@@ -172,8 +176,8 @@ impl Importer {
     /// Proposes `op`. Returns `None` if the outcome is unknown; the client is then served although the image may not be
     /// recorded.
     ///
-    /// This waits for the full proposal timeout. A majority responded a moment ago, so a delay means a busy disk or an
-    /// election, and both are temporary.
+    /// It is worth waiting for the full proposal timeout. A majority responded a moment ago, so a delay is probably
+    /// just a busy disk or an election.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
         let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
@@ -202,10 +206,11 @@ impl Importer {
     }
 }
 
-/// Reads a manifest whose `Content-Type` may be generic or wrong: the header only fills in a missing `mediaType`.
+/// Parses a manifest from an upstream. Its `Content-Type` header may be generic or wrong, so the header is used only if
+/// the body has no `mediaType`.
 ///
-/// A header that calls an image an index, or the reverse, is still refused. Clients disagree about such a manifest, and
-/// none of them can pull it.
+/// One mismatch is still an error: a header that says "index" for an image, or the reverse. Clients interpret such a
+/// manifest differently, and none of them can pull it.
 fn parse_fetched(fetched: &FetchedManifest) -> Result<Manifest, InvalidManifest> {
     let by_body = Manifest::parse(None, &fetched.bytes)?;
     let is_image = |label: &MediaType| matches!(&*label.0, MediaType::OCI_MANIFEST | MediaType::DOCKER_MANIFEST);

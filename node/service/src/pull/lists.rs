@@ -31,7 +31,8 @@ use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// The total wait of a caller with a fallback is limited to this multiple of its wait for one page.
+/// A caller that can fall back to stored data waits only a short time for each page of a list. Its total wait is
+/// limited to this many times that wait.
 const MAX_PAGE_WAITS: u32 = 4;
 /// How long a list stays in memory. Whether it is fresh is decided at each use.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -45,7 +46,7 @@ pub(super) enum ListKey {
 /// A complete list from an upstream, with all pages combined.
 #[derive(Clone, Debug)]
 struct List {
-    /// Sorted tags, one on each line, or an index of referrers.
+    /// The list's content. For tags, the sorted names with one per line. For referrers, an image index.
     bytes: Bytes,
     /// The digest of `bytes`.
     digest: Digest,
@@ -58,7 +59,8 @@ struct List {
 struct ListOptions {
     /// Whether the request is charged and prioritized as a revalidation rather than as a miss.
     is_revalidation: bool,
-    /// The longest wait for the next page. Set only if the caller has a fallback response.
+    /// How long the caller waits for each page before it gives up and answers from stored data. `None` if it has no
+    /// such data, and so waits for the whole list.
     page_wait: Option<Duration>,
 }
 
@@ -74,7 +76,7 @@ struct ListCache {
     entries: TtlCache<ListKey, List>,
     /// The bytes of the lists. They are stored separately, in a cache that is bounded by size rather than by count.
     contents: ManifestCache,
-    /// Recent failures, with the rule's version and their time.
+    /// Recent failures to fetch a list, each with the cache rule's version and the time of the failure.
     failures: TtlCache<ListKey, (u64, Timestamp, Failure)>,
     fetches: SingleFlight<ListKey, Progress>,
     /// Referrer lists that are being written to the replicated state.
@@ -94,7 +96,8 @@ impl Default for ListCache {
 }
 
 impl ListCache {
-    /// Returns a list only for the rule version that fetched it: another version may have another credential.
+    /// Returns the cached list, but only if it was fetched under this version of the cache rule. Another version may
+    /// use a credential with different access.
     fn get(&self, key: &ListKey, rule_version: u64) -> Option<List> {
         let entry = self.entries.get(key).filter(|entry| entry.rule_version == rule_version)?;
         Some(List { bytes: self.contents.get(&entry.digest)?, ..entry })
@@ -258,14 +261,15 @@ impl ListFetcher {
     }
 }
 
-/// Returns whether the failure is specific to the request that started the fetch: its priority, or a cache loop on its
-/// path.
+/// Returns whether the failure applies only to the request that started the fetch, so that other requests may retry.
+/// That is so if its priority was too low, or if it came through a loop of caches.
 fn concerns_one_caller(failure: &Failure) -> bool {
     failure.is_priority_specific() || failure.is_loop()
 }
 
-/// Waits for as long as pages keep arriving, so that a long list is not mistaken for an outage. The wait counts from the
-/// latest page: a caller who joins a stalled fetch does not wait at all.
+/// Waits for the result of a running list fetch. With `page_wait`, gives up once no page has arrived for that long, so
+/// that a long list is not mistaken for an outage. The time counts from the latest page, so a caller who joins a
+/// stalled fetch gives up at once.
 async fn wait_for_list(
     mut progress: watch::Receiver<Option<Progress>>,
     page_wait: Option<Duration>,

@@ -47,7 +47,8 @@ use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
 const STATUS_OK: u16 = 200;
-/// Maximum retries after joining a fetch that failed because another caller's request came through a loop of caches.
+/// How often a request retries after the shared fetch that it joined has failed with a cache loop. The loop was on the
+/// path of the request that started the fetch, so a retry may succeed.
 const MAX_LOOP_RETRIES: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
@@ -63,7 +64,7 @@ pub(super) struct ManifestResolver {
     digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
     /// The tags and manifests for which this node is waiting on another node's answer.
     peer_queries: SingleFlight<LeaseKey, ()>,
-    /// The upstream priority of each flight in `tags` and `digests`.
+    /// The priority of the upstream requests for each running fetch in `tags` and `digests`.
     priorities: PriorityTable<LeaseKey>,
     /// Recent "not found" and "denied" responses from upstreams, each with the version of the cache rule at the time.
     negative_cache: TtlCache<(Name, Reference), (u64, Failure)>,
@@ -144,7 +145,8 @@ impl ManifestResolver {
             self.context.refine_not_found(target, failure.into_manifest_error(&target.repository, reference))
         })?;
         let view = self.context.view.load();
-        // Check the blocks again, because the digest behind a tag is only known at this point.
+        // Check again whether an operator has blocked the image, because the digest behind a tag is only known at this
+        // point.
         self.context.blocks.check(&view, &target.repository, reference.tag(), Some(&served.digest))?;
         // An archived image is not served, even if the upstream still has it.
         if view.tables().archive(&target.repository, &served.digest)?.is_some_and(|record| record.archived) {
@@ -192,8 +194,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Revalidates a cached tag that is due. If the upstream is slow or fails, serves the cached image instead
-    /// (invariant 4).
+    /// Revalidates a cached tag whose TTL has expired. If the upstream is slow or fails, serves the cached image
+    /// instead (invariant 4 in `docs/invariants.md`).
     async fn serve_revalidated(
         self: &Arc<Self>,
         caller: &Caller,
@@ -210,8 +212,8 @@ impl ManifestResolver {
             let is_gone = self.checks.is_gone(&target.repository, tag, record.version);
             return if is_gone && self.hides_missing(origin) { Err(Failure::Absent) } else { stale() };
         }
-        // If the circuit is open, start the check without waiting for it. Such checks detect when the upstream has
-        // recovered.
+        // If the upstream's circuit breaker is open, do not wait for the check. Still start it, because such checks
+        // detect when the upstream has recovered.
         let seconds =
             if self.context.is_circuit_open(origin) { 0 } else { self.context.config.revalidate_wait_seconds };
         let max_wait = Duration::from_secs(seconds);
@@ -298,8 +300,8 @@ impl ManifestResolver {
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
                 // The work failed because of its low priority, and this caller joined too late to raise it. Retry once.
                 Err(failure) if failure.is_priority_specific() && !is_last => is_last = true,
-                // Retry: another caller's request caused the loop error, and any client can forge the header that lists
-                // the caches it came through.
+                // The shared work failed with a cache loop that another caller's request reported. Any client can forge
+                // such a report in a header, so it must not fail this request. Retry.
                 Err(failure) if failure.is_loop() && !leads && loop_retries < MAX_LOOP_RETRIES => loop_retries += 1,
                 ended => return ended,
             }
@@ -364,7 +366,7 @@ impl ManifestResolver {
         digest: &Digest,
         shared_priority: &SharedPriority,
     ) -> Result<ServedManifest, Failure> {
-        // Continue even without a quorum. The upstream's response is then passed through without being recorded.
+        // Continue even without a quorum. The upstream's manifest is then served without being recorded.
         let barrier = self.context.barrier().await;
         if let Some(stored) = self.find_stored_manifest(&target.repository, digest)? {
             return Ok(stored);
@@ -400,8 +402,9 @@ impl ManifestResolver {
         }
     }
 
-    /// Handles an upstream's "not found". It counts only if the read barrier succeeded (invariant 13), and is then
-    /// cached for a few seconds.
+    /// Turns an upstream's "not found" into the failure to report. If the read barrier succeeded, that is `Absent`,
+    /// which is cached for a few seconds. Otherwise it is the barrier's error, because the cluster may have an image
+    /// that this node has not seen (invariant 13 in `docs/invariants.md`).
     fn confirm_absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {

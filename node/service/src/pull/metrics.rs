@@ -33,7 +33,8 @@ pub(super) struct Metrics {
     /// Pulls per repository. Only present if configured, because one series per repository is expensive.
     repositories: Option<Family<RepositoryLabels, Counter>>,
     pub links_failed: Counter,
-    /// Pending links, plus the images and links kept in memory until a majority can record them.
+    /// Number of pulled images and blobs that are not yet recorded in the replicated state, including those that are
+    /// waiting for a majority.
     pub unrecorded: Gauge,
 }
 

@@ -1,4 +1,5 @@
-//! The pull path's side of prefetching: it reports imports and pulls, and fetches on the prefetcher's behalf.
+//! The methods of [`Pull`] that the prefetcher uses: to learn about imports and pulls, and to fetch manifests and
+//! blobs.
 
 use flotilla_base::RequestId;
 use flotilla_oci::{Digest, Reference};
@@ -20,9 +21,9 @@ impl Pull {
         &self.context.limits
     }
 
-    /// Returns the caller to charge for a prefetch whose original importer is unknown. It has the lowest rate limits
-    /// under which the image could have been imported, so that callers cannot evade their limits by waiting for the
-    /// sweep.
+    /// Returns the caller whose rate limits pay for a resumed prefetch, when it is no longer known who imported the
+    /// image. That is the anonymous caller if anonymous callers can import at all, and otherwise the system. Assuming
+    /// the lowest limits keeps callers from evading theirs by waiting for the prefetch to be resumed.
     pub(crate) fn unknown_importer(&self) -> Caller {
         let principal = if self.context.limits.allows_anonymous_misses() {
             PrincipalArn::anonymous()
@@ -32,7 +33,7 @@ impl Pull {
         Caller::internal(principal, RequestId(self.context.host.entropy.u128()))
     }
 
-    /// Imports a manifest at the caller's expense, without counting it as a pull.
+    /// Imports a manifest and charges it to the caller's rate limits, without counting it as a pull.
     pub(crate) async fn prefetch_manifest(
         &self,
         caller: &Caller,
@@ -45,7 +46,7 @@ impl Pull {
         imported.map(drop).map_err(|failure| failure.into_manifest_error(&target.repository, &reference))
     }
 
-    /// Opens a blob at the caller's expense and at the lowest priority, without counting it as a pull.
+    /// Opens a blob at the lowest priority and charges it to the caller's rate limits, without counting it as a pull.
     pub(crate) async fn prefetch_blob(
         &self,
         caller: &Caller,

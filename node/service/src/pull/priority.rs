@@ -32,8 +32,9 @@ impl<K: Eq + Hash> Default for PriorityTable<K> {
 }
 
 impl<K: Eq + Hash + Clone> PriorityTable<K> {
-    /// Registers a request for `key`, raising the work's priority if necessary. Call it before claiming or following
-    /// the work, so that the task doing it sees the priority of every waiter.
+    /// Registers a request that waits for the work on `key`, and raises the work's priority to `priority` if that is
+    /// higher. Call it before starting or joining the work, so that the task doing it sees the priority of every
+    /// waiter.
     pub(super) fn join(&self, key: &K, priority: Priority) -> Arc<WorkPriority<K>> {
         let mut table = lock(&self.0);
         if let Some(shared) = table.get(key).and_then(Weak::upgrade) {

@@ -1,9 +1,11 @@
-//! Keeps images and blob links in memory when they were served while no majority could record them, and records them
-//! once a leader is back. Until then only this node knows them, and they appear in no listing.
+//! Handles pulls that were served while no majority could record them. Their images and links (records that a
+//! repository has a blob) are kept in memory as *provisional* entries, and are recorded once a leader is back. Until
+//! then only this node knows them, and they appear in no listing. A restart loses them, and the next pull asks the
+//! upstream again.
 //!
-//! Invariants: a provisional image is served only under the rule version that fetched it (invariant 6). It is recorded
-//! only if the state that was read before the upstream was asked is still current (invariant 14). A restart loses these
-//! entries, and the next pull asks the upstream again.
+//! Invariants (the numbers refer to `docs/invariants.md`):
+//! - A provisional image is served only while its cache rule is unchanged (invariant 6).
+//! - It is recorded only if its repository and tag have not changed since the upstream was asked (invariant 14).
 
 use std::{
     collections::VecDeque,
@@ -26,14 +28,15 @@ use crate::ServiceError;
 
 const MAX_IMAGES: usize = 1_024;
 const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
-/// Maximum number of provisional links. Each takes a few hundred bytes.
+/// Maximum number of links (records that a repository has a blob) that are kept in memory until there is a majority.
+/// Each takes a few hundred bytes.
 const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum attempts to record an image that conflicts with concurrent changes. If its tag has moved, every attempt is
-/// refused.
+/// Maximum attempts to record an image that conflicts with concurrent changes. The limit is needed because no attempt
+/// can succeed if the image's tag has moved in the meantime.
 const MAX_ATTEMPTS: usize = 3;
 
 /// An image that was fetched from its upstream but not recorded, with everything needed to import it later.
@@ -45,10 +48,11 @@ pub(super) struct ProvisionalImage {
     at: Timestamp,
 }
 
-/// Is called if the replicated state refuses a queued link.
+/// A callback for when the state machine refuses a queued link (the record that a repository has a blob).
 type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
 
-/// Queues images and links while there is no quorum. One task records both, the images first.
+/// Queues pulled images and links (records that a repository has a blob) while there is no quorum. A background task
+/// records them later, starting with the images.
 pub(super) struct Provisional {
     context: Arc<PullContext>,
     importer: Arc<Importer>,
@@ -130,7 +134,8 @@ impl Provisional {
         self.ensure_recorder(entries);
     }
 
-    /// Keeps a blob link that could not be recorded. Returns `false` if the buffer is full.
+    /// Queues a link (the record that a repository has a blob) that could not be committed. Returns `false` if the
+    /// queue is full.
     pub(super) fn keep_provisional_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
         let mut entries = self.lock();
         if entries.links.len() >= MAX_LINKS {
@@ -142,7 +147,7 @@ impl Provisional {
         true
     }
 
-    /// Turns the recording of provisional entries on or off.
+    /// Resumes or pauses the task that writes the queued entries to the replicated state.
     #[cfg(test)]
     pub(super) fn set_recording(self: &Arc<Self>, is_on: bool) {
         let mut entries = self.lock();
@@ -171,7 +176,8 @@ impl Provisional {
         });
     }
 
-    /// Serves a provisional image, if the rule is unchanged and the tag is still fresh.
+    /// Serves an image that is kept in memory because it could not be recorded yet. Returns `None` if the cache rule
+    /// has changed since, or if the tag is due for revalidation.
     pub(super) fn serve_provisional(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
         let entry = self.find(&target.repository, reference)?;
         let is_same_origin = target.origin.as_ref() == Some(&entry.read.origin);
@@ -190,7 +196,7 @@ impl Provisional {
         self.context.host.clock.now().since(entry.at) < ttl
     }
 
-    /// Records all provisional entries. Returns `false` if there is no majority.
+    /// Writes all queued images and links to the replicated state. Returns `false` if there is no majority.
     async fn record_provisional(&self) -> bool {
         if self.first_image().is_none() && self.first_link().is_none() {
             return true;
@@ -219,12 +225,12 @@ impl Provisional {
         true
     }
 
-    /// Records one provisional image. Returns `false` if it must be retried later. An image that no longer fits the
-    /// state is dropped.
+    /// Writes one queued image to the replicated state. Returns `false` if it must be retried later. An image is
+    /// dropped if its repository, rule or tag has changed since it was fetched.
     async fn record_image(&self, entry: &ProvisionalImage) -> bool {
         let (repository, digest) = (&entry.target.repository, entry.image.digest);
-        // Linking the image's own blobs may create the repository between the read and the import. In that case, read
-        // again.
+        // Recording one of the image's blobs may create the repository between the read below and the import. The
+        // import is then refused, so read again and retry.
         for _ in 0..MAX_ATTEMPTS {
             let read = match self.refresh_import_basis(entry) {
                 Ok(Some(read)) => read,
@@ -232,7 +238,8 @@ impl Provisional {
                     tracing::debug!(%repository, %digest, "dropping a provisional image: its repository or rule has changed");
                     return true;
                 }
-                // Drop the image. The read error is reported when a client's request hits it.
+                // The state cannot be read, so drop the image. There is no need to report the error here, because
+                // clients' requests will run into it too.
                 Err(_) => return true,
             };
             let tag = entry.tag.as_ref().filter(|tag| self.is_provisional_tag_fresh(entry, tag));
@@ -254,8 +261,8 @@ impl Provisional {
         true
     }
 
-    /// Updates the import basis with the current repository record. Returns `None` if that is no longer the same
-    /// repository.
+    /// Returns the state that the image's import expects, updated with the current repository record. Returns `None` if
+    /// the repository has since been deleted, or replaced by a different one.
     fn refresh_import_basis(&self, entry: &ProvisionalImage) -> Result<Option<ImportBasis>, StoreError> {
         let view = self.context.view.load();
         let repository = view.tables().repository(&entry.target.repository)?;

@@ -9,17 +9,19 @@ use super::Pull;
 use crate::ServiceError;
 
 impl Pull {
-    /// Returns whether `host/name` is an image of another registry. `host` must be canonical.
+    /// Returns whether `host/name` is an image of another registry, rather than of this cluster. `host` must be in
+    /// canonical form.
     ///
-    /// The upstream of a rule and a public registry are other registries. Any other host may be a load balancer or a
-    /// DNS name of this cluster that no node knows, so it counts as this cluster if `name` exists here or begins with a
-    /// rule's prefix.
+    /// Well-known public registries and the upstreams of cache rules are other registries. Any other host could be a
+    /// load balancer or DNS name in front of this cluster. It counts as this cluster if it is a loopback address, or if
+    /// `name` exists here or begins with a cache rule's prefix.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
     pub fn is_other_registry(&self, host: &str, name: &Name) -> Result<bool, ServiceError> {
         let view = self.context.view.load();
-        // A cluster can take over the name of an Amazon ECR registry (`http.ecr_hosts`).
+        // An Amazon ECR host does not count as public, because this cluster can be configured to answer under that name
+        // (`http.ecr_hosts`).
         let is_public = upstream::is_built_in(host) && !upstream::HostPattern::Ecr.matches(host);
         if is_public || view.rules.iter().any(|rule| rule.upstream_host == host) {
             return Ok(true);

@@ -1,5 +1,6 @@
-//! Links blobs that are already on some node's disk to a repository, without an upload. This recovers pushes that a
-//! forced promotion discarded (see `docs/protocols.md#losing-the-majority`).
+//! Adds blobs that are already on some node's disk to a repository, without an upload. A forced disaster recovery can
+//! lose the records of recent pushes while their blobs survive, and this restores such pushes (see
+//! `docs/protocols.md#losing-the-majority`).
 
 use flotilla_oci::{Digest, Name};
 
@@ -23,10 +24,11 @@ impl Push {
         Ok(missing)
     }
 
-    /// Links a blob that some node has to `repository`, as if it had been uploaded. Returns `false` if no reachable
-    /// node has it. Existing copies are reused.
+    /// Adds a blob that some node already stores to `repository`, as if it had been uploaded. Existing copies are
+    /// reused. Returns `false` if no reachable node has the blob.
     ///
-    /// The caller does not prove that it has the blob, so this is only for callers who may read everything.
+    /// The caller needs only the digest, and could gain access to any private blob this way. So this is only for
+    /// callers who may read everything.
     ///
     /// # Errors
     /// As [`Push::finish`].

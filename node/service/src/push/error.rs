@@ -32,7 +32,7 @@ pub enum PushError {
     BadManifest(String),
     #[error("a part that is not the last has less than 5 MiB")]
     SmallPart,
-    /// An image references the blob. The blob is removed together with the last such image.
+    /// The blob cannot be deleted, because an image references it. It is removed together with the last such image.
     #[error("an image references the blob")]
     BlobInUse,
     #[error("cache rule '{0}' does not accept pushes")]
@@ -44,8 +44,8 @@ pub enum PushError {
     /// An internal error. The text is meant for the log.
     #[error("{0}")]
     Failed(String),
-    /// The upload's node is down, and the upload can continue when it returns. The node that the client contacted
-    /// creates this error.
+    /// The node that stores the upload is down. The upload can continue when that node returns. Unlike the other
+    /// errors, this one comes from the forwarding node.
     #[error("the node that owns the upload does not respond")]
     OwnerDown,
     #[error(transparent)]

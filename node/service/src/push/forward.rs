@@ -14,7 +14,8 @@ use super::{
 };
 use crate::{Permit, ServiceError, access::UploadClaims};
 
-/// How long a suspect node must be silent before it counts as down. A node is also briefly suspect while it reconnects.
+/// How long a node must be silent before it counts as down. Being suspected by the failure detector is not enough,
+/// because that also happens briefly while a node reconnects.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an upload's node may be down before the upload is reported as unknown.
 const MAX_DOWNTIME: Duration = Duration::from_secs(120);
@@ -33,8 +34,8 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Decodes an upload id, and returns it with the incarnation of its repository. An upload becomes invalid when its
-    /// repository is deleted, even if another one of the same name has been created since.
+    /// Decodes an upload id. Also returns the repository's incarnation number, which changes if the repository is
+    /// deleted and created again. An upload that began in an earlier incarnation is reported as unknown.
     pub(super) async fn open(
         &self,
         permit: Permit<'_>,
@@ -52,7 +53,8 @@ impl Push {
             incarnation = find()?;
         }
         let Some(incarnation) = incarnation else {
-            // This only frees the disk early: an idle upload expires anyway.
+            // Cancel the upload to free its disk space. A failure does not matter, because an idle upload expires
+            // anyway.
             let _ = Box::pin(self.send(&upload, UploadStep::Cancel, ByteStream::empty())).await;
             return Err(PushError::UnknownUpload.into());
         };
@@ -83,7 +85,8 @@ impl Push {
         }
     }
 
-    /// Returns once the node has been suspect and silent for [`SILENCE_TIMEOUT`]. Cancel safe.
+    /// Returns once the failure detector suspects the node, and the node has been silent for [`SILENCE_TIMEOUT`].
+    /// Cancel safe.
     async fn wait_until_down(&self, node: NodeId) {
         let mut health = self.health.clone();
         while let Some(seen) = health.wait_until(|health| health.is_suspect(node)).await {
@@ -114,7 +117,8 @@ impl Push {
 /// Returns how long a suspect node has been silent, or `None` if the node is not suspect.
 fn silence(health: &Health, node: NodeId, now: Timestamp) -> Option<Duration> {
     let peer = health.get(node).filter(|peer| peer.suspect)?;
-    // A node that this process has never heard from counts as down, although the duration is unknown.
+    // If this process has never heard from the node, the real duration is unknown. Use one that makes the node count as
+    // down.
     let last_heard = Some(peer.last_heard).filter(|last_heard| *last_heard > Timestamp::default());
     Some(last_heard.map_or(SILENCE_TIMEOUT, |last_heard| now.since(last_heard)))
 }

@@ -10,7 +10,8 @@ use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
 use super::{Push, PushError};
 use crate::{Permit, ServiceError, warming::warm::wait_until_stored};
 
-/// Maximum attempts to store a manifest. Staged parts may expire before they are used.
+/// Maximum attempts to store a manifest. A large manifest is first written to the state in parts, and has to be written
+/// again if they expire before the final command uses them.
 const MAX_ATTEMPTS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -38,8 +39,10 @@ impl Push {
     /// Stores a manifest and points its tags to it.
     ///
     /// # Errors
-    /// [`PushError::BadManifest`], [`PushError::Mismatch`]; `Refused(Unlinked)` with the missing references;
-    /// `Refused(FrozenTag)`; `Blocked`, which also keeps a push from moving a blocked tag to another image.
+    /// - [`PushError::BadManifest`] or [`PushError::Mismatch`].
+    /// - `Refused(Unlinked)`, which lists the referenced blobs and images that the repository lacks.
+    /// - `Refused(FrozenTag)` if an immutable tag would move.
+    /// - `Blocked` if an operator has blocked the image or one of the tags. A push therefore cannot move a blocked tag.
     pub async fn put_manifest(
         &self,
         permit: Permit<'_>,
@@ -115,8 +118,8 @@ impl Push {
         Ok(())
     }
 
-    /// Makes the manifest's blobs durable. Blobs that a pull brought into the repository can be evicted, but those of a
-    /// pushed image must not be.
+    /// Makes sure that the manifest's blobs are kept permanently. A blob that entered the repository through a pull is
+    /// only cached and can be evicted, but a pushed image must never lose its blobs.
     async fn make_blobs_durable(
         &self,
         permit: Permit<'_>,
@@ -134,7 +137,7 @@ impl Push {
                 }
                 link.size
             };
-            // Box the future. Few pushes get here, and an unboxed future would make every request's state this large.
+            // Box this large future, or it would enlarge the future of every request. Few pushes get here.
             Box::pin(self.refetch_if_evicted(permit, repository, &blob.digest)).await?;
             self.owner.link(repository, incarnation, &blob.digest, size, None).await?;
         }
@@ -159,8 +162,8 @@ impl Push {
         if wait_until_stored(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 
-    /// Waits until the disaster recovery regions have all blobs of the manifest, if `dr.sync` is on. This includes
-    /// older blobs, which may have been stored while it was off.
+    /// With `dr.sync` (synchronous disaster recovery), waits until the recovery regions have all blobs of the manifest.
+    /// This includes blobs from earlier pushes, which may have been stored while the setting was off.
     async fn sync_blobs(&self, repository: &Name, manifest: &Manifest) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !view.recovery().sync {

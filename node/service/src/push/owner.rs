@@ -19,7 +19,8 @@ use crate::{Parts, ServiceError, proposer::Proposer};
 
 /// Maximum number of request bodies received at once. Each may buffer 2 MiB.
 const MAX_CONCURRENT_BODIES: usize = 64;
-/// How long a request waits for a free slot. Meanwhile, its body is simply not read.
+/// How long a request waits if [`MAX_CONCURRENT_BODIES`] bodies are already being received. Its own body is not read in
+/// the meantime.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Minimum size of every part except the last.
@@ -56,7 +57,8 @@ impl Protocol for Upload {
     const CLASS: Class = Class::Bulk;
     /// Long enough to receive a large body and copy it to a second node. A silent peer ends the request much earlier.
     const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
-    /// The owner need not catch up first, because the final proposal is checked against the latest state anyway.
+    /// The receiving node need not first apply the log as far as the sender has. The upload's final proposal is checked
+    /// against the latest state anyway.
     const AFTER_SEEN: bool = false;
     type Request = UploadRequest;
     type Response = Result<ByteLen, PushError>;
@@ -149,8 +151,8 @@ impl UploadOwner {
                 if self.parts.get(&request.session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
-                // Speed up any copy of the same blob from another region, because the upload cannot complete until that
-                // copy has ended.
+                // This node may be copying the same blob from another region with a bandwidth limit. The upload cannot
+                // complete until that copy has ended, so remove the limit.
                 self.transfer.lift_rate_limit(&digest);
                 let size = upload.publish(&digest).await?;
                 self.completed.put(request.session, (digest, size), COMPLETED_TTL);
@@ -160,8 +162,8 @@ impl UploadOwner {
         }
     }
 
-    /// Handles a repeated final request for an upload that is already complete. Either recording the link failed, or
-    /// the response was lost.
+    /// Handles a repeated final request for an upload whose blob is already stored. A client repeats the request if
+    /// adding the blob to the repository failed, or if the response was lost.
     async fn finish_again(&self, request: UploadRequest, mut body: ByteStream) -> Result<ByteLen, PushError> {
         let completed = self.completed.get(&request.session);
         let (UploadStep::Finish { repository, incarnation, digest, .. }, Some((known, size))) =
@@ -202,7 +204,7 @@ impl UploadOwner {
         Ok(())
     }
 
-    /// Makes sure that two nodes store the blob, and then links it to `repository`.
+    /// Makes sure that two nodes store the blob, and then records that `repository` has it.
     pub(super) async fn link(
         &self,
         repository: &Name,
@@ -229,14 +231,14 @@ impl UploadOwner {
                 let _ = self.wait_for_dr_sync(&[(*digest, size)]).await;
                 Ok(())
             }
-            // The blob's length is fixed by its digest, so this refusal means that the recorded state conflicts in some
-            // other way.
+            // `Moved` means that the state conflicts with this push: for example, it has a different length for this
+            // digest.
             Err(ServiceError::Refused(Refusal::Moved)) => Err(PushError::Refused(Refusal::Moved)),
             Err(error) => Err(error.into()),
         }
     }
 
-    /// Waits until the disaster recovery regions have these blobs, if `dr.sync` is on.
+    /// With `dr.sync` (synchronous disaster recovery), waits until the recovery regions have these blobs.
     pub(super) async fn wait_for_dr_sync(&self, blobs: &[(Digest, ByteLen)]) -> Result<(), PushError> {
         if !self.view.load().recovery().sync {
             return Ok(());

@@ -11,8 +11,9 @@ use super::{Push, PushError};
 use crate::{Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
-    /// Returns the repository's incarnation. Creates a missing repository if the caller may do so, and a template or
-    /// the defaults apply.
+    /// Makes sure that the repository exists, and returns its incarnation number, which tells it apart from earlier
+    /// repositories of the same name. A missing repository is created if the caller may create it, and if a creation
+    /// template or the default settings apply.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         let find = || -> Result<Option<u64>, ServiceError> {
             let view = self.view.load();
@@ -32,14 +33,16 @@ impl Push {
         match self.proposer.propose_without_key(permit, op).await {
             Ok(Outcome::Repository(repository)) => Ok(repository.incarnation),
             Ok(_) => Err(ServiceError::Unexpected("CreateRepositoryOnPush")),
-            // The client did not ask for a template, so report a missing repository, as ECR does.
+            // No creation template covers the name. The client only asked to push, so report a missing repository
+            // instead, as ECR does.
             Err(ServiceError::Refused(Refusal::NoTemplate(name))) => Err(Refusal::NoRepository(name).into()),
             Err(error) => Err(error),
         }
     }
 }
 
-/// Checks that the repository accepts pushes. One that a cache rule covers does so only if the rule allows it.
+/// Checks that the repository accepts pushes. A repository under a cache rule accepts them only if that rule allows
+/// pushes.
 pub(super) fn check_rule(view: &View, name: &Name) -> Result<(), ServiceError> {
     let Some(rule) = view.rules.rule_of(name) else { return Ok(()) };
     match allows_push(view, &rule.prefix)? {

@@ -1,5 +1,5 @@
-//! Registry-wide configuration, stored as documents in the replicated state: replication, scanning, signing, pull-time
-//! exclusions and quotas.
+//! Registry-wide configuration: replication, scanning, signing, pull-time exclusions and quotas. Each is stored in the
+//! replicated state as a *document*, a small record that is replaced as a whole.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ impl Configuration {
     /// Returns the document of type `T` with this name.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`, after a read barrier.
+    /// `Refused(NoDocument)` if it is still unknown after this node has caught up with the leader.
     pub async fn find<T: DocumentType + Clone>(&self, permit: Permit<'_>, name: &str) -> Result<T, ServiceError> {
         self.find_dated(permit, name).await.map(|(_, stored)| stored)
     }
@@ -132,8 +132,8 @@ impl Configuration {
                 self.proposer.barrier().await?;
                 stored = self.view.load().tables().document(&id)?;
             }
-            // Propose even if the document is missing: this may be the retry of a call that deleted it, which must get
-            // the original result.
+            // Propose even if the document is missing. This call may be the retry of one that deleted it, and the state
+            // machine then recognizes its idempotency key and returns the original result.
             let expect_revision = stored.map_or(0, |stored| stored.revision);
             match self.proposer.propose(permit, Op::DeleteDocument { id: id.clone(), expect_revision }).await {
                 Err(ServiceError::Refused(Refusal::Moved)) => self.proposer.barrier().await?,

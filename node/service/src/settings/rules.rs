@@ -24,8 +24,8 @@ use serde::Deserialize;
 pub use self::content::CacheRuleContentUpdate;
 use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
 
-/// The permission needed to attach a secret to a rule. Pulls through the rule expose whatever the secret gives access
-/// to.
+/// The permission needed to attach a secret to a cache rule. It is the permission to read the secret, because pulls
+/// through the rule expose whatever the secret gives access to.
 const READ_SECRET: Action = Action("secretsmanager:GetSecretValue");
 
 /// Maximum attempts to change a rule's options while the rule is being changed concurrently.
@@ -101,9 +101,13 @@ impl Rules {
         Self { view: parts.view.clone(), origins: parts.origins.clone(), config, access, proposer }
     }
 
+    /// Creates a cache rule.
+    ///
     /// # Errors
-    /// `UnsupportedUpstream` for a host that is not allowed, `Invalid` for members that contradict each other, `Denied`
-    /// for a secret that the caller may not read, `Refused(RuleExists | NoSecret | SecretDeleted | SecretPinned)`.
+    /// - `UnsupportedUpstream` for a host that is not allowed.
+    /// - `Invalid` for fields that contradict each other.
+    /// - `Denied` for a secret that the caller may not read.
+    /// - `Refused(RuleExists | NoSecret | SecretDeleted | SecretPinned)`.
     pub async fn create(&self, permit: Permit<'_>, new: NewCacheRule) -> Result<CacheRule, ServiceError> {
         let options = new.options.clone();
         let rule = self.build_rule(new)?;
@@ -119,9 +123,12 @@ impl Rules {
         }
     }
 
-    /// Returns the options that `rule` inherits from the default rule it replaces. Only `mirror` is inherited, for the
-    /// same host; otherwise mirror clients would silently bypass the cache. Anonymous access is not inherited, so
-    /// content fetched with a credential stays closed.
+    /// Returns the initial options of `rule`, which may replace a default rule that `flotilla dev` created with the
+    /// same prefix.
+    ///
+    /// If both rules have the same upstream host, `mirror` is carried over. Otherwise clients that use the cluster as a
+    /// registry mirror would silently bypass it. Anonymous access is never carried over, because the new rule may fetch
+    /// private content with a credential.
     fn inherited_options(&self, rule: &CacheRule) -> CacheRuleOptions {
         let view = self.view.load();
         let is_replaced = |current: &CacheRule| current.is_default && current.upstream_host == rule.upstream_host;
@@ -295,7 +302,7 @@ impl Rules {
         })
     }
 
-    /// Finds a rule. Reports it as missing only after a read barrier.
+    /// Finds a cache rule. Before reporting it as missing, this node catches up with the leader.
     async fn get(&self, prefix: &Prefix) -> Result<CacheRule, ServiceError> {
         if let Some(rule) = self.view.load().rules.get(prefix) {
             return Ok(rule.clone());
@@ -305,9 +312,11 @@ impl Rules {
         Ok(view.rules.get(prefix).cloned().ok_or_else(|| Refusal::NoRule(prefix.clone()))?)
     }
 
-    /// Checks that the secret exists in this account, that the caller may read it, and that its value is a credential. It
-    /// may have no value yet, because infrastructure tools create the secret first. The state machine checks that it is
-    /// neither deleted nor pinned to another upstream.
+    /// Checks that a cache rule may use the secret: it exists in this account, the caller may read it, and its value is
+    /// a credential. A secret without a value is accepted, because infrastructure tools set the value later.
+    ///
+    /// The state machine makes two more checks: that the secret is not deleted, and that it is not already tied to
+    /// another upstream host.
     async fn check_secret(&self, permit: Permit<'_>, id: Option<&str>) -> Result<(), ServiceError> {
         let Some(id) = id else { return Ok(()) };
         let invalid = |why: String| ServiceError::Invalid { member: "credentialArn", why };

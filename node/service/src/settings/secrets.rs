@@ -361,8 +361,9 @@ impl Secrets {
     }
 
     async fn propose(&self, permit: Permit<'_>, op: Op, has_value: bool) -> Result<Secret, ServiceError> {
-        // Send values without the idempotency key. That key includes a hash of the request body, from which a short
-        // password could be guessed. The version token makes such calls idempotent instead.
+        // If the request contains a secret value, leave out the idempotency key. That key includes a hash of the
+        // request body, from which a short password could be guessed. Retries are recognized by the client's request
+        // token instead.
         let proposed = if has_value {
             self.proposer.propose_without_key(permit, op).await
         } else {
@@ -383,7 +384,7 @@ impl Secrets {
         if secret.is_deleted() { Err(Refusal::SecretDeleted(secret.name).into()) } else { Ok(secret) }
     }
 
-    /// Finds a secret. Reports it as missing only after a read barrier.
+    /// Finds a secret. Before reporting it as missing, this node catches up with the leader.
     async fn find(&self, id: &str) -> Result<Secret, ServiceError> {
         find(&self.view, &self.proposer, id).await
     }
@@ -408,7 +409,7 @@ pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
     id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
 }
 
-/// Finds a secret by name or ARN. Reports it as missing only after a read barrier.
+/// Finds a secret by name or ARN. Before reporting it as missing, this node catches up with the leader.
 pub(crate) async fn find(view: &Published<View>, proposer: &Proposer, id: &str) -> Result<Secret, ServiceError> {
     if foreign_account(&view.load(), id).is_some() {
         return Err(Refusal::NoSecret(id.to_owned()).into());

@@ -10,7 +10,8 @@ use flotilla_state::{Op, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Maximum size of the resource strings in one part. The rest of a document's 56 KiB is left for encoding overhead.
+/// Maximum total size of the resource strings in one part of a stack. Each part is stored as one record of at most 56
+/// KiB, and the rest is left for encoding overhead.
 const PART_BYTES: usize = 40 << 10;
 
 pub struct Stacks {
@@ -32,7 +33,7 @@ pub struct StackSummary {
     pub changed_at: Timestamp,
 }
 
-/// One of the documents across which a stack is stored.
+/// One piece of a stack's resource list. A stack is split into parts because a stored record has a size limit.
 struct Part {
     stack: String,
     number: u64,
@@ -45,8 +46,8 @@ impl Stacks {
         Self { view: parts.view.clone(), proposer }
     }
 
-    /// Returns a stack, after a read barrier, so that an apply sees the result of the previous one even if that went
-    /// through another node.
+    /// Returns a stack. This node first catches up with the leader, so that `flotilla apply` sees the result of its
+    /// previous run even if that went through another node.
     ///
     /// # Errors
     /// `Unavailable` without a majority.

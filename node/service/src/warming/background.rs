@@ -1,10 +1,11 @@
 //! Background warming jobs, which fetch images without a waiting client (`flotilla cache warm --background`).
 //!
-//! A job is a document in the replicated state. The leader works on one job at a time for a few seconds, and then
-//! records its progress, so that the next leader can continue. If two leaders overlap, they share the same fills.
+//! Each job is stored in the replicated state. The leader works on one job at a time for a few seconds, and then
+//! records its progress, so that the next leader can continue. If an old and a new leader briefly work on the same job,
+//! they share the downloads.
 //!
 //! Invariant: each image is fetched on behalf of the job's requester, with the permissions that the requester has at
-//! that moment (invariant 10).
+//! that moment (invariant 10 in `docs/invariants.md`).
 
 mod progress;
 
@@ -29,13 +30,15 @@ use crate::{Access, Caller, Parts, Permit, ServiceError, Warm, WarmProgress, War
 const WARM: Action = Action("flotilla:WarmImage");
 /// Number of images fetched at once, the same as the command line uses in the foreground.
 const MAX_CONCURRENT_IMAGES: usize = 3;
-/// After this time, no further image of a job is started until the progress has been recorded.
+/// How long the leader keeps starting images of a job before it records the job's progress.
 const TIME_PER_STEP: Duration = Duration::from_secs(5);
 /// How long a finished job is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The space that a new job's document must leave free for failure reasons.
+/// How much of the size limit of a job's stored record must be free when the job is created. The space is needed later
+/// for the reasons why images failed.
 const SPARE_BYTES: usize = 10 << 10;
-/// Maximum attempts to cancel a job. A running job's document changes every few seconds, so attempts can conflict.
+/// Maximum attempts to cancel a job. A running job's progress is written every few seconds, which can conflict with the
+/// cancellation.
 const MAX_ATTEMPTS: usize = 8;
 
 pub struct Warmings {
@@ -131,8 +134,10 @@ impl Warmings {
         Ok(all)
     }
 
+    /// Returns the job with this id.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`, after a barrier.
+    /// `Refused(NoDocument)` if it is still unknown after this node has caught up with the leader.
     pub async fn find(&self, _: Permit<'_>, id: &str) -> Result<StoredWarming, ServiceError> {
         let id = DocumentId::of::<Warming>(id);
         let mut record = self.view.load().tables().document(&id)?;
@@ -143,7 +148,8 @@ impl Warmings {
         Ok(record.as_ref().and_then(StoredWarming::of).ok_or(Refusal::NoDocument(id))?)
     }
 
-    /// Cancels a job. Fetched images stay cached, and running fills finish. Does nothing if the job has already ended.
+    /// Cancels a job. Fetched images stay cached, and running downloads finish. Does nothing if the job has already
+    /// ended.
     ///
     /// # Errors
     /// As [`Warmings::find`].
@@ -163,8 +169,8 @@ impl Warmings {
         Err(Refusal::Moved.into())
     }
 
-    /// Deletes expired jobs, and then works for a few seconds on the oldest job that has images due. Cancel safe:
-    /// unrecorded progress is redone.
+    /// Deletes expired jobs, and then works for a few seconds on the oldest job that has images ready to be fetched.
+    /// Cancel safe: work whose progress was not recorded is simply done again.
     ///
     /// # Errors
     /// Fails if the state cannot be read or changed.

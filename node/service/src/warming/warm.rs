@@ -1,7 +1,8 @@
-//! Fetches an image before any client pulls it: to this node and the blobs' owners, and optionally to every node.
+//! Fetches an image before any client pulls it. Its blobs are stored on this node and on the nodes that are responsible
+//! for them, or optionally on every node.
 //!
 //! A call works for a few seconds and then reports its progress. Repeating the call continues the work, so no state is
-//! kept between calls. Fills that have started keep running in between.
+//! kept between calls. Downloads that have started keep running in between.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,11 +27,13 @@ use crate::{Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifes
 
 /// How long one call works before it reports its progress.
 const TIME_PER_CALL: Duration = Duration::from_secs(5);
-/// Maximum number of blobs of one image that are fetched at once: docker's three layers, plus the config.
+/// Maximum number of blobs of one image that are fetched at once. This matches docker, which fetches three layers and
+/// the config at once.
 const MAX_CONCURRENT_FILLS: usize = 4;
 /// Maximum number of concurrent copies to other nodes.
 const MAX_CONCURRENT_COPIES: usize = 8;
-/// Maximum number of manifests below one index, including nested indexes. `MAX_BLOBS` limits their blobs.
+/// Maximum number of manifests that one index may reference, directly or through nested indexes. `MAX_BLOBS` limits
+/// their blobs.
 const MAX_MANIFESTS: usize = 256;
 const MAX_BLOBS: usize = 16_384;
 
@@ -116,7 +119,8 @@ impl Warm {
         let actions = if target.origin.is_some() { &PULL[..] } else { &PULL[..1] };
         let (permit, target) =
             self.access.allow_pull(caller, actions, target, RequestedContent::Manifest(&request.reference)).await?;
-        // Warming fills the repository that was named, so content of its alias does not count.
+        // Do not fall back to the repository's alias (its second name). Warming must store the image in the repository
+        // that was named.
         Ok((permit, Target { alias: None, ..target }))
     }
 
@@ -282,12 +286,12 @@ pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &
     match blob {
         Blob::Local(reader) => {
             let is_stored = transfer.wait_for_fill(digest).await;
-            // Keep the reader open until here, so that the fill has a consumer and is not abandoned.
+            // Keep the reader open until here, because a download that has no readers may be abandoned.
             drop(reader);
             Ok(is_stored)
         }
-        // The blob passes through, either because there is no room or because the upstream has to prove a stored blob
-        // by sending it.
+        // The blob is being streamed instead of stored. Either the disk has no room, or the blob is already stored and
+        // an untrusted upstream must send it to show that it has it. In the second case, read the stream to its end.
         Blob::PassThrough { mut body, .. } => {
             if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
                 return Ok(false);

@@ -38,8 +38,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
-        // A digest has exactly one size. A different size means that the proposer read other content, so record nothing
-        // and make it retry.
+        // A digest has exactly one size. If the sizes differ, the proposing node read other content, so record nothing
+        // and make that node retry.
         if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
@@ -52,8 +52,9 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // Record that this host has delivered the blob: the first link through a host that is not built in is always
-        // proven by the bytes themselves.
+        // Remember that this upstream host has sent the blob, so that its answer to a HEAD request can be trusted
+        // later. It must have sent the bytes, because that is required for the first link through any host that is not
+        // built in.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }
@@ -71,7 +72,7 @@ pub(super) fn add_copies(placement: &mut Placement, copies: Vec<NodeId>) {
         return;
     }
     match placement {
-        // The blob's owners already have it, so temporary copies need not be tracked.
+        // The nodes that must keep the blob (its owners) already have it, so temporary copies need not be tracked.
         Placement::Placed => {}
         Placement::Cached => *placement = Placement::Copies(sorted(copies)),
         Placement::Copies(known) => *known = sorted([known.as_slice(), &copies].concat()),

@@ -1,5 +1,5 @@
-//! Blob records over their life: BLAKE3 roots, placement and garbage collection (`docs/protocols.md#deleting-a-blob`).
-//! Reference counts are exact, so no mark and sweep is needed.
+//! Operations on blob records: storing their BLAKE3 root hashes, tracking their copies, and garbage collection
+//! (`docs/protocols.md#deleting-a-blob`). Reference counts are exact, so no mark and sweep is needed.
 
 use std::time::Duration;
 
@@ -31,8 +31,8 @@ impl Applier<'_, '_> {
             }
         }
         for (digest, root) in new {
-            // Create the blob's record, because its link may come later. If none comes, collection deletes the record
-            // and the root together.
+            // The root hash may arrive before the blob is linked to a repository, so create the blob's record now. If
+            // it is never linked, garbage collection deletes the record and the root hash together.
             if self.tables().blob(&digest)?.is_none() {
                 self.change_blob(&digest, |_| {})?;
             }
@@ -67,8 +67,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(condemned))
     }
 
-    /// Deletes the records of unreferenced blobs whose grace period is over. A durable blob must have been condemned
-    /// first; a cached one need not.
+    /// Deletes the records of unreferenced blobs whose grace period is over. A blob that is more than a cached copy
+    /// must first have been condemned (marked for deletion from every disk).
     pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, OpError> {
         check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         let mut forgotten = Vec::new();
@@ -84,8 +84,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(forgotten))
     }
 
-    /// Removes links of blobs that no image refers to: leftovers of pushes whose manifest never came, and blobs that a
-    /// client deletes.
+    /// Removes blobs from the given repositories, unless an image refers to them. This cleans up after pushes whose
+    /// manifest never came, and also serves a client's request to delete a blob.
     pub(super) fn unlink_blobs(
         &mut self,
         links: Vec<(Name, Digest)>,

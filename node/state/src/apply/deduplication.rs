@@ -20,17 +20,18 @@ use crate::{
     records::{ProposerSession, StoredOutcome},
 };
 
-/// Maximum number of replies kept per proposing process. A proposer never has more operations in flight.
+/// Maximum number of replies kept for each process that proposes operations. A process never has more than this many
+/// operations in flight.
 const MAX_REPLIES: u64 = 1_024;
 
-/// How long the replies of an idle process are kept. After this long it no longer waits for any.
+/// How long the replies to an idle process are kept. By then the process has stopped waiting for them.
 const REPLIES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long the outcome for an idempotency key is kept. AWS SDKs stop retrying much earlier.
 const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// Maximum number of stored idempotency outcomes. Only a flooding client reaches it, and the oldest outcomes, which are
-/// evicted, are then mostly its own.
+/// Maximum number of stored idempotency outcomes; beyond it the oldest are evicted. Only a client that floods the API
+/// can reach this limit, and it then evicts mostly its own outcomes.
 const MAX_OUTCOMES: u64 = 100_000;
 
 /// Rows read per page.
@@ -44,8 +45,10 @@ pub(super) fn key_hash(by: &PrincipalArn, key: &IdempotencyKey) -> [u8; 32] {
 }
 
 impl Applier<'_, '_> {
-    /// Returns the stored reply if operation `id` was already applied, or `StaleOperation` if it is too old to tell.
-    /// Returns `None` for a new operation, after dropping the replies below `acked_below`.
+    /// Checks whether operation `id` is a retry, and returns:
+    /// - its stored reply, if it was already applied;
+    /// - `StaleOperation`, if it is too old to tell;
+    /// - `None`, if it is new. The replies with sequence numbers below `acked_below` are then deleted.
     pub(super) fn previous_reply(&mut self, id: OpId, acked_below: u64) -> Result<Option<Reply>, StoreError> {
         let fresh = ProposerSession { boot: id.boot, floor: 0, kept: 0, last_at: self.meta.time };
         let mut process = match self.process(id.node)? {
@@ -63,7 +66,8 @@ impl Applier<'_, '_> {
         if id.seq < process.floor {
             return Ok(Some(Err(Refusal::StaleOperation)));
         }
-        // An operation cannot acknowledge its own reply, whatever `acked_below` says.
+        // The proposer cannot have received the reply to this very operation yet, so cap `acked_below` at its sequence
+        // number.
         let acked_below = acked_below.min(id.seq);
         if acked_below > process.floor {
             process = self.raise_floor(id.node, process, Some(acked_below))?;
@@ -84,8 +88,8 @@ impl Applier<'_, '_> {
         self.put(PROCESSES, node_key(id.node), &process)
     }
 
-    /// Deletes a process's replies below sequence number `to`, or all of them, and raises its `floor` so that those
-    /// operations cannot be applied again.
+    /// Deletes a process's replies below sequence number `to`, or all of them if `to` is `None`. Also raises the
+    /// process's `floor`, below which operations are refused, so that a late retry is not applied a second time.
     fn raise_floor(
         &mut self,
         node: NodeId,
@@ -118,7 +122,8 @@ impl Applier<'_, '_> {
         page.iter().map(|(seq, _)| read_number(REPLIES, seq)).collect()
     }
 
-    /// Deletes the replies of at most one idle process, which is enough work for one batch.
+    /// Deletes the stored replies of one process that has long been idle, if there is one. Stopping after one keeps the
+    /// write batch small.
     pub(super) fn expire_replies(&mut self) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {

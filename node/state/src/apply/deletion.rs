@@ -37,8 +37,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Deletes a tag, and the image too if this was its last tag. If a manifest list needs that image, neither is
-    /// deleted.
+    /// Deletes a tag. If it is the image's last tag, the image is deleted too, unless a manifest list refers to the
+    /// image. In that case both the tag and the image stay.
     fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, OpError> {
         let Some(stored) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
         let digest = stored.digest;
@@ -99,8 +99,9 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Counts a tag's deletion. Must be called for every deleted tag, so that an import in flight notices a tag that
-    /// was created and deleted meanwhile (invariant 16).
+    /// Increments the tag's deletion counter. Must be called for every deleted tag. An import in flight compares this
+    /// counter, so that it does not bring back a tag that was deleted in the meantime (invariant 16 in
+    /// `docs/invariants.md`).
     pub(super) fn count_deletion(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
         if !self.meta.counts_deletions() {
             return Ok(());

@@ -118,11 +118,11 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Unlinks a blob if no image in any repository refers to it any more. While one does, the link stays, because that
-    /// image may be in this repository.
+    /// Removes the link between repository `name` and a blob, once no image in any repository refers to the blob.
+    /// References are not counted per repository, so any remaining image might be in this one.
     ///
-    /// A pushed blob gets a fresh link time instead, because a push in progress may rely on it. Collection removes the
-    /// link if no manifest follows.
+    /// The link of a pushed blob is kept and its time is reset, because a push in progress may rely on it. Garbage
+    /// collection removes that link if no manifest follows.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
@@ -165,7 +165,8 @@ impl Applier<'_, '_> {
     }
 
     /// Propagates a child's size to the manifest lists that contain it, directly or through nested lists. A list's size
-    /// is that of its largest stored child. Terminates because each list grows to `size` only once.
+    /// is that of its largest stored child. The loop ends because a list is visited only while it is smaller than
+    /// `size`.
     fn raise_list_sizes(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
@@ -196,8 +197,8 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         let unreferenced_since = blob.unreferenced_since.unwrap_or(self.meta.time);
-        // A blob that is referenced again is no longer condemned. A node that has already deleted its bytes fetches
-        // them from the upstream.
+        // A blob that is referenced again loses its mark for deletion (`condemned`). A node that has already deleted
+        // the bytes fetches them from the upstream.
         blob.condemned &= !blob.is_referenced();
         blob.unreferenced_since = if blob.is_referenced() { None } else { Some(unreferenced_since) };
         self.put(BLOBS, digest.key(), &blob)

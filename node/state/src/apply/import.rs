@@ -1,5 +1,5 @@
-//! Imports images from upstreams. An import is applied only if the rule, repository and tag are unchanged since the
-//! proposer read them, before it asked the upstream.
+//! Imports images from upstreams. The proposing node reads the rule, the repository and the tag before it asks the
+//! upstream. The import is applied only if all three are still unchanged.
 
 use std::time::Duration;
 
@@ -22,16 +22,17 @@ use crate::{
     records::StagedPart,
 };
 
-/// How long a staged manifest part is kept: enough to send 4 MiB twice over the slowest supported link.
+/// How long a part of a large manifest is kept while the rest arrives. This is enough to send 4 MiB twice over the
+/// slowest supported network link.
 const PART_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Number of parts in a manifest of the maximum size.
 const MAX_PARTS: u64 = MANIFEST_LIMIT.0.div_ceil(PART_LIMIT.0);
 
-/// Staged parts read per page. Small, because each row can be as large as a part.
+/// Number of stored manifest parts to read per page. It is small because the rows are large.
 const PARTS_PER_PAGE: usize = 16;
 
-/// The repository that an import or a link goes into.
+/// The repository to which an image or a blob is added.
 pub(super) enum Destination {
     Existing(Repository),
     /// A repository that is created only after all checks have passed.
@@ -51,8 +52,8 @@ impl Applier<'_, '_> {
 
     pub(super) fn import_image(&mut self, import: ImportImage) -> Result<Outcome, OpError> {
         let ImportImage { repository: name, expect_incarnation, origin, .. } = &import;
-        // Resolve the rule again instead of looking it up by prefix: a rule with a longer prefix may now map the
-        // repository to another upstream.
+        // Find the rule that covers the repository now, instead of fetching `origin.rule`. A new rule with a longer
+        // prefix may have mapped the repository to another upstream.
         let rule = self.tables().covering_rule(name)?;
         let is_expected = |rule: &&CacheRule| rule.prefix == origin.rule && rule.version == import.expect_rule_version;
         if rule.as_ref().filter(is_expected).is_none() {
@@ -100,8 +101,9 @@ impl Applier<'_, '_> {
         Ok(Outcome::Imported { created_repository, incarnation: repository.incarnation, tag_version, moved: true })
     }
 
-    /// Imports a tag that did not exist when the proposer looked. Refused if such a tag may have been created and
-    /// deleted since.
+    /// Imports a tag that did not exist when the proposing node read the state. Refused if the tag's deletion counter
+    /// is no longer `expect_deletions`: the tag may then have been created and deleted in the meantime, and must not
+    /// come back.
     pub(super) fn import_new_tag(&mut self, import: ImportImage, expect_deletions: u64) -> Result<Outcome, OpError> {
         if let Some(update) = &import.tag
             && self.tables().deletions(&import.repository, &update.tag)? != expect_deletions
@@ -123,8 +125,10 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Handles an import that does not move the tag, because the tag already points to `digest` or is immutable.
-    /// Updates only its validation time and returns the outcome. Returns `None` if the import must go ahead.
+    /// Finishes an import early if the tag stays where it is, because it already points to `digest` or is immutable.
+    /// Only the tag's validation time is then updated.
+    ///
+    /// Returns `None` if the tag must be created or moved.
     fn revalidate_unmoved_tag(
         &mut self,
         destination: &Destination,
@@ -160,8 +164,8 @@ impl Applier<'_, '_> {
         Ok(version)
     }
 
-    /// Returns the manifest's bytes, verified against `digest`. They come from the command, from a stored manifest with
-    /// this digest, or from staged parts.
+    /// Returns the manifest's bytes, verified against `digest`. They come from the command itself, from a stored
+    /// manifest with this digest, or from parts that earlier commands sent.
     pub(super) fn resolve_manifest_bytes(
         &self,
         digest: &Digest,
@@ -185,7 +189,7 @@ impl Applier<'_, '_> {
         Ok(bytes)
     }
 
-    /// Concatenates the staged parts in order, until `len` bytes are reached.
+    /// Concatenates the stored parts of a large manifest in order, until `len` bytes are reached.
     fn assemble(&self, digest: &Digest, len: ByteLen) -> Result<Bytes, OpError> {
         let mut bytes = BytesMut::new();
         for index in 0..=u16::MAX {
@@ -214,7 +218,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Deletes up to `limit` expired staged parts.
+    /// Deletes up to `limit` expired manifest parts.
     pub(super) fn expire_parts(&mut self, limit: usize) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         let mut dropped = 0;

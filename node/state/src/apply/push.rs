@@ -43,27 +43,31 @@ impl Applier<'_, '_> {
         if let Some(from) = &from
             && self.tables().is_private(from)?
         {
-            // Content that was fetched with a credential stays hidden from anonymous callers, even in a repository that
-            // mounts it.
+            // The source repository has content that was fetched with a credential. Mark this repository as private
+            // too, so that the mount does not reveal the blob to anonymous callers.
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         let is_new = self.tables().link(&name, &digest)?.is_none();
-        // Reset the link's time, so that it is not collected before its manifest arrives.
+        // Always write the link with the current time, so that garbage collection does not remove it before the
+        // manifest arrives.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
             if std::mem::take(&mut blob.condemned) {
-                // Forget the old placement: those copies are being deleted, and `copies` were just made.
+                // The blob was marked for deletion, so its old copies are being deleted. Forget them, and keep only the
+                // new `copies`.
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);
             blob.links = blob.links.saturating_add(u64::from(is_new));
-            // Append, because the first home must remain the region in which the blob was acknowledged.
+            // Append, because the first of the regions that keep the blob must remain the one in which it was first
+            // acknowledged.
             if !blob.homes.contains(&home) {
                 blob.homes.push(home);
             }
             add_copies(&mut blob.placement, copies);
         })?;
-        // Notify repair even if no record changed: the push may restore a blob whose copies were all lost.
+        // Tell the repair job about the blob even if no record changed. All its copies may have been lost, and this
+        // push makes it possible to recreate them.
         self.overlay.note_blob(&digest);
         Ok(Outcome::Linked { incarnation })
     }

@@ -12,7 +12,8 @@ impl Applier<'_, '_> {
     pub(super) fn record_referrers(&mut self, record: RecordReferrers) -> Result<Outcome, OpError> {
         let RecordReferrers { repository, subject, rule_version, listed_at, digest, len, index } = record;
         let rule = self.tables().covering_rule(&repository)?.filter(|rule| rule.version == rule_version);
-        // Requiring the subject bounds the table: a client can ask for the referrers of any digest.
+        // Store a list only if its subject image exists. A client can ask for the referrers of any digest, so the table
+        // could otherwise grow without limit.
         if rule.is_none() || self.tables().image(&repository, &subject)?.is_none() {
             return Err(Refusal::Moved.into());
         }

@@ -28,23 +28,24 @@ use crate::{
 /// Delay before the first retry. It doubles with each attempt.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Maximum retry delay after a `NotYet` report. Short, because an unreachable node may return at any moment and
-/// retrying is cheap.
+/// Maximum retry delay after a `NotYet` report, which means a passing problem such as an unreachable node. The delay is
+/// short because that node may return at any moment, and retrying is cheap.
 const MAX_UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Attempts after which a backfill counts an image as failed; about two and a half minutes.
+/// Number of attempts after which a backfill (the replication of existing images) counts an image as failed. They take
+/// about two and a half minutes.
 const MAX_BACKFILL_ATTEMPTS: u32 = 5;
 /// Maximum number of running backfills, the same as in AWS.
 const MAX_RUNNING_BACKFILLS: usize = 10;
 /// Maximum number of stored backfills, including finished ones.
 const MAX_STORED_BACKFILLS: usize = 1_000;
 const BACKFILL_RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Maximum number of backfill results that one tick deletes.
+/// Maximum number of expired backfill results that one periodic cleanup deletes.
 const MAX_RESULTS_DELETED_PER_TICK: usize = 512;
 
 /// A region to which an image is replicated.
 struct TargetRegion {
     name: String,
-    /// Whether the region has a node that can store durable copies.
+    /// Whether the region has an active node that can keep blobs permanently.
     has_nodes: bool,
 }
 
@@ -61,8 +62,8 @@ impl Applier<'_, '_> {
         self.replicate_to(self.target_regions(name)?, name, digest, manifest)
     }
 
-    /// Replicates a stored image that got a new tag, which counts as a push. Where the image is queued already it keeps its
-    /// place, so that frequent tagging cannot delay it.
+    /// Replicates a stored image that got a new tag, because tagging counts as a push. If the image is already in a
+    /// region's queue, it keeps its place there, so that frequent tagging cannot delay it.
     pub(super) fn replicate_tagged(
         &mut self,
         name: &Name,
@@ -131,8 +132,9 @@ impl Applier<'_, '_> {
         Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
-    /// Queues an image for a region and returns its manifest. Returns `None` if the image does not exist, or if it
-    /// already has a replication record, which covers its children too.
+    /// Queues an image for a region and returns its manifest. Does nothing and returns `None` if the image does not
+    /// exist or already has a replication record. An existing record means that the image's children are taken care of
+    /// too.
     fn enqueue_if_new(
         &mut self,
         region: &TargetRegion,
@@ -174,7 +176,8 @@ impl Applier<'_, '_> {
         self.put_replication(name, &image.digest, &region.name, Some(&record))
     }
 
-    /// Makes the region a home of the manifest's blobs. It keeps them from then on, even if the rule is removed.
+    /// Adds the region to the `homes` of the manifest's blobs, the regions that must keep them. This lasts even if the
+    /// replication rule is removed.
     fn add_home_region(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| {
@@ -283,7 +286,8 @@ impl Applier<'_, '_> {
         self.emit(EventKind::Replication { repository: name, digest, tag, region, failure })
     }
 
-    /// Returns the tag for a replication event: the newest one, because it started the replication.
+    /// Returns the tag to name in a replication event. It is the image's newest tag, because setting that tag started
+    /// the replication.
     fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
         let tags = self.tables().tags_of(name, digest)?;
         if !self.meta.replicates_new_tags() {
@@ -296,8 +300,8 @@ impl Applier<'_, '_> {
         Ok(newest.map(|(_, tag)| tag))
     }
 
-    /// Makes the region a home of a pushed image's blobs once replication completes. The region may have had no nodes
-    /// when the image was queued.
+    /// Records that the region must keep a pushed image's blobs, once replication completes. Queueing the image
+    /// normally records this, but not if the region had no nodes at that time.
     fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
@@ -353,7 +357,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Backfill(Box::new(self.put_backfill(backfill)?)))
     }
 
-    /// Stops a backfill. Images already replicated stay; the nodes that process the queue drop the rest from it.
+    /// Stops a backfill. Images that are already replicated stay in the region. The remaining ones are removed from the
+    /// queue later, by the nodes that process it.
     pub(super) fn stop_backfill(&mut self, number: u64) -> Result<Outcome, OpError> {
         let Some(stored) = self.tables().backfill(number)? else { return Err(Refusal::NoBackfill.into()) };
         if stored.is_finished() {
@@ -422,14 +427,15 @@ impl Applier<'_, '_> {
         self.put_backfill(backfill).map(drop)
     }
 
-    /// Decrements the total of the backfill, if any, that was waiting for a deleted record.
+    /// Called when a replication record is deleted. If a backfill was waiting for that record, lowers the backfill's
+    /// total so that it can still finish.
     fn leave_backfill(&mut self, record: &ReplicationRecord) -> Result<(), StoreError> {
         let Some(backfill) = self.backfill_of(record)? else { return Ok(()) };
         let total = backfill.total.saturating_sub(1);
         self.put_backfill(Backfill { total, ..backfill }).map(drop)
     }
 
-    /// Deletes backfills that finished long ago, with their results, a bounded amount per tick.
+    /// Deletes backfills that finished long ago, with their results. Each call deletes only a limited number of rows.
     pub(super) fn expire_backfills(&mut self) -> Result<(), StoreError> {
         let now = self.meta.time;
         let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_RETENTION);

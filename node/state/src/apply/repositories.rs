@@ -61,8 +61,8 @@ impl Applier<'_, '_> {
     }
 
     /// Marks a repository as private if `rule` has a credential, so that its content stays hidden from anonymous
-    /// callers. The mark is on the repository, because the rule can be deleted, replaced or shadowed by a longer
-    /// prefix.
+    /// callers. Checking the rule at each pull would not be enough: it can be deleted, replaced, or overridden by a
+    /// rule with a longer prefix.
     pub(super) fn mark_private(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
         let has_credential = rule.is_some_and(|rule| rule.credential_arn.is_some());
         if has_credential && !self.tables().is_private(name)? {
@@ -149,8 +149,8 @@ impl Applier<'_, '_> {
         Ok(outcome)
     }
 
-    /// Sets or removes one of a repository's policy texts. Returns the repository after setting a text, or as it was
-    /// before removing one.
+    /// Sets or removes one of a repository's policy texts. After setting a text, returns the updated repository. After
+    /// removing one, returns the repository as it was before, with the removed text.
     fn put_policy_text(
         &mut self,
         name: Name,

@@ -1,5 +1,5 @@
-//! State time: the leader's clock as stamped on log entries. It never goes backwards, and jumps far ahead only if a
-//! majority's clocks agree (invariant 19).
+//! State time: the leader's clock as stamped on log entries. It never goes backwards, and jumps far ahead only if the
+//! clocks of a majority agree (invariant 19 in `docs/invariants.md`).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,20 +9,21 @@ use flotilla_registry::NodeState;
 use super::{Applier, OpError};
 use crate::{CommandBatch, Op, Outcome};
 
-/// Largest time step accepted without confirmation. A tick comes every minute, so a longer step means that the cluster
-/// was down or a clock is wrong.
+/// The largest jump in time that is accepted without confirmation by a majority's clocks. An entry is logged every
+/// minute, so a larger jump means that the cluster was down or a clock is wrong.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
-/// How far a node's clock may be behind the time that it confirms. The leader's own clock has the same tolerance.
+/// How far a node's clock may be behind a proposed time and still confirm it. The same tolerance applies when the
+/// leader's clock is compared with the others.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
-/// Maximum expired rows of one kind that a tick deletes. Readers wait while a batch is written, and after downtime all
-/// rows may have expired.
+/// Maximum number of expired rows of one kind that one periodic cleanup deletes. After downtime all rows may have
+/// expired, and deleting them in one write would make readers wait.
 const MAX_EXPIRED_ROWS: usize = 512;
 
 impl Applier<'_, '_> {
-    /// Advances state time to the time of `batch`. Returns `false` if the step is too large; the entire batch must then
-    /// be refused.
+    /// Advances the state's clock to the time of `batch`. Returns `false` if the jump is too large; the entire batch
+    /// must then be refused.
     pub(super) fn advance_time(&mut self, batch: &CommandBatch) -> Result<bool, StoreError> {
         let allowed = |to: Timestamp| self.meta.cluster.is_none() || to.since(self.meta.time) <= MAX_TIME_STEP;
         let (to, accepted) = match batch.commands.as_slice() {

@@ -1,9 +1,10 @@
 //! Keeps deleted images restorable for a while. This applies to images pushed to a repository that replication rules
 //! cover, unless one of those rules replicates deletions.
 //!
-//! To clients, such an image is deleted like any other: its record, its tags and eventually its blob links are removed.
-//! What remains is enough to recreate them: a `DeletedImage` record, the manifest, and one extra link count on each
-//! blob. Leaving the real links in place instead would keep the layers pullable the entire time.
+//! To clients, such an image is deleted like any other: its record and its tags are removed, and eventually so are the
+//! links that let the repository serve its blobs. Keeping those links would leave the layers pullable. Instead, each
+//! blob's link count is raised by one, which protects it from garbage collection. A `DeletedImage` record and the
+//! manifest are kept too.
 //!
 //! Invariant: an image is either in its repository or among the deleted images, never both.
 
@@ -49,8 +50,8 @@ impl Applier<'_, '_> {
         self.put(DELETED_IMAGES, digest_key(name, digest), &DeletedImage { image, tags: tags.to_vec(), deleted_at })
     }
 
-    /// Removes the restorable record of an image and releases its references, because it has expired or the image is
-    /// back in its repository.
+    /// Removes the record that makes a deleted image restorable, and releases its blobs and manifest. Called when the
+    /// record expires, or when the image is back in its repository.
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
@@ -65,7 +66,8 @@ impl Applier<'_, '_> {
         self.remove_manifest_if_unused(digest)
     }
 
-    /// Permanently removes expired deleted images, oldest first, and at most `MAX_LIFECYCLE_IMAGES` per tick.
+    /// Permanently removes deleted images that can no longer be restored, oldest first. Each call removes at most
+    /// `MAX_LIFECYCLE_IMAGES`.
     pub(super) fn expire_deleted(&mut self) -> Result<(), StoreError> {
         for (key, _) in self.tables().scan_prefix(DELETED_BY_TIME, &[], None, MAX_LIFECYCLE_IMAGES)? {
             let (at, image) = key
@@ -80,8 +82,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Restores a deleted image, and its deleted children, as if they were pushed now. With the original push time, a
-    /// lifecycle policy that deleted the image would do so again within the hour.
+    /// Restores a deleted image and its deleted children. Their push time is set to now. With the original push time, a
+    /// lifecycle policy that deleted the image would delete it again within the hour.
     pub(super) fn restore_image(&mut self, name: Name, digest: Digest, tag: Option<Tag>) -> Result<Outcome, OpError> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if let Some(tag) = &tag
@@ -162,7 +164,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Recreates the links of an image's blobs, which were removed with the image or soon after.
+    /// Links an image's blobs to the repository again, so that they can be pulled. The links were removed with the
+    /// image or soon after.
     fn relink_blobs(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             // The size is known for every blob that was ever linked.

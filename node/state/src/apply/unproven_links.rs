@@ -1,9 +1,12 @@
-//! The migration to level 6: removes the blob links whose only proof may have been a redirect.
+//! The migration to cluster version 6, which removes blob links that may have been created wrongly. A link lets a
+//! repository serve a blob.
 //!
-//! Below level 6, a node took an upstream's redirect as proof that the upstream has a blob. Some registries redirect
-//! every request, so a client could link any blob of the cluster, even a private one, to a pull-through repository. A
-//! link does not record how it was proven. Links that an image of their repository refers to are kept, so that cached
-//! images survive an outage; any other link is proven again by the next pull.
+//! Below version 6, a node took an upstream's redirect as proof that the upstream has a blob. Some registries redirect
+//! every request, so a client could link any blob of the cluster, even a private one, to a pull-through repository.
+//!
+//! A link does not record which proof created it. The migration keeps a link if an image of its repository refers to
+//! the blob, so that cached images survive an upstream outage. It removes the other suspect links, and the next pull
+//! asks the upstream again.
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name};
@@ -49,15 +52,19 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether a link created below level 6 may be based on a redirect: it is in a pull-through repository, and
-    /// is not an upload waiting for its manifest.
+    /// Returns whether the repository's link to the blob may have been created only because the upstream answered with
+    /// a redirect. Below cluster version 6, that was accepted as proof that the upstream has the blob.
+    ///
+    /// This concerns the links of pull-through repositories, except those of uploads that are waiting for their
+    /// manifest.
     pub fn may_be_unproven(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let is_cached = self.repository(name)?.is_some_and(|repository| repository.cached_by.is_some());
         let Some(rule) = self.covering_rule(name)? else { return Ok(is_cached) };
         let content = self.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()))?;
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
-        // A pushed blob that is linked to no other repository cannot have leaked from one.
+        // If a pushed blob has only this one link, it was uploaded here, and cannot have leaked from another
+        // repository.
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

@@ -8,7 +8,7 @@ use crate::{
 
 impl Applier<'_, '_> {
     /// Records validations and pulls, skipping tags that have moved and images that no longer exist. Times are capped
-    /// at state time, in case a node's clock is ahead.
+    /// at the state's own clock, in case the reporting node's clock is ahead.
     pub(super) fn record_use(&mut self, uses: UsageReport) -> Result<Outcome, OpError> {
         for (name, tag, version, at) in uses.validated {
             match self.tables().tag(&name, &tag)? {

@@ -6,12 +6,13 @@ use flotilla_oci::{Digest, MediaType, Name, Tag};
 use flotilla_registry::cache_rule::Origin;
 use serde::{Deserialize, Serialize};
 
-/// An image to import from an upstream. `apply` resolves the creation template itself, so the proposer's view of
-/// templates may be stale.
+/// An image to import from an upstream. If the repository must be created, `apply` chooses the template itself, so it
+/// does not matter if the proposing node's templates are out of date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportImage {
     pub repository: Name,
-    /// The repository's incarnation as read before the upstream was asked; `None` if the repository did not exist.
+    /// The repository's incarnation, which changes when it is deleted and created again. It was read before the
+    /// upstream was asked. `None` if the repository did not exist.
     pub expect_incarnation: Option<u64>,
     pub origin: Origin,
     pub expect_rule_version: u64,
@@ -20,7 +21,8 @@ pub struct ImportImage {
     pub digest: Digest,
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// The complete manifest; `None` if its parts are staged, or it is already stored under this digest.
+    /// The complete manifest. `None` if earlier operations sent it in parts, or if it is already stored under this
+    /// digest.
     pub bytes: Option<Bytes>,
 }
 
@@ -31,13 +33,13 @@ pub struct TagUpdate {
     pub expect_version: u64,
 }
 
-/// Links a blob to a repository, because its bytes came through the repository's rule or its upstream confirmed it.
-/// Being listed in a manifest is not enough (invariant 6).
+/// Links a blob to a repository, which lets the repository serve it. The repository's upstream must have sent the blob,
+/// or confirmed that it has it. Being listed in a manifest is not enough (invariant 6 in `docs/invariants.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,
-    /// The incarnation that the proposer read. If `None`, a missing repository is created from its template, as for an
-    /// import from `origin`.
+    /// The repository's incarnation as the proposing node read it, to detect that the repository was deleted and
+    /// created again. If this is `None` and `origin` is set, a missing repository is created from its template.
     pub expect_incarnation: Option<u64>,
     pub origin: Option<Origin>,
     pub digest: Digest,

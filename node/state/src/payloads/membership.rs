@@ -54,11 +54,12 @@ pub struct JoinRequest {
     pub speaks: u16,
     /// The address from which the request came.
     pub source: String,
-    /// When the request was recorded, in state time. Set by `apply`.
+    /// When the request was recorded, by the state's clock. Set by `apply`.
     pub at: Timestamp,
 }
 
-/// A node to admit. `apply` sets its state, its times and its `placed` epoch.
+/// A node to admit to the cluster. `apply` overwrites the node's state, its timestamps and its `placed` field with
+/// their initial values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     /// SHA-256 of the token's secret; `None` if an operator approved this key pair's request.

@@ -2,25 +2,26 @@ use bytes::Bytes;
 use flotilla_base::{ClusterId, Epoch, LogIndex, NodeId, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// The signed record that one node continued without the others, which were lost. It begins a new cluster epoch
-/// (`docs/protocols.md#losing-the-majority`).
+/// The signed record of a disaster recovery in which one node was promoted to continue without the others. It begins a
+/// new cluster epoch (`docs/protocols.md#losing-the-majority`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     pub cluster: ClusterId,
-    /// The epoch that the promotion begins.
+    /// The cluster epoch that this promotion begins. Each promotion raises it by one.
     pub epoch: Epoch,
     /// The promoted node.
     pub node: NodeId,
-    /// The promoted node's last log entry of the previous epoch. Anything that the other nodes committed after it is
-    /// void.
+    /// The index of the promoted node's last log entry before the promotion. Anything that the other nodes committed
+    /// after that entry is not part of the cluster's history.
     pub last: LogIndex,
-    /// The term and leader of the entry `last`. The other nodes may have committed a different entry at that index, so
-    /// an entry is void if it comes from a later leader, or from the same leader at a higher index.
+    /// The term and leader of the entry at `last`. The index alone is not enough, because the other nodes may have
+    /// committed a different entry there. An entry of theirs is void if it comes from a later leader, or from this
+    /// leader at a higher index.
     pub last_made: (u64, NodeId),
     /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,
-    /// The id of the authority that signed [`Promotion::message`]. A node that trusts it can accept the promotion from
-    /// any sender.
+    /// The id of the certificate authority that signed [`Promotion::message`]. A node that trusts this authority can
+    /// verify the promotion, whoever sends it.
     pub authority: u64,
     /// The signature, in ASN.1.
     pub signature: Bytes,

@@ -26,6 +26,7 @@ pub struct RecordReferrers {
     pub listed_at: Timestamp,
     pub digest: Digest,
     pub len: ByteLen,
-    /// `None` if the index is stored already, or was staged with [`crate::Op::PutManifestPart`].
+    /// The referrers, as an image index. `None` if the index is already stored, or was sent in parts with
+    /// [`crate::Op::PutManifestPart`].
     pub index: Option<Bytes>,
 }

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ClusterNode;
 
-/// Maximum number of images in one replication operation. Each carries a name of up to 256 bytes.
+/// Maximum number of images in one replication operation. Each image has a repository name of up to 256 bytes, and all
+/// must fit into one log entry.
 pub const MAX_REPLICATIONS: usize = 128;
 
 /// The replication state of one image for one region. An image that predates the replication rule has no record.
@@ -22,15 +23,15 @@ pub struct ReplicationRecord {
     pub attempts: u32,
     /// The earliest time for the next attempt.
     pub retry_at: Timestamp,
-    /// The number of the backfill that is waiting for this image, if any.
+    /// The number of the backfill (a job that replicates existing images) that is waiting for this image, if any.
     pub backfill: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationState {
     Waiting,
-    /// Every blob reached the required number of owners in the region. Blobs of cached images may have been evicted
-    /// since.
+    /// The region has the required number of copies of every blob, or had them once: blobs of cached images may have
+    /// been evicted since.
     Complete,
     /// The last attempt failed, and will be retried.
     Failed(ReplicationFailure),
@@ -50,7 +51,8 @@ pub struct ReplicationReport {
     pub region: String,
     /// The queue entry that the node read. The report is ignored if the image has been queued again since.
     pub image: WaitingImage,
-    /// The repository's incarnation.
+    /// The repository's incarnation, which changes when it is deleted and created again. The report is ignored if it no
+    /// longer matches.
     pub incarnation: u64,
     pub outcome: ReplicationOutcome,
 }
@@ -65,14 +67,15 @@ pub enum ReplicationOutcome {
     Unwanted,
 }
 
-/// Further children of a manifest list to replicate with it, although they predate the rule. Used when queueing them
-/// all with the list would have read too many manifests.
+/// More children of a manifest list to replicate with the list, even though they are older than the replication rule.
+/// Queueing a list queues only a limited number of its children, and this operation adds the rest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,
     /// The list's queue entry, as in [`ReplicationReport::image`].
     pub list: WaitingImage,
-    /// The repository's incarnation.
+    /// The repository's incarnation, which changes when it is deleted and created again. Nothing is queued if it no
+    /// longer matches.
     pub incarnation: u64,
     /// The children to queue, at most [`MAX_REPLICATIONS`].
     pub images: Vec<Digest>,
@@ -87,7 +90,8 @@ pub struct Backfill {
     pub status: BackfillStatus,
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
-    /// The scan cursor while preparing: everything up to this repository, or up to this image in it, has been scanned.
+    /// How far the scan for images has come: up to and including this repository, or up to this image in it if there is
+    /// a digest.
     pub position: Option<(Name, Option<Digest>)>,
     /// Number of images that the backfill queued. Images already replicated or queued are not counted.
     pub total: u64,

@@ -14,15 +14,16 @@ use crate::{
 };
 
 impl Tables<'_> {
-    /// Returns a page of blob records after `after`. Returns fewer than `limit` (capped at 1,000) only at the end.
+    /// Returns a page of blob records, starting after the digest `after`. `limit` is capped at 1,000, and a shorter
+    /// page is the last one.
     pub fn blobs_page(&self, after: Option<&Digest>, limit: usize) -> Result<Vec<(Digest, BlobRecord)>, StoreError> {
         let after = after.map(Digest::key);
         let rows = self.scan_prefix(BLOBS, &[], after.as_deref(), limit.min(PAGE_ROWS))?;
         rows.iter().map(|(key, row)| Ok((read_digest(BLOBS, key)?, decode_row(BLOBS, row)?))).collect()
     }
 
-    /// Returns a page of links between repositories and blobs after `after`. Returns fewer than `limit` (capped at
-    /// 1,000) only at the end.
+    /// Returns a page of the links between repositories and blobs, starting after the key `after`. `limit` is capped at
+    /// 1,000, and a shorter page is the last one.
     #[expect(clippy::type_complexity, reason = "a page is a list of rows with their keys")]
     pub fn links_page(
         &self,
@@ -53,7 +54,8 @@ impl Tables<'_> {
         Ok(referrers)
     }
 
-    /// Returns whether the operator-added upstream `host` has delivered the blob's bytes to any node.
+    /// Returns whether the upstream `host` has sent the blob's bytes to any node. This is recorded only for hosts that
+    /// the operator added, not for built-in ones.
     pub fn was_delivered_by(&self, digest: &Digest, host: &str) -> Result<bool, StoreError> {
         Ok(self.0.get(BLOB_HOSTS, &blob_host_key(digest, host))?.is_some())
     }
@@ -74,9 +76,11 @@ impl Tables<'_> {
         Ok(named)
     }
 
-    /// Finds up to `limit` repositories for each blob, and in each up to `limit` images that contain it, as `name:tag`
-    /// or `name@digest`. There is no index from blobs to images, so this reads all links, and all manifests of those
-    /// repositories.
+    /// Finds the images that contain each of `blobs`, as `name:tag` or `name@digest`. Returns up to `limit`
+    /// repositories per blob, and up to `limit` images per repository.
+    ///
+    /// There is no index from blobs to images, so this reads every link between a repository and a blob, and then all
+    /// manifests of the repositories found.
     pub fn images_with_blobs(
         &self,
         blobs: &BTreeSet<Digest>,
@@ -136,7 +140,7 @@ impl Tables<'_> {
         self.row(REFERRER_LISTS, &digest_key(repository, subject))
     }
 
-    /// Returns the BLAKE3 root of a blob, once a node has completed the blob and recorded it.
+    /// Returns a blob's BLAKE3 root hash. `None` until a node has stored the complete blob and recorded the hash.
     pub fn blob_root(&self, digest: &Digest) -> Result<Option<[u8; 32]>, StoreError> {
         self.row(BLOB_ROOTS, &digest.key())
     }

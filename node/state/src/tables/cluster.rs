@@ -47,7 +47,8 @@ impl Tables<'_> {
         self.all(JOIN_REQUESTS)
     }
 
-    /// Returns the latest promotion, or `None` if the cluster never lost its majority.
+    /// Returns the latest promotion, in which one node continued without the others for disaster recovery. `None` if
+    /// there never was one.
     pub fn promotion(&self) -> Result<Option<Promotion>, StoreError> {
         self.row(META, KEY_PROMOTION)
     }
@@ -73,8 +74,9 @@ impl Tables<'_> {
         Ok(nodes.collect())
     }
 
-    /// Returns the rings in use, oldest first: the last settled one and all unsettled ones. Empty until the founding
-    /// ring first changes.
+    /// Returns the hash rings in use with their epochs, oldest first. The first is the last ring whose blobs all
+    /// reached their owners; blobs are still moving for the later ones. Empty until the cluster's initial ring first
+    /// changes.
     pub(crate) fn rings(&self) -> Result<Vec<(u64, Vec<RingNode>)>, StoreError> {
         let rows = self.scan_prefix(RINGS, &[], None, usize::MAX)?;
         let ring = |(key, row): &(bytes::Bytes, bytes::Bytes)| {
@@ -96,7 +98,8 @@ impl Tables<'_> {
         let present = || nodes.values().filter(|node| !node.record.state.is_gone()).map(ClusterNode::ring_node);
         let mut rings = self.rings()?;
         match rings.last_mut() {
-            // Nodes without a share are not in the row. Add them with weight 0, so that their region is known.
+            // The stored ring omits nodes that own no blobs. Add them with weight 0, so that their regions can be
+            // looked up.
             Some((_, ring)) => {
                 let without = present().filter(|node| ring.iter().all(|sharing| sharing.id != node.id));
                 let without: Vec<RingNode> = without.map(|node| RingNode { weight: 0, ..node }).collect();

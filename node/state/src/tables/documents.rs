@@ -15,7 +15,7 @@ impl Tables<'_> {
         self.row(DOCUMENTS, &document_key(id))
     }
 
-    /// Returns a page of the documents of one family, in name order.
+    /// Returns a page of the documents of one kind, such as users or roles, in name order.
     pub fn documents(
         &self,
         family: Family,

@@ -48,8 +48,8 @@ impl Tables<'_> {
         }
     }
 
-    /// Returns a page of a region's replication queue after `after`, oldest first, with the total size of each image's
-    /// blobs. Returns fewer than `limit` (capped at 1,001) only at the end.
+    /// Returns a page of a region's replication queue, oldest first, starting after the entry `after`. Each image comes
+    /// with the total size of its blobs. `limit` is capped at 1,001, and a shorter page is the last one.
     pub fn waiting_page(
         &self,
         region: &str,
@@ -79,7 +79,8 @@ impl Tables<'_> {
         self.all(BACKFILLS)
     }
 
-    /// Returns a page of the images that a backfill has finished, after `after`, each with its failure if it had one.
+    /// Returns a page of the images that a backfill has processed, starting after the key `after`. An image that could
+    /// not be replicated comes with the reason.
     pub fn backfill_results(
         &self,
         number: u64,

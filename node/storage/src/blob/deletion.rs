@@ -17,8 +17,9 @@ pub struct HiddenBlob {
 }
 
 impl BlobStore {
-    /// Replaces the set of retained blobs. They are never evicted, and garbage collection checks them with
-    /// [`BlobStore::is_retained`]. The set may include absent blobs, and is kept only in memory.
+    /// Replaces the set of blobs that must be kept, such as the layers of pushes that disaster recovery may replay.
+    /// They are never evicted, and garbage collection checks them with [`BlobStore::is_retained`]. The set may include
+    /// absent blobs, and is kept only in memory.
     pub fn set_retained(&self, digests: HashSet<Digest>) {
         self.0.table().retained = digests;
     }

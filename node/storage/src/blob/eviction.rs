@@ -1,12 +1,14 @@
-//! Evicts cached blobs. This module evicts ahead of demand, so that fills rarely wait for space. `on_demand` evicts for
-//! a fill that does not fit, and `lru` tracks usage.
+//! Evicts cached blobs. This module evicts ahead of demand, so that downloads rarely wait for space. `on_demand` evicts
+//! for a download that does not fit, and `lru` tracks usage.
 //!
-//! Edge copies are evicted first, then blobs used once, then the rest. Within each group the least recently used blob
-//! is first.
+//! Edge copies (blobs that other nodes are responsible for keeping) are evicted first, then blobs used once, then the
+//! rest. Within each group the least recently used blob is first.
 //!
 //! Invariant: a blob is never evicted while it is being read or written, just after it was used, or if it could not be
-//! fetched again. Fills continue meanwhile, because the eviction lock is released between batches. Memory is bounded by
-//! the candidates of one round.
+//! fetched again.
+//!
+//! Downloads continue during an eviction, because the eviction lock is released between batches. Only one round's
+//! candidates are in memory at a time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -26,13 +28,14 @@ use super::{
 
 /// Number of index slots read per lock acquisition.
 const INDEX_PAGE_SIZE: usize = 1_024;
-/// Maximum number of candidates per round, which take about 10 MiB. Evicting more takes another pass over the index.
+/// Maximum number of blobs collected for eviction in one pass over the index. They take about 10 MiB of memory.
+/// Evicting more takes another pass.
 const MAX_CANDIDATES: usize = 65_536;
 
 /// Thresholds for background eviction, in percent of the store's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watermarks {
-    /// Usage above which eviction starts. With 100, blobs are evicted only when a fill does not fit.
+    /// Usage above which eviction starts. With 100, blobs are evicted only when a new blob does not fit.
     pub high_percent: u8,
     /// Usage at which eviction stops. Replication of cached blobs does not fill the store beyond it.
     pub low_percent: u8,
@@ -45,12 +48,12 @@ impl Default for Watermarks {
 }
 
 impl Watermarks {
-    /// Disables background eviction: blobs are evicted only when a fill needs the space.
+    /// Disables background eviction: blobs are evicted only when a new blob needs the space.
     pub const NONE: Self = Self { high_percent: 100, low_percent: 100 };
 }
 
-/// Selects a set of blobs by passing their digests, page by page, to a callback. It is called in the blocking pool,
-/// possibly more than once.
+/// A function that lists a set of blobs, by passing their digests page by page to a callback. It is called in the
+/// blocking pool, possibly more than once.
 pub type BlobSelection = Arc<dyn Fn(&mut dyn FnMut(&[Digest])) + Send + Sync>;
 
 /// The parameters of one call of [`BlobStore::evict`].
@@ -60,8 +63,8 @@ pub struct EvictionRequest {
     pub selection: Option<BlobSelection>,
     /// Whether to only report what would be evicted, without deleting anything.
     pub is_dry_run: bool,
-    /// Whether to spare blobs that were used twice as long as any blob used once remains, even one that is too recent
-    /// to evict. A flood of new blobs then only displaces other new blobs.
+    /// Whether to evict only blobs that were used once, as long as any of them remain. Those that are still too recent
+    /// to evict count as remaining. A flood of new blobs then cannot displace blobs that were used repeatedly.
     pub prefers_used_once: bool,
     /// Time after which eviction stops even if the goal is not reached. The first batch is always processed.
     pub time_limit: Duration,
@@ -96,7 +99,8 @@ pub struct EvictionOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionEnd {
     Reached,
-    /// The remaining blobs were pushed, are durable, are in use, or could not be fetched again.
+    /// None of the remaining blobs may be evicted: they must be kept permanently, are in use, or could not be fetched
+    /// again.
     NothingLeft,
     /// The goal was not reached in time. Another eviction with the same goal continues the work.
     OutOfTime,
@@ -230,7 +234,7 @@ impl Inner {
     }
 
     fn run_eviction(&self, eviction: &EvictionRequest) -> Result<EvictionOutcome, StorageError> {
-        // If the startup scan is loading its blobs into the index, wait until it has loaded them all.
+        // The startup scan holds this lock while it adds its blobs to the index. Wait until it has added them all.
         drop(self.eviction_lock());
         let deadline = Instant::now() + eviction.time_limit;
         let need_bytes = match eviction.goal {
@@ -280,7 +284,8 @@ impl Inner {
     fn evict_batch(&self, batch: &[(Rank, u64)], is_dry_run: bool, evicted: &mut EvictionOutcome) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
         let is_evictable = self.may_be_evicted(&digests);
-        // Take the eviction lock, because a fill that is making room relies on the victims that it has chosen.
+        // Take the eviction lock. A download that is making room has already chosen which blobs to evict, and they must
+        // not disappear under it.
         let _eviction_lock = self.eviction_lock();
         for (at, (rank, len)) in batch.iter().enumerate() {
             if is_evictable.get(at) != Some(&true) {

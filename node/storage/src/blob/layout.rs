@@ -135,7 +135,7 @@ impl Layout {
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match path.file_name().and_then(|name| name.to_str()?.parse().ok()) {
                 Some(id) => inventory.uploads.push((id, len(&path)?)),
-                // This is the leftover outboard of an upload that was about to be committed.
+                // This is a leftover file of piece hashes, from an upload that was about to be committed.
                 None => drop(remove(disk, &path)?),
             }
         }
@@ -143,16 +143,17 @@ impl Layout {
     }
 
     /// Lists the complete blobs whose hash begins with `byte`, which share one folder. Removes files orphaned by a
-    /// crash: temporary files, and outboards without a blob.
+    /// crash: temporary files, and `.pieces` files without a blob.
     pub(super) fn list_shard(&self, disk: &dyn Disk, byte: u8) -> Result<Vec<(Digest, Stat)>, StorageError> {
         let folder = self.dir.join("sealed").join(format!("{byte:02x}"));
         let blobs = self.list_and_clean(disk, &folder, false)?.into_iter();
         blobs.map(|(digest, path)| Ok((digest, examine(disk, &path)?))).collect()
     }
 
-    /// Lists the blobs in `folder`, and removes files that belong to no blob. With `need_pieces`, also removes data
-    /// files that have no `.pieces` file. A partial blob cannot be resumed without that file, whereas a complete blob's
-    /// can be rebuilt from its data.
+    /// Lists the blobs in `folder`, and removes files that belong to no blob.
+    ///
+    /// With `need_pieces`, also removes data files that have no `.pieces` file. That is for partial blobs, which cannot
+    /// be resumed without that file. For a complete blob it can be rebuilt from the data.
     fn list_and_clean(
         &self,
         disk: &dyn Disk,

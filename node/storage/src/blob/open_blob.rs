@@ -1,4 +1,5 @@
-//! The in-memory state of an open blob, which is either being written or complete, and the pins that its readers hold.
+//! The in-memory state of an open blob, which is either being written or complete. Each reader holds a *pin* on it,
+//! which prevents its removal.
 
 use std::sync::{
     Arc, Mutex, MutexGuard, OnceLock, PoisonError,
@@ -41,12 +42,14 @@ pub(super) struct OpenBlob {
     /// A channel that closes when the writer and its workers can no longer touch the files. `None` for a blob that was
     /// opened complete.
     pub(super) writer_released: Option<watch::Receiver<()>>,
-    /// Number of pins. It rises only under the table's lock, or when an existing pin is cloned.
+    /// Number of [`Pin`]s, which keep the blob from being removed. It rises only while the table of open blobs is
+    /// locked, or when an existing pin is cloned.
     pins: AtomicUsize,
-    /// The table's lookup counter at the time of this blob's last lookup.
+    /// When this blob was last looked up, as a value of the counter of all lookups. The idle blob with the lowest value
+    /// is closed first.
     pub(super) last_lookup: AtomicU64,
-    /// The time of the last counted use, copied from the LRU index so that it can be checked without locking. 0 until
-    /// it is known.
+    /// The time of the last use that counted for eviction, copied from the LRU index so that it can be checked without
+    /// locking. 0 until it is known.
     pub(super) used_s: AtomicU32,
 }
 
@@ -138,7 +141,7 @@ impl OpenBlob {
 pub(super) struct Pin(Arc<OpenBlob>);
 
 impl Pin {
-    /// Pins `blob`. The caller must hold the table's lock or another pin of this blob.
+    /// Pins `blob`. The caller must hold the lock on the table of open blobs, or another pin of this blob.
     pub(super) fn new(blob: &Arc<OpenBlob>) -> Self {
         blob.pins.fetch_add(1, Ordering::Relaxed);
         Self(blob.clone())

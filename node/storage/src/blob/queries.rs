@@ -39,8 +39,8 @@ impl BlobStore {
         ByteLen(table.get(digest).map_or(0, |blob| blob.readable()))
     }
 
-    /// Returns whether the blob is complete on this node. Does not count as a use, and opens no file if the blob is in
-    /// the index.
+    /// Returns whether the blob is complete on this node. Does not affect the eviction order, and opens no file if the
+    /// blob is in the index.
     ///
     /// # Errors
     /// Same as [`BlobStore::peek`].
@@ -55,9 +55,10 @@ impl BlobStore {
         Ok(matches!(self.peek(digest).await?, BlobLookup::Complete(_)))
     }
 
-    /// Returns the file length of each blob. The result is `None` for a blob that is not complete, is hidden for
-    /// deletion, is known to be damaged, or whose file cannot be examined. Calls `stat`, but opens no file and does not
-    /// count as a use.
+    /// Returns the file length of each blob. Calls `stat`, but opens no file and does not affect the eviction order.
+    ///
+    /// The result is `None` for a blob that is not complete, is hidden for deletion or is known to be damaged, and also
+    /// if `stat` fails.
     pub async fn complete_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
         let inner = self.0.clone();
         let len_of = move |digest: &Digest| {
@@ -87,8 +88,8 @@ impl BlobStore {
         self.0.host.blocking.run(touch).await
     }
 
-    /// Returns whether a replica of `len` bytes fits into free space plus the space of evictable edge copies. Part of
-    /// the capacity is left free for client requests.
+    /// Returns whether a replica of `len` bytes fits without evicting anything except blobs that other nodes keep. Part
+    /// of the capacity is left free for client requests.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -10,7 +10,8 @@ use crate::metrics::Metrics;
 
 /// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
-/// Maximum percentage of the capacity that replication of cached blobs may fill, regardless of the watermarks.
+/// Maximum percentage of the capacity that replication of cached blobs may fill, even if the eviction thresholds
+/// (watermarks) are higher.
 const MAX_REPLICA_FILL_PERCENT: u8 = 95;
 /// Inodes per blob: one for the data and one for the piece hashes.
 const INODES_PER_BLOB: u64 = 2;
@@ -26,8 +27,8 @@ pub(crate) enum StorageClass {
 pub(super) struct Space {
     pub(super) blobs: u64,
     pub(super) complete_bytes: u64,
-    /// The size of each partial blob that has no writer. Removing an entry transfers ownership of its files to the
-    /// caller.
+    /// The size of each partial blob that has no writer. Code that removes an entry becomes responsible for resuming or
+    /// deleting the blob's files.
     pub(super) idle_partials: BTreeMap<Digest, u64>,
     /// Bytes reserved for active writers and uploads.
     pub(super) reserved_bytes: u64,
@@ -68,8 +69,8 @@ impl Space {
         self.shortfall(self.used_bytes(), config, usage, len, existing_bytes).is_zero()
     }
 
-    /// Returns how much would have to be evicted from the complete blobs to fit `digest`, assuming that all other idle
-    /// partial blobs are deleted first.
+    /// Returns how much would have to be evicted from the complete blobs to fit `digest`. Assumes that all other
+    /// partial blobs without a writer are deleted first.
     pub(super) fn shortfall_without_idle(
         &self,
         config: &BlobConfig,
@@ -95,7 +96,8 @@ impl Space {
     }
 
     /// Returns how much would have to be evicted to fit a replica of `len` bytes while leaving room for client
-    /// requests. Usage must stay below the low watermark, or eviction and repair would undo each other's work.
+    /// requests. Usage must stay below the low watermark, at which eviction stops. Otherwise eviction and repair would
+    /// keep deleting and copying the same blobs.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
         let room =

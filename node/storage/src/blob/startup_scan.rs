@@ -1,7 +1,7 @@
 //! Scans the complete blobs when the store is opened, to count them and build the LRU index. Scanning a million blobs
 //! takes ten seconds or more, but requests need not wait for it: a lookup of a single blob checks the disk.
 //!
-//! Invariant: each folder is scanned under its stripe lock, so no blob in it is added or removed meanwhile. The scan
+//! Invariant: each folder is locked while it is scanned, so no blob in it is added or removed meanwhile. The scan
 //! accounts for all earlier changes to that folder. Later changes update the counts themselves.
 
 use std::{
@@ -25,7 +25,8 @@ use crate::metrics::Metrics;
 /// How long [`BlobStore::open_with_background_scan`] waits for the scan. This is enough for ten thousand blobs, and no
 /// reasonable wait would be enough for a million.
 const SCAN_WAIT: Duration = Duration::from_millis(200);
-/// Opening keeps waiting for the scan, however slow the disk is, until more than this many blobs have been counted.
+/// The scan moves to the background only after it has counted more than this many blobs. A smaller store is always
+/// scanned fully before it opens, however slow the disk is.
 const MIN_BLOBS_FOR_BACKGROUND_SCAN: u64 = 1_000;
 /// Number of scanned blobs added to the LRU index per lock acquisition.
 const INDEX_BATCH_SIZE: usize = 4_096;
@@ -50,8 +51,8 @@ impl BlobStore {
     }
 
     /// Like [`BlobStore::open`], but finishes the scan in the background if there are many blobs. Until the scan ends,
-    /// blobs from before the start cannot be evicted, and [`BlobStore::usage`] and the page queries cover only some of
-    /// them.
+    /// blobs from before the start cannot be evicted. [`BlobStore::usage`] and the methods that list blobs also miss
+    /// some of them.
     ///
     /// # Errors
     /// Fails on a disk error. An unreadable folder of complete blobs is only logged and skipped.
@@ -137,7 +138,8 @@ impl Inner {
 
     /// Adds the scanned blobs to the LRU index, most recently used first.
     pub(super) fn index_scanned(&self, mut found: Vec<ScannedBlob>) {
-        // Block eviction meanwhile. With an incomplete index it would evict the most recently used blobs.
+        // Block eviction meanwhile. The most recently used blobs are added first, so with an incomplete index it would
+        // evict exactly those.
         let _eviction_lock = self.eviction_lock();
         found.sort_by_key(|(_, _, _, used_s)| *used_s);
         for last in found.rchunks(INDEX_BATCH_SIZE) {

@@ -4,22 +4,26 @@
 //! **complete** (in `sealed/`). The disk is the source of truth. The in-memory table caches open files, and is where
 //! readers find the writer.
 //!
-//! Two hashes are used. OCI requires sha256 (or sha512), which is known only after the last byte. Pieces are verified
-//! with BLAKE3. Invariant: the last piece of a growing blob is not readable until the digest and the length have
-//! matched. For a copy of a blob whose BLAKE3 hash the cluster has recorded, that hash is checked instead of the
-//! digest. On a mismatch, readers get an error, never a clean end, and the partial file is deleted.
+//! Two hashes are used. OCI requires sha256 (or sha512), which is known only after the last byte. Each 1 MiB *piece* is
+//! also verified with BLAKE3. A file beside the blob lists the piece hashes. It is called the *journal* while the blob
+//! is growing, and the *outboard* once it is complete.
+//!
+//! Invariant: the last piece of a growing blob is not readable until the digest and the length have matched. For a copy
+//! of a blob whose BLAKE3 hash the cluster has recorded, that hash is checked instead of the digest. On a mismatch,
+//! readers get an error, never a clean end, and the partial file is deleted.
 //!
 //! Publishing, in this order:
-//! 1. The digest and the length match. The last piece is released: the bytes are correct whatever happens to the disk.
-//! 2. The BLAKE3 root is written into the journal, which is the outboard from then on.
-//! 3. The data, then the outboard, are synced: no file name may lead to bytes that a power loss could take away.
+//! 1. The digest and the length match. Readers get the last piece, since the bytes are correct whatever happens to the
+//!    disk.
+//! 2. The BLAKE3 hash of the entire blob is written into the journal, which is the outboard from then on.
+//! 3. The data, then the outboard, are synced, so that the final file names never refer to unsynced bytes.
 //! 4. The outboard is renamed, then the data. The name of the data file alone means "complete". A crash in between
 //!    leaves an outboard without a blob, which the next start removes. The disk may also reorder the renames and leave
 //!    a blob without an outboard, which is then rebuilt from bytes that match the digest.
 //! 5. The folder is synced. From here on a caller may rely on the blob.
 //!
-//! A crash before step 5 leaves a partial blob that is resumed after each piece was hashed again, the complete blob, or
-//! nothing. Removal uses the reverse order: the data first.
+//! A crash before step 5 leaves a partial blob, the complete blob, or nothing. A partial blob is resumed after each of
+//! its pieces was hashed again. Removal uses the reverse order: the data first.
 //!
 //! Locks are held either briefly or only in the blocking pool:
 //! - A digest's *stripe lock* orders the operations on its files (load, begin, rename, quarantine, remove).
@@ -64,12 +68,13 @@ use super::{
 };
 use crate::metrics::Metrics;
 
-/// Number of stripe locks. Operations on blobs in different stripes do not wait for each other.
+/// Number of locks for operations on blob files. Each blob uses one of them, its *stripe lock*, chosen by its hash.
+/// Blobs with different locks do not wait for each other.
 const STRIPES: usize = 64;
 /// How long a new writer waits for the previous writer's last write or sync. That can take seconds on a busy disk, and
 /// giving up fails the request for the blob.
 const PREVIOUS_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new writer waits for a hidden blob to be deleted or become visible again.
+/// How long a new writer waits if the blob is hidden pending deletion, until it is deleted or visible again.
 const HIDDEN_BLOB_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a new writer checks whether the blob is still hidden.
 const HIDDEN_BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -83,9 +88,10 @@ pub struct BlobConfig {
     pub max_bytes: ByteLen,
     /// Free space that the store leaves on the file system for other users.
     pub reserve: ByteLen,
-    /// How long reads of a piece are verified by checksums alone, before its BLAKE3 hash is checked again.
+    /// How long after a piece matched its BLAKE3 hash it is verified only with cheap CRC-32 checksums. The next read
+    /// after that checks the hash again.
     pub verify_interval: Duration,
-    /// Window within which repeated reads of a blob count as a single use.
+    /// Window within which repeated reads of a blob count as a single use when deciding what to evict.
     pub reuse_after: Duration,
     pub watermarks: Watermarks,
 }
@@ -155,7 +161,8 @@ fn seconds(time: Duration) -> u32 {
 }
 
 impl BlobStore {
-    /// Looks up a blob in order to read it, and pins it. Finding a complete blob counts as a use for eviction.
+    /// Looks up a blob in order to read it. The returned reader keeps the blob from being removed. Finding a complete
+    /// blob counts as a use, which delays its eviction.
     ///
     /// # Errors
     /// Fails on a disk error. A missing blob is not an error, but [`BlobLookup::Absent`].
@@ -167,7 +174,7 @@ impl BlobStore {
         Ok(found)
     }
 
-    /// Like [`BlobStore::find`], but does not count as a use.
+    /// Like [`BlobStore::find`], but does not affect the eviction order.
     ///
     /// # Errors
     /// Same as [`BlobStore::find`].
@@ -192,7 +199,7 @@ impl BlobStore {
         {
             return Err(StorageError::Busy { digest: *digest });
         }
-        // A hidden blob will soon be either deleted or visible again.
+        // If the blob is hidden pending deletion, wait: it will soon be either deleted or visible again.
         let hidden_until = Instant::now() + HIDDEN_BLOB_TIMEOUT;
         while self.0.is_hidden(digest) && Instant::now() < hidden_until {
             tokio::time::sleep(HIDDEN_BLOB_POLL_INTERVAL).await;
@@ -392,7 +399,7 @@ impl Inner {
             },
         };
         let blob = Arc::new(OpenBlob::complete(*digest, len, file, hashes));
-        // Pin the blob before inserting it, because the table may close an unpinned blob at once.
+        // Create the reader before inserting the blob, because the table may close a blob without readers at once.
         let found = self.pin_reader(&blob).unwrap_or(BlobLookup::Absent);
         self.table().insert(blob);
         Ok(found)
@@ -445,10 +452,10 @@ impl Inner {
     }
 
     /// Removes a complete blob's files, data first. Returns its length, or `None` if it did not exist. The caller must
-    /// hold the blob's stripe lock, and have removed the blob from the table.
+    /// hold the blob's stripe lock, and have removed the blob from the table of open blobs.
     ///
     /// # Errors
-    /// Fails on a disk error, which may leave the outboard without its data file.
+    /// Fails on a disk error, which may leave the file of piece hashes without its data file.
     pub(super) fn unlink(&self, digest: &Digest) -> Result<Option<u64>, StorageError> {
         let disk = &*self.host.disk;
         let paths = self.layout.complete(digest);
@@ -461,7 +468,8 @@ impl Inner {
         Ok(Some(stat.len_bytes))
     }
 
-    /// Updates the table when a write guard is dropped: the blob's entry is removed unless the blob was completed.
+    /// Updates the table of open blobs when a blob's writer is gone. The blob's entry is removed unless the blob was
+    /// completed.
     pub(super) fn release_writer(&self, blob: &Arc<OpenBlob>) {
         if blob.is_complete() {
             self.table().trim();

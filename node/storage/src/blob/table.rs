@@ -11,8 +11,8 @@ use super::open_blob::OpenBlob;
 
 /// Maximum number of blobs kept open without a reader: a quarter of the usual limit of 1,024 file descriptors.
 const MAX_IDLE_BLOBS: usize = 256;
-/// Maximum number of pieces whose hashes and checksums idle blobs keep in memory. That takes 25 MiB, and covers 128 GiB
-/// of blobs.
+/// Maximum total number of 1 MiB pieces in the blobs that are kept open without a reader. That is 128 GiB of blobs,
+/// whose hashes and checksums take 25 MiB of memory.
 const MAX_IDLE_PIECES: usize = 128 << 10;
 
 #[derive(Default)]
@@ -77,7 +77,8 @@ impl BlobTable {
         while count > MAX_IDLE_BLOBS || pieces > MAX_IDLE_PIECES {
             let idle = self.open.values().filter(is_idle);
             let oldest = idle.min_by_key(|blob| blob.last_lookup.load(Ordering::Relaxed)).cloned();
-            // The counts are approximate, because pins can change meanwhile, so there may be no idle blob left.
+            // Readers can come and go during this loop, so the counts are approximate and there may be no idle blob
+            // left.
             let Some(oldest) = oldest else { break };
             self.open.remove(&oldest.digest);
             count = count.saturating_sub(1);

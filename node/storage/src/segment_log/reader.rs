@@ -10,8 +10,9 @@ use flotilla_runtime::Disk;
 
 use super::{LogError, Slot, segment, segments_in, slots::Slots};
 
-/// Reads a log that is no longer written, one segment at a time. It never changes the files: it only skips the torn or
-/// purged entries that [`super::SegmentLog::open`] would remove. Its methods block.
+/// Reads a log that is no longer written, one segment at a time. It never changes the files. Where
+/// [`super::SegmentLog::open`] would remove half-written or purged entries, this only skips them. Its methods do
+/// blocking I/O.
 pub struct LogReader {
     disk: Arc<dyn Disk>,
     slots: Slots,

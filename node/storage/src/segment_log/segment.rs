@@ -20,7 +20,8 @@ pub(super) const EXTENSION: &str = "seg";
 
 const MAGIC: [u8; 8] = *b"FLOTLOG\x01";
 const HEADER_BYTES: usize = 24;
-/// The bytes that start every record. They let the search for records after a damaged one skip most offsets.
+/// The bytes that start every record. When searching for intact records after a damaged one, only offsets with this
+/// marker need to be tried.
 const RECORD_MARKER: [u8; 4] = *b"\xf1\x07fl";
 const RECORD_HEADER_BYTES: usize = 32;
 /// Maximum size of a segment file that is read. Segments are closed at a few MiB, so a larger file indicates damage.
@@ -107,7 +108,7 @@ fn read_all(file: &dyn File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 struct Scan {
     /// The file offset of each record.
     offsets: Vec<u64>,
-    /// The file offset of the last batch.
+    /// The file offset at which the last batch (the records of one append) begins.
     batch: usize,
     /// The end of the last valid record. Any bytes after it are a torn append.
     end: usize,
@@ -147,7 +148,8 @@ pub(super) fn entries(
     let bytes = read_all(&*file, 0, len.ok_or_else(|| corrupt("file is too large to be a segment"))?);
     let bytes = Bytes::from(bytes.map_err(io_error("read", path))?);
     if bytes.get(..HEADER_BYTES) != Some(&header(first)) {
-        // As in `Segment::open`, a last segment without a valid header or any record is an interrupted creation.
+        // If the last segment has no valid header and no records, a crash interrupted its creation. Treat it as empty,
+        // as no entry is lost.
         return if last && bytes.len() <= HEADER_BYTES { Ok(Vec::new()) } else { Err(corrupt("bad header")) };
     }
     let Scan { offsets, end, .. } = scan(path, &bytes, first, last)?;
@@ -181,9 +183,10 @@ impl Segment {
 
     /// Opens a segment and validates its records.
     ///
-    /// The `last` segment is also recovered from a crash. A torn append is truncated, and the last batch, which may
-    /// never have been synced, is made durable. If the segment's creation was interrupted, the file is removed and
-    /// `None` is returned.
+    /// The `last` segment is also recovered from a crash:
+    /// - A half-written append is truncated.
+    /// - The last complete append, which may never have been synced, is made durable.
+    /// - If the segment's creation was interrupted, the file is removed and `None` is returned.
     pub(super) fn open(disk: &dyn Disk, path: &Path, first: LogIndex, last: bool) -> Result<Option<Self>, LogError> {
         let file = disk.open(path).map_err(io_error("open", path))?;
         let len = file.len().map_err(io_error("measure", path))?;
@@ -301,8 +304,9 @@ impl Segment {
     }
 }
 
-/// Returns whether a valid record of a later batch follows the damage at `offset`. If so, the damaged batch had been
-/// synced, and is not a torn append.
+/// Returns whether a valid record from a later append follows the damage at `offset`. An append starts only after the
+/// previous one was synced. So in that case the damage affects acknowledged data, and is not just a write that a crash
+/// interrupted.
 fn has_later_batch(bytes: &[u8], offset: usize) -> bool {
     let Some(rest) = bytes.get(offset..) else { return false };
     let marks = rest.windows(RECORD_MARKER.len()).enumerate().filter(|(_, window)| *window == RECORD_MARKER);

@@ -30,7 +30,7 @@ impl Default for Threshold {
     }
 }
 
-/// Rows copied per batch, which bounds the memory used at 16 MiB.
+/// Rows copied per batch. This limits the memory used to 16 MiB.
 const COPY_ROWS: usize = 1_000;
 
 fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {

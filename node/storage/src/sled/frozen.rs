@@ -1,6 +1,6 @@
-//! Frozen views: snapshot reads that overlay the live tree with the *before-images* (old values) of the keys changed
-//! since. Creating a view is free. Each write pays for saving the old values of the keys that it is the first to
-//! change.
+//! Copy-on-write snapshots of the store, called *frozen views*. Creating a view copies nothing. Instead, the first
+//! write to a key saves the key's old value (its *before-image*) in the view. A read uses the before-image if there is
+//! one, and otherwise the live sled tree.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -21,11 +21,11 @@ pub(super) struct BeforeImages(Mutex<State>);
 struct State {
     rows: BTreeMap<(Table, Vec<u8>), Option<Bytes>>,
     bytes: usize,
-    /// Whether the before-images exceeded the budget and were discarded, which makes the view unreadable.
+    /// Whether the saved values exceeded their memory limit and were discarded, which makes the snapshot unreadable.
     overflowed: bool,
 }
 
-/// Approximate memory per before-image in addition to its key and value: the map's node and two allocations.
+/// Approximate memory per saved row in addition to its key and value: the map's node and two allocations.
 const IMAGE_OVERHEAD_BYTES: usize = 128;
 
 impl BeforeImages {
@@ -61,7 +61,8 @@ pub(super) struct FrozenView {
 }
 
 impl FrozenView {
-    /// Locks the before-images, or fails if they were discarded. The caller must hold the tree's read lock.
+    /// Locks this snapshot's saved old values, or fails if they were discarded. The caller must hold the tree's read
+    /// lock.
     fn images(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.images.lock();
         if state.overflowed { Err(StoreError::FrozenTooLong) } else { Ok(state) }
@@ -85,7 +86,8 @@ impl Rows for FrozenView {
         let mut tree = rows::walk(&self.inner.db, table, from).peekable();
         let mut page = Page::new(limit);
         while !page.is_full() {
-            // Merge the two sorted sequences. A before-image takes precedence over the tree's row with the same key.
+            // Merge the saved old values with the live rows. Both are sorted by key. If both have the same key, the
+            // saved value wins.
             let image_first = match (images.peek(), tree.peek()) {
                 (Some((image, _)), Some(Ok((row, _)))) if image.as_slice() == row.as_ref() => {
                     tree.next();

@@ -6,7 +6,7 @@ use sled::{Batch, Db};
 
 use super::sled_error;
 
-/// The counter's key. It sorts before all rows, next to the rows that also change with every write.
+/// The counter's key. It sorts before all rows, which puts it next to other rows that change with every write.
 pub(super) const KEY: [u8; 1] = [0];
 
 /// Returns the approximate total size of all keys and values.

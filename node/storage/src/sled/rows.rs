@@ -28,7 +28,8 @@ fn piece_key(table: Table, key: &[u8], number: u32) -> Vec<u8> {
     [&[PIECE, table.0], len.as_slice(), key, &number.to_be_bytes()].concat()
 }
 
-/// A decoded head: either the value itself, or the size of a value that is stored in pieces.
+/// The decoded first entry (head) of a row: either the value itself, or the size of a value that is stored in separate
+/// pieces.
 enum Head<'a> {
     Inline(&'a [u8]),
     Split { pieces: u32, len: u32 },
@@ -71,8 +72,8 @@ pub(super) fn get(db: &Db, table: Table, key: &[u8]) -> Result<Option<Bytes>, St
     head.map(|head| value(db, table, key, &head)).transpose()
 }
 
-/// Iterates lazily over the keys and heads of `table`, starting at `from`. The caller must hold the tree's lock while
-/// iterating.
+/// Iterates lazily over the rows of `table`, starting at `from`. Yields each key with its head, the entry that holds a
+/// short value or the length of a split one. The caller must hold the tree's lock while iterating.
 pub(super) fn walk<'a>(
     db: &'a Db,
     table: Table,
@@ -97,8 +98,8 @@ pub(super) fn page(db: &Db, table: Table, from: &[u8], limit: usize) -> Result<V
     Ok(page.into_rows())
 }
 
-/// Adds the operations to `batch` that set `key` to `new`, or delete it for `None`, including the removal of obsolete
-/// pieces. Returns the length of the old value.
+/// Adds operations to `batch` that set `key` to `new`, or delete the key if `new` is `None`. They also remove any
+/// leftover pieces of the old value. Returns the length of the old value.
 pub(super) fn change(
     db: &Db,
     batch: &mut Batch,

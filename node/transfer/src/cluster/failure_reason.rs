@@ -1,5 +1,5 @@
-//! The wire format of an origin's failure. It lets a client get the same error for an upstream failure, whichever node
-//! contacted the upstream.
+//! The format in which one node tells another why an upstream request failed. With it, a client gets the same error
+//! whichever node contacted the upstream.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,7 +23,7 @@ pub(crate) enum FailureReason {
     Reserved {
         retry_after_ms: u64,
     },
-    /// The upstream is not contacted again for this long.
+    /// The upstream has failed, and will not be contacted again for `retry_after_ms`.
     CircuitOpen {
         retry_after_ms: u64,
     },

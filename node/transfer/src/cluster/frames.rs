@@ -1,5 +1,6 @@
-//! The framing of the response body of a `Want` request: small control frames, and data frames whose bytes are
-//! forwarded without copying. A frame consists of a one-byte kind, a four-byte length and the payload.
+//! The framing of the response body in which one node sends a blob to another (a `Want` request). A frame consists of a
+//! one-byte kind, a four-byte length and the payload. Control frames are small, and the bytes of data frames are
+//! forwarded without copying.
 
 use std::collections::VecDeque;
 
@@ -14,8 +15,8 @@ use super::failure_reason::FailureReason;
 const FORMAT: u8 = 1;
 /// Maximum payload size of a head frame or end frame, in bytes.
 const MAX_CONTROL_FRAME_LEN: usize = 64 << 10;
-/// Maximum size of a blob's list of piece hashes, in bytes. This covers blobs of up to 32 GiB. Larger blobs are
-/// verified only by their digest.
+/// Maximum size in bytes of a blob's list of hashes, which has one hash per 1 MiB piece. This covers blobs of up to 32
+/// GiB. Larger blobs are verified only by their digest.
 pub(crate) const MAX_PIECE_HASHES_LEN: usize = 1 << 20;
 /// Maximum payload size of a data frame, in bytes.
 const MAX_DATA_FRAME_LEN: usize = 16 << 20;
@@ -31,7 +32,7 @@ const PIECES: u8 = 4;
 pub(crate) struct BlobHead {
     pub len: ByteLen,
     pub complete: bool,
-    /// Indexes into the request's `origins` of the origins that confirmed having the blob.
+    /// The upstream repositories that confirmed having the blob, as indexes into the request's `origins`.
     pub confirmed_origins: Vec<u16>,
 }
 
@@ -44,9 +45,9 @@ pub(crate) enum End {
     Incomplete,
     /// The sender has no part of the blob and will not fetch it.
     NotHere,
-    /// All of the requester's origins failed, each for the given reason.
+    /// The blob could not be fetched from any of the upstream repositories in the request. Lists the reason for each.
     Failed(Vec<(Origin, FailureReason)>),
-    /// The sender cannot serve the request right now. The requester should try the next candidate.
+    /// The sender cannot serve the request right now. The requester should try another node.
     Declined,
 }
 
@@ -55,7 +56,7 @@ pub(crate) enum Frame {
     /// A keep-alive: the sender has nothing to send yet.
     Wait,
     BlobHead(BlobHead),
-    /// The BLAKE3 hash of each piece of a complete blob.
+    /// The BLAKE3 hash of each 1 MiB piece of a complete blob.
     Pieces(Vec<[u8; 32]>),
     /// The next bytes of the blob. This may be only part of a data frame.
     Data(Bytes),

@@ -39,8 +39,8 @@ impl Holder {
 }
 
 impl Cluster {
-    /// Returns the nodes that may have the blob: the read set of the rings, plus the nodes named in the blob's record.
-    /// Nodes that have left the cluster are excluded, because they would never answer.
+    /// Returns the nodes that may have the blob: those to which a current or earlier hash ring points, plus those
+    /// listed in the blob's record. Nodes that have left the cluster are excluded, because they would never answer.
     pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
@@ -58,9 +58,9 @@ impl Cluster {
     /// Returns the other nodes that store `digest`, best first: complete copies before partial ones, then this region
     /// before others, then by round-trip time. Cancel safe.
     ///
-    /// Suspect nodes are not asked. Unless another node has the complete blob, a slow node is waited for up to its idle
-    /// timeout, because a missing answer does not mean that the node lacks the blob (invariants 1 and 4). Other regions
-    /// are not waited for if this region has the blob.
+    /// Nodes that are suspected to be down are not asked. A slow node may still have the blob, so it is waited for up
+    /// to its idle timeout, unless another node has reported a complete copy. Giving up earlier could download a stored
+    /// blob again, or fail to serve it. Other regions are not waited for if this region has the blob.
     pub(crate) async fn holders(&self, digest: &Digest) -> Vec<Holder> {
         if self.is_alone() {
             return Vec::new();
@@ -70,8 +70,9 @@ impl Cluster {
         if !holders.is_empty() || !self.is_durable(digest) {
             return holders;
         }
-        // Ask all remaining nodes too. A node that rejoined, as all do after a promotion, still has its blobs but has
-        // new ring positions (invariant 4).
+        // This blob must be kept permanently, so ask all remaining nodes too. A node that rejoined the cluster, as
+        // nodes do after disaster recovery, still has its blobs. But it has new positions on the hash ring, so the
+        // first lookup can miss it.
         let nodes = self.nodes();
         let rest: Vec<NodeId> =
             nodes.map.nodes().iter().map(|node| node.id).filter(|node| !read_set.contains(node)).collect();

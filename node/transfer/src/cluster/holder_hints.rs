@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{Transfer, cluster::have::Holder};
 
-/// How long a hint is kept. This covers the time from a manifest to its last blob, for a client that pulls a few blobs
-/// at a time.
+/// How long to remember which node has a blob. This is long enough for a client to get from the manifest to the last
+/// blob, even if it pulls only a few blobs at a time.
 const HINT_TTL: Duration = Duration::from_secs(60);
 const MAX_HINTS: usize = 16_384;
 
@@ -40,15 +40,15 @@ impl Default for HolderHints {
 
 impl Cluster {
     /// Removes and returns the hint for a blob: the nearest node that recently had the complete blob. Returns `None` if
-    /// that node is suspect.
+    /// that node is suspected to be down.
     pub(crate) fn take_hint(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         self.hints.holders.remove(digest);
         (!self.is_suspect(holder)).then_some(holder)
     }
 
-    /// Like [`Cluster::take_hint`], but only if the hinted node is in this region. Only the region head copies from
-    /// another region, so that the blob crosses the link once.
+    /// Like [`Cluster::take_hint`], but only if the hinted node is in this region. Only one node per region copies a
+    /// blob from another region, so that the blob travels between regions once.
     pub(crate) fn take_hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         if self.is_in_region(holder) { self.take_hint(digest) } else { None }
@@ -62,7 +62,8 @@ impl Cluster {
     /// Like [`Cluster::holders`], but returns only the hinted node if there is a hint.
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.take_hint(digest) {
-            // The length and root are placeholders. The real values arrive with the node's response.
+            // The length and the BLAKE3 hash (`root`) are placeholders. The real values arrive with the node's
+            // response.
             Some(node) => {
                 vec![Holder { node, held: Holding::Complete { len: flotilla_base::ByteLen(0), root: [0; 32] } }]
             }

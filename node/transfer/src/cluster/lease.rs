@@ -1,6 +1,9 @@
-//! The holder's side of a lease. A lease is granted when a majority of its members agree in one round of requests. It
-//! stays valid until shortly before the members may expire it. A background task renews it until the guard is dropped.
-//! See `docs/protocols.md#fills`.
+//! Acquires and renews leases. A lease is the right to ask an upstream for something on behalf of the cluster. See
+//! `docs/protocols.md#fills`.
+//!
+//! The hash ring names the nodes that vote on each lease, its *members*. A lease is granted when a majority of them
+//! agree in one round of requests. It stays valid until shortly before the members may expire it. A background task
+//! renews it until the guard is dropped.
 //!
 //! Invariant: a claim id that was released, lost or abandoned is never used again.
 //!
@@ -32,17 +35,17 @@ use crate::{
     metrics::{LeaseResult, Metrics},
 };
 
-/// How long the holder treats a lease as valid, counted from when it sent the granting round. This is shorter than
-/// [`super::lease_table::LEASE_TTL`], so the holder stops before the members expire the lease.
+/// How long the holder treats a lease as valid, counted from when it sent the successful request. This is shorter than
+/// [`super::lease_table::LEASE_TTL`], so the holder stops before the granting nodes expire the lease.
 pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// The delay between two rounds after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
+/// The delay before asking for a lease again after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const RETRY_JITTER: Duration = Duration::from_millis(200);
-/// How long a requester with an outdated ring waits for the newer one.
+/// How long to wait for this node's hash ring to be updated, after another node has reported a newer one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to try for a majority before continuing without a lease. This applies whatever the failure detector says,
-/// and also when the members answer but cannot grant.
+/// How long to try for a majority of votes before continuing without a lease. This limit applies even if the voting
+/// nodes look healthy, or if they answer but cannot grant the lease.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
@@ -52,20 +55,22 @@ pub(crate) struct MajorityLease {
     metrics: Metrics,
 }
 
-/// The result of one round of claim requests.
+/// The result of asking each voting node for the lease once.
 #[derive(Debug)]
 enum RoundResult {
     Granted {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// A majority has granted the lease to this other claim, or a competing claim with a lower id is under way.
+    /// This other claim wins. Either a majority has granted it the lease, or it is still collecting votes and takes
+    /// precedence because its id is lower.
     HeldBy(ClaimId),
     Split,
-    /// A member has a newer ring, with this epoch, so the round does not count.
+    /// A voting node has a newer version (epoch) of the hash ring, given here. The voters may have changed, so the
+    /// round does not count.
     Stale(u64),
     IdExpired,
-    /// Fewer than a majority of the members answered.
+    /// Fewer than a majority of the voting nodes answered.
     NoQuorum,
 }
 
@@ -122,12 +127,12 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One attempt to hold a lease under one claim id. Dropping it releases any grants.
+/// One attempt to hold a lease under one claim id. Dropping it releases any votes that it has received.
 struct ClaimAttempt {
     cluster: Cluster,
     key: LeaseKey,
     fill_id: ClaimId,
-    /// The members that may have received the claim, and so must be sent the release.
+    /// The voting nodes that may have received the claim, and so must be told when it is released.
     contacted: Vec<NodeId>,
     done: bool,
     _obligation: Obligation,
@@ -152,7 +157,7 @@ impl ClaimAttempt {
         (nodes.map.epoch(), members)
     }
 
-    /// Returns how long to wait for a member's answer.
+    /// Returns how long to wait for the answers of `members`, the nodes that vote on the lease.
     fn response_timeout(&self, members: &[NodeId]) -> Duration {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
@@ -160,7 +165,7 @@ impl ClaimAttempt {
         Duration::from_millis(500).max(slowest * 4)
     }
 
-    /// Sends the claim to every member once. Cancel safe: any grants are released when the attempt is dropped.
+    /// Asks every voting node for the lease once. Cancel safe: any votes are released when the attempt is dropped.
     async fn round(&mut self, renew: bool) -> RoundResult {
         let (epoch, members) = self.members();
         for member in &members {
@@ -182,7 +187,8 @@ impl ClaimAttempt {
                 if *member == cluster.node {
                     return Some(cluster.claim_locally(request));
                 }
-                // Suspect members are asked too. The suspicion may be wrong, and a majority can decide without them.
+                // Ask even a node that is suspected to be down, since the suspicion may be wrong. If it is down, the
+                // others can form a majority without waiting for it.
                 let answer = timeout(response_timeout, cluster.peers.call::<Claim>(*member, request)).await;
                 answer.ok()?.ok().map(|answer| answer.head)
             })
@@ -199,8 +205,8 @@ impl ClaimAttempt {
         self.tally(sent, renew, members.len(), &received)
     }
 
-    /// Computes the result of a round from the answers so far. For a renewal, a majority of grants is enough even if
-    /// another member missed an earlier renewal and expired the lease.
+    /// Computes the result of a voting round from the answers so far. A renewal needs only a majority of grants. It
+    /// succeeds even if one node has expired the lease because it missed an earlier renewal.
     fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -234,8 +240,9 @@ impl ClaimAttempt {
         }
     }
 
-    /// Returns whether to continue without a lease, because a majority is unreachable or has not granted it for too
-    /// long. Members whose ring differs from this node's must not block a client forever.
+    /// Returns whether to continue without a lease, because a majority of the voting nodes is unreachable or has not
+    /// granted it for too long. Otherwise, voters whose hash ring differs from this node's could block a client
+    /// forever.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -257,8 +264,8 @@ impl ClaimAttempt {
         tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// Starts the renewal task and returns the lease's guard. `sent` is when the granting round was sent, or `None` if
-    /// no majority granted the lease.
+    /// Starts the renewal task and returns the lease's guard. `sent` is when the successful request was sent, or `None`
+    /// if no majority granted the lease.
     fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
         let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
@@ -327,7 +334,8 @@ impl LeaseState {
         }
         self.ungoverned.load(Ordering::Acquire)
             || self.base.elapsed().as_millis() < u128::from(self.valid_ms.load(Ordering::Acquire))
-            // A single node keeps its lease, so a suspended or overloaded machine does not fetch the blob twice.
+            // In a single-node cluster the lease never expires. Otherwise a suspended or overloaded machine would lose
+            // it and fetch the blob twice.
             || self.cluster.is_alone()
     }
 }
@@ -356,8 +364,8 @@ impl LeaseGuard for MajorityLeaseGuard {
     }
 }
 
-/// Renews the lease until the guard is dropped or the lease is lost. An attempt without a majority keeps claiming, and
-/// stops as soon as another node holds the lease.
+/// Renews the lease until the guard is dropped or the lease is lost. If the work started without a majority, this keeps
+/// asking for one, and gives up as soon as another node holds the lease.
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,

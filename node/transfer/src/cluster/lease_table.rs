@@ -1,5 +1,6 @@
-//! The member's side of a lease: an in-memory table of the leases that this node has granted. The table is neither
-//! stored nor replicated, and callers pass in the current time. See `docs/protocols.md#fills`.
+//! An in-memory table of the leases that this node has granted. A lease is the right to ask an upstream for something
+//! on behalf of the cluster, and the nodes that vote on it are its *members*. The table is neither stored nor
+//! replicated, and callers pass in the current time. See `docs/protocols.md#fills`.
 //!
 //! Invariants:
 //! - Each key has at most one lease at a time.
@@ -22,8 +23,9 @@ use super::{
 };
 use crate::LeaseKey;
 
-/// How long a grant lasts, counted from when the member receives the claim. The holder counts
-/// [`super::lease::HOLDER_VALIDITY`] from when it sent the claim, so the two clocks may differ in speed by a tenth.
+/// How long a granted lease lasts, counted from when this node receives the claim. The holder stops using it earlier,
+/// [`super::lease::HOLDER_VALIDITY`] after sending the claim. That margin allows the two clocks to differ in speed by a
+/// tenth.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WARM_UP: Duration = LEASE_TTL;
 
@@ -34,12 +36,13 @@ const MAX_EXPIRED_IDS: usize = 4;
 /// Maximum number of keys in the table (about 10 MiB).
 const MAX_KEYS: usize = 65_536;
 
-/// The leases that this node has granted as a member, by key.
+/// The leases that this node has voted to grant, by key.
 pub(crate) struct LeaseTable {
     me: NodeId,
     started: Instant,
     map: ClusterMap,
-    /// Recently replaced cluster maps, each with the time when it was replaced.
+    /// Recently replaced cluster maps, each with the time when it was replaced. They show whether this node has only
+    /// just become a voter for a key.
     previous_maps: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
@@ -123,8 +126,8 @@ impl LeaseTable {
         self.slots.len()
     }
 
-    /// Updates the table's ring. Call this soon after a ring change: the warm-up starts at the call, so a late call
-    /// prolongs it.
+    /// Updates the table's hash ring. If this node becomes a voter for a key, it grants no new lease for that key until
+    /// [`WARM_UP`] after this call. Call this soon after a ring change, to keep that pause short.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
         if map.epoch() == self.map.epoch() {
             return;
@@ -149,8 +152,9 @@ impl LeaseTable {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // This earlier grant never reached a majority. The members that refused it are no longer asked, so
-                // repeating it could create one.
+                // This node voted for the claim earlier, but the claim is not a renewal, so it never reached a
+                // majority. The ring change may have removed the voters that refused it. Repeating the vote could then
+                // give it a majority while another claim still holds the lease.
                 Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + LEASE_TTL));
@@ -183,11 +187,12 @@ impl LeaseTable {
 
     fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
-        // A single node needs no warm-up after a start: its earlier grants were to its own previous process.
+        // The only node of a cluster can grant leases right after a restart. Any earlier lease was held by its own
+        // previous process, which has ended.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
-        // The warm-up also applies when the group of members shrinks, because the former members may have granted the
-        // lease.
+        // Also pause new grants when the number of voters has shrunk, because the former voters may have granted a
+        // lease that is still valid.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
         let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
         became || (is_recent(self.started) && !alone)
@@ -211,8 +216,8 @@ impl LeaseTable {
     }
 }
 
-/// Returns whether `node` is a member of the lease for `key`. Before the cluster is founded, each node decides for
-/// itself.
+/// Returns whether `node` is one of the nodes that vote on the lease for `key`. Before the cluster is founded there are
+/// no voters, so each node grants its own leases.
 fn is_member(map: &ClusterMap, node: NodeId, key: &LeaseKey) -> bool {
     let members = map.lease_members(ring_key(key), None);
     members.is_empty() || members.contains(node)

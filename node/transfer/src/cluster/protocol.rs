@@ -30,13 +30,14 @@ impl fmt::Display for ClaimId {
     }
 }
 
-/// Request to acquire or renew a lease. It is sent to each member of the lease.
+/// Request to acquire or renew a lease (the right to ask an upstream on behalf of the cluster). It is sent to each node
+/// that votes on the lease.
 pub(crate) struct Claim;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClaimRequest {
     pub key: LeaseKey,
-    /// The epoch of the ring from which the requester chose the members.
+    /// The version of the hash ring from which the requester chose the voting nodes.
     pub epoch: u64,
     pub fill_id: ClaimId,
     /// Whether the requester already holds the lease and is renewing it.
@@ -46,24 +47,25 @@ pub(crate) struct ClaimRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Ok {
-        /// The node that recently finished the work for this key, if any.
+        /// The node that recently completed the download or import that this lease protects, if any. It has the result.
         last_holder: Option<NodeId>,
     },
     HeldBy {
         fill_id: ClaimId,
     },
-    /// The requester's ring is older than the member's.
+    /// The requester's hash ring is older than the answering node's.
     Stale {
         epoch: u64,
     },
-    /// The member's ring is older than the requester's.
+    /// The answering node's hash ring is older than the requester's.
     Behind,
     NotMember,
-    /// The member is warming up: an earlier grant by it, or by the previous member, may still be valid.
+    /// The answering node has only just started or become a voter for this key. It grants nothing yet, because an
+    /// earlier grant that it does not know of may still be valid.
     WarmingUp,
     /// The claim id was released or has expired.
     IdExpired,
-    /// The member's lease table has no room for another key.
+    /// The answering node's lease table has no room for another key.
     Full,
 }
 
@@ -83,7 +85,7 @@ pub(crate) struct Release;
 pub(crate) struct ReleaseRequest {
     pub key: LeaseKey,
     pub fill_id: ClaimId,
-    /// Whether the releasing node finished the work for the key and has the result.
+    /// Whether the releasing node completed the download or import that the lease protects, and has the result.
     pub done: bool,
 }
 
@@ -106,8 +108,8 @@ pub(crate) const MAX_HAVE_DIGESTS: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holding {
     None,
-    /// The node has the first `prefix` bytes. `has_lease` says whether its fill holds the lease to fetch from an
-    /// upstream.
+    /// The node has the first `prefix` bytes. `has_lease` says whether it currently has the cluster-wide right to
+    /// download the blob from an upstream.
     Partial {
         prefix: u64,
         has_lease: bool,
@@ -135,37 +137,44 @@ pub(crate) struct Want;
 pub(crate) struct WantRequest {
     pub digest: Digest,
     pub len: Option<ByteLen>,
-    /// The origins that the requester's clients are allowed to fetch the blob from.
+    /// The upstream repositories that the requester's clients are allowed to fetch the blob from.
     pub origins: Vec<Origin>,
     pub class: upstream::Priority,
     pub from: u64,
     pub mode: WantMode,
-    /// The requester's applied log index. A node that has applied this index knows the rules that `origins` refer to.
+    /// The requester's applied log index. Once the receiver has applied this index, it knows the cache rules that
+    /// `origins` refer to.
     pub seen: LogIndex,
 }
 
-/// Maximum number of origins in one `Want` request. A request combines the origins of all followers of the blob on one
-/// node.
+/// Maximum number of origins (upstream repositories) in one `Want` request. A request lists the origins of everyone who
+/// is waiting for the blob on the requesting node.
 pub(crate) const MAX_ORIGINS: usize = 64;
 
-/// How the receiving node should serve a `Want` request. A node only follows a partial blob on a node that is closer to
-/// an upstream, so two nodes never wait for each other.
+/// How the receiving node should serve a `Want` request. The modes ensure that a node only waits for a download on a
+/// node that is closer to an upstream, so two nodes never wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
-    /// Fetch the blob from any source. The receiver is the head for this digest in the requester's region.
+    /// Fetch the blob from any source. The requester has chosen the receiver as the node that fetches this blob for
+    /// their region.
     Lead,
-    /// Send the complete blob, or follow a fill that holds the lease, or else send the bytes stored so far.
+    /// Send what is available, without starting a download. In order of preference, that is:
+    /// - the complete blob;
+    /// - the bytes of a running download as they arrive, if it holds the lease (the right to ask the upstream);
+    /// - the bytes stored so far.
     Copy,
-    /// Send the complete blob, or follow any running fill. Used by an owner that was notified of the fill.
+    /// Send the complete blob, or the bytes of any running download as they arrive. Used by a node that must keep a
+    /// copy, after the receiver has notified it of the download.
     Follow,
-    /// Like `Copy`, but rate-limited, for a copy that no client is waiting for. Nodes below level 5 do not know this
-    /// mode.
+    /// Like `Copy`, but rate-limited, for a copy that no client is waiting for. Nodes that do not support level 5 of
+    /// the state format do not know this mode.
     CopySlowly { bytes_per_second: ByteLen },
-    /// Send only bytes that the receiver got from the request's single origin. The requester's repository has no link
-    /// to the blob yet, so it must not get a copy from another source. Nodes below level 6 do not know this mode.
+    /// Send only bytes that the receiver got from the one upstream repository in `origins`. That upstream has yet to
+    /// prove that it has the blob, so a copy from another source must not be used. Nodes that do not support level 6 of
+    /// the state format do not know this mode.
     FromOrigin,
-    /// Like `FromOrigin`, but the receiver fetches the blob from that origin if necessary. Nodes below level 6 do not
-    /// know this mode.
+    /// Like `FromOrigin`, but the receiver fetches the blob from that upstream if necessary. Nodes that do not support
+    /// level 6 of the state format do not know this mode.
     LeadFromOrigin,
 }
 
@@ -184,15 +193,14 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // Serving a stored blob needs no cache rule. A node that has to fetch the blob catches up later, while it sends
-    // keep-alives.
+    // The receiver need not catch up with the requester's log first, because serving a stored blob needs no cache rule.
+    // If it has to fetch the blob, it catches up then, and sends keep-alives meanwhile.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();
 }
 
-/// Notifies an owner of a blob that the sender has the blob or is fetching it. The owner should copy it from the
-/// sender.
+/// Tells a node that must keep a blob (an owner) to copy it from the sender, which has it or is fetching it.
 pub(crate) struct Attach;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

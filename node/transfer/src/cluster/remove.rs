@@ -2,12 +2,13 @@
 //! to date, decides from that state, and then unlinks the file. Eviction is separate and only removes cached blobs. See
 //! `docs/protocols.md#deleting-a-blob`.
 //!
-//! Invariant: a copy that the cluster relies on is never deleted. That covers:
+//! A *durable* blob is one that must be kept permanently, and a blob's *owners* are the nodes to which the hash ring
+//! assigns it. Invariant: a copy that the cluster relies on is never deleted. These blobs are kept:
 //! - a blob that a repository refers to, unless it is durable and stored on other nodes;
 //! - a blob that this node owns, or whose record lists this node as a copy;
 //! - a durable blob while this node is joining;
-//! - a durable blob until every owner has verified its own copy, and has confirmed after the blob was hidden here that
-//!   it still has it.
+//! - a durable blob until every owner has verified its own copy. After the blob is hidden here, each owner must also
+//!   confirm that it still has it.
 //!
 //! A copy of a blob that only other regions must store is not deleted here. Like a cached blob, it stays until its
 //! space is needed.
@@ -48,9 +49,10 @@ pub trait RemovalBarrier: Send + Sync {
 /// The reason why a blob may be deleted from this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Surplus {
-    /// The blob's record is deleted or condemned, so nothing needs the blob.
+    /// Nothing needs the blob: its record in the replicated state is deleted, or marked for deletion.
     Unreferenced,
-    /// This region must store the blob, but other nodes own it in every ring that is still in effect.
+    /// This region must store the blob, but the current hash ring and all earlier rings still in use assign it to other
+    /// nodes.
     Moved,
 }
 
@@ -69,7 +71,7 @@ pub enum Removal {
     Absent,
     /// The blob is being read or written.
     InUse,
-    /// The blob is unreferenced, but it is within the grace period or is guarded against deletion.
+    /// The blob is unreferenced, but it was stored or used too recently, or disaster recovery still retains it.
     TooRecent,
     /// The cluster relies on this copy.
     Needed,
@@ -99,7 +101,8 @@ impl Transfer {
         for digest in held {
             let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // Skip guarded blobs. Removal would briefly hide them and then keep them anyway.
+            // Skip blobs that disaster recovery retains. Trying to remove them would only hide them from readers for a
+            // moment.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -125,7 +128,8 @@ impl Transfer {
     /// order. Cancel safe: blobs that were not deleted yet are kept.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
-        // Verify before hiding the blobs: a keeper that finds its copy damaged may need this node's copy for repair.
+        // Have the other nodes verify their copies before this node hides its own. A node that finds its copy damaged
+        // may need this one for repair.
         let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<HiddenBlob, Removal>> = Vec::new();
         for digest in digests {
@@ -163,8 +167,8 @@ impl Transfer {
         removals
     }
 
-    /// Asks the keepers of each moved blob to verify their copies. Maps each such blob to its keepers, or to `None` if
-    /// any keeper has no intact copy.
+    /// For each blob that has moved to other nodes, asks the nodes that must keep it to verify their copies. Maps the
+    /// blob to those nodes, or to `None` if any of them has no intact copy.
     async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
         let cluster = &self.core.cluster;
         let mut verified = BTreeMap::new();
@@ -202,14 +206,15 @@ impl Transfer {
         Ok((leaving, decision))
     }
 
-    /// Returns whether the blob has no record and the store guards it against deletion. If the blob has a record, the
-    /// record decides.
+    /// Returns whether the blob must be kept although the replicated state has no record of it. The store retains such
+    /// blobs so that pushes discarded by disaster recovery can be replayed. If the blob has a record, the record
+    /// decides.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
         record.is_none() && self.core.blobs.is_retained(digest)
     }
 
-    /// Returns the current holders of each blob that may only be deleted if other nodes have it. Call this after hiding
-    /// the blobs, so that two nodes cannot each rely on the other's copy.
+    /// Asks which other nodes have the blobs that are marked `DeleteIfStoredOn`. Call this after hiding the blobs.
+    /// Otherwise two nodes could each see the other's copy, and both delete theirs.
     async fn held_by_owners(
         &self,
         decisions: &[Result<(HiddenBlob, RemovalDecision), Removal>],
@@ -235,12 +240,12 @@ async fn remove(leaving: HiddenBlob) -> Removal {
     }
 }
 
-/// A blob's placement on the rings, from this node's point of view.
+/// Tells whether the hash rings assign a blob to this node.
 struct BlobPlacement<'a> {
     map: &'a ClusterMap,
     node: NodeId,
-    /// Whether this node is joining. It then owns nothing yet, but may hold the only other copy of a blob that it is
-    /// about to own.
+    /// Whether this node is joining the cluster. The ring assigns it no blobs yet, but its copy of a blob may be one of
+    /// only two, and may be assigned to it soon.
     is_joining: bool,
     digest: &'a Digest,
 }
@@ -251,8 +256,8 @@ impl<'a> BlobPlacement<'a> {
         Self { map: &view.cluster.map, node, is_joining, digest }
     }
 
-    /// Returns why the blob may be deleted, if it may. A referenced cached blob is never surplus: eviction removes it
-    /// when space is needed.
+    /// Returns why the blob may be deleted, or `None` if it must stay. A cached blob that is still referenced always
+    /// stays, until eviction needs its space.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
@@ -264,7 +269,8 @@ impl<'a> BlobPlacement<'a> {
 
     fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
         if !is_state_current {
-            // The barrier failed, so the local state may be outdated. Delete only edge copies of cached blobs.
+            // The local state may be outdated, because the read barrier failed. Delete a blob only if it is merely
+            // cached and the ring assigns it to other nodes.
             let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
             return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
         }

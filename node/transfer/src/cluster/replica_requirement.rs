@@ -1,7 +1,8 @@
 //! Pure functions that decide which regions must store replicas of a blob.
 //!
-//! Invariant: a durable blob is required on at least two nodes, if the cluster has two. If the blob's home regions have
-//! fewer nodes, every region must store it.
+//! Invariant: a durable (permanently kept) blob is required on at least two nodes, if the cluster has two. Normally its
+//! *home regions*, which its record names, store it. If they have fewer than two nodes in total, every region must
+//! store it.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -10,16 +11,17 @@ use flotilla_state::{BlobRecord, Placement};
 
 use super::blob_key;
 
-/// Number of replicas of a durable blob in each region that must store it, if the region has that many nodes.
+/// Number of replicas of a permanently kept blob in each region that must store it, if the region has that many nodes.
 pub const DURABLE_COPIES: usize = 3;
 
-/// Minimum number of nodes in a blob's home regions. With fewer, losing one node could lose the blob.
+/// Minimum total number of nodes in the regions that are meant to keep a blob. With fewer, losing one node could lose
+/// the blob, so every region must store it.
 const MIN_HOME_NODES: usize = 2;
 
-/// The obligation of a region's owners to store a blob.
+/// Whether, and for how long, a region must store a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaRequirement {
-    /// The blob is durable and this region must store it. These replicas are never evicted.
+    /// This region must store the blob permanently. These replicas are never evicted.
     Durable,
     /// The region is for disaster recovery, so it stores every blob of the cluster while it has room.
     DisasterRecovery,
@@ -46,17 +48,18 @@ pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
     !sharing.is_empty() && sharing.iter().all(|node| node.dr)
 }
 
-/// Returns the blob's keepers: its owners in every region that must store it durably.
+/// Returns the blob's keepers: the nodes that must store it permanently, in all regions.
 pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
     let regions =
         map.regions().filter(|region| replica_requirement(map, region, record) == ReplicaRequirement::Durable);
     regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
 }
 
-/// Returns whether other regions store this durable blob, so that the copy on `node` can be treated as a cached one.
+/// Returns whether only other regions must keep this blob permanently, so that the copy on `node` can be treated as a
+/// cached one.
 ///
-/// This is never the case while a ring change is unsettled. The new owners may have just joined a region that was lost,
-/// and the only copies may still be in the region that stood in for it.
+/// Always `false` while blobs are still moving after a change of the hash ring. The responsible region may have been
+/// lost and just got new, empty nodes. The only copies may then still be in this region.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     let region = map.region_of(node).unwrap_or_default();
     map.is_settled()
@@ -64,8 +67,9 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         && replica_requirement(map, region, record) != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` is a home of the blob, or must stand in for homes that have too few nodes. If the record
-/// names no homes, the regions of its recorded copies are the homes.
+/// Returns whether `region` must keep the blob as one of its home regions. The homes are the regions that the record
+/// names or, if it names none, the regions of its recorded copies. If the homes have too few nodes, every region counts
+/// as a home.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),

@@ -32,13 +32,15 @@ use crate::{
 /// The interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long a copy request waits for a running fill to acquire its lease.
+/// How long another node's request to copy a blob waits for the local download to get its lease (the right to ask the
+/// upstream).
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that is asked to fetch a blob may take to apply the log up to the requester's index.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum attempts to join a fill. An attempt fails if the fill is just ending.
+/// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
+/// moment.
 const MAX_JOIN_ATTEMPTS: usize = 8;
 
 fn malformed(message: &str) -> Fault {
@@ -90,7 +92,8 @@ impl Serve<Have> for Transfer {
                 },
                 BlobLookup::Partial(reader) => {
                     let fill = self.core.fill_of(digest);
-                    // Bytes from an untrusted origin are not offered to other nodes before the digest has matched.
+                    // This download comes from an untrusted upstream, so its bytes are not offered to other nodes
+                    // before the digest has matched.
                     if fill.as_ref().is_some_and(|fill| fill.bound_origin.is_some()) {
                         Holding::None
                     } else {
@@ -117,7 +120,8 @@ impl Serve<Attach> for Transfer {
         }
         if let flotilla_runtime::Flight::Lead(lead) = core.fills.claim(request.digest) {
             let fill = Arc::new(Fill::new(request.digest, Some(request.len), None));
-            // The fill's requests carry its priority, and nodes below level 6 cannot decode the lowest priority.
+            // Start above the lowest priority. It would be sent to other nodes, and those that do not support level 6
+            // of the state format cannot decode it.
             fill.raise_priority(Priority::Anonymous);
             lead.publish(fill.clone());
             core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
@@ -152,9 +156,10 @@ impl Serve<Want> for Transfer {
 struct OpenedBlob {
     reader: BlobReader,
     head: BlobHead,
-    /// The running fill that this response follows, if the blob is still growing.
+    /// The running download whose bytes this response forwards, if the blob is not complete yet.
     follow: Option<Follower>,
-    /// The lease status of the followed fill, if the response must end when that fill loses its lease.
+    /// Tracks whether the forwarded download still holds its lease (the right to ask the upstream). Set only if the
+    /// response must end when the lease is lost.
     lease_watch: Option<watch::Receiver<FillLeaseStatus>>,
     /// The offset at which the response stops, if that is before the end of the blob.
     until: Option<u64>,
@@ -189,8 +194,8 @@ impl WantResponse {
                     biased;
                     opened = opening => match opened {
                         Ok(opened) => {
-                            // Only a complete blob has piece hashes. The requester verifies a growing blob by its
-                            // digest at the end.
+                            // Only a complete blob has hashes of its pieces to send. If the blob is still being
+                            // downloaded, the requester verifies it by its digest at the end.
                             self.ready.extend(opened.reader.pieces().and_then(frames::pieces));
                             self.ready.push_back(frames::head(&opened.head));
                             self.state = ResponseState::Open(Box::new(opened));
@@ -230,8 +235,8 @@ impl OpenedBlob {
     fn end_after_success(&self) -> End {
         match (self.until, self.reader.root()) {
             (Some(_), _) => End::Incomplete,
-            // The digest has matched, or the last piece would not have been readable. The root may be missing while the
-            // file is being renamed.
+            // The digest has matched, or the last piece would not have been readable. The blob's BLAKE3 hash (`root`)
+            // may still be missing while the file is being renamed.
             (None, root) => End::Complete { root: root.unwrap_or_default() },
         }
     }
@@ -254,8 +259,9 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
     chunk
 }
 
-/// Resolves when the followed fill loses its lease. The response must end then, because that fill could start waiting
-/// for the very node that is copying from it. Cancel safe.
+/// Resolves when the download that this response forwards loses its lease (the right to ask the upstream). The response
+/// must end then. Otherwise the download could switch to copying from the requester, and the two nodes would wait for
+/// each other. Cancel safe.
 async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     if let Some(lease_status) = leased
         && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
@@ -265,8 +271,8 @@ async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     std::future::pending::<()>().await;
 }
 
-/// Returns why each of `origins` failed in the fill. Returns `None` unless the fill ran out of sources and all of these
-/// origins failed.
+/// Returns why the download failed for each of `origins` (upstream repositories). Returns `None` unless the download
+/// ran out of sources and all of these origins failed.
 fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
     if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
         return None;
@@ -300,10 +306,11 @@ async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Resu
     }
 }
 
-/// Refuses a complete copy to a request that is bound to an origin, unless that origin has just sent the blob to this node.
+/// Checks that this node's complete copy may be sent. If the request accepts bytes from only one upstream repository,
+/// that repository must have recently sent the blob to this node.
 async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
     let Some(origin) = bound_origin(request)? else { return Ok(()) };
-    // A fill records its delivery a moment after the blob is complete.
+    // Wait for the download to end. It adds the blob to `delivered` a moment after the blob is complete.
     if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
     {
         let mut stage = fill.stage();
@@ -312,7 +319,7 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the only origin whose bytes the requester may get, or `None` if any source is allowed.
+/// Returns the only upstream repository whose bytes the requester may get, or `None` if any source is allowed.
 fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
@@ -321,7 +328,8 @@ fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     }
 }
 
-/// Sends only bytes that the request's single origin is sending, or has just sent, to this node.
+/// Serves a request that accepts bytes from only one upstream repository. Sends the blob only if that repository is
+/// sending it to this node, or has just done so.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<OpenedBlob, End> {
     let (core, only) = (&transfer.core, bound_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
@@ -337,7 +345,8 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
 }
 
-/// Follows a fill for as long as it holds the lease. Returns `None` if the fill does not hold the lease or is ending.
+/// Opens a running download for another node, for as long as the download holds its lease (the right to ask the
+/// upstream). Returns `None` if it does not hold the lease or is ending.
 async fn follow_lease_holder(
     transfer: &Transfer,
     fill: Arc<Fill>,
@@ -403,8 +412,8 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
 
 type Flight = watch::Receiver<Option<Arc<Fill>>>;
 
-/// Waits for the fill's first result and opens its bytes. Returns `None` if the fill cannot serve this requester, in
-/// which case the caller may retry.
+/// Waits until the download (`follow`) has bytes or has failed, and opens the blob for another node. Returns `None` if
+/// this download cannot serve that node, in which case the caller may retry.
 async fn open_from_fill(
     transfer: &Transfer,
     follow: Follower,
@@ -437,7 +446,8 @@ async fn open_from_fill(
     }
 }
 
-/// Serves a copy request: follows the running fill if it holds the lease, and otherwise sends the bytes stored so far.
+/// Serves a copy request for a blob that is not complete here. If the running download holds the lease (the right to
+/// ask the upstream), its bytes are forwarded as they arrive. Otherwise only the bytes stored so far are sent.
 async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     if let Some(flight) = core.fills.follow(&request.digest)

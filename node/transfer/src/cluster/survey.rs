@@ -1,5 +1,5 @@
-//! Finds the holders of many blobs with batched requests. Repair and replication use this to locate the replicas that
-//! they need.
+//! Finds out which nodes store each of many blobs, with batched requests. Repair and replication use this to locate the
+//! replicas that they need.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use super::{
     protocol::{Have, Holding, MAX_HAVE_DIGESTS},
 };
 
-/// Number of batches of [`MAX_HAVE_DIGESTS`] digests that are sent concurrently. The round trip to another region takes
-/// longer than answering a batch.
+/// Number of batches of [`MAX_HAVE_DIGESTS`] digests that are sent concurrently. Sent one at a time, batches to another
+/// region would spend most of their time in transit.
 const CONCURRENT_BATCHES: usize = 4;
 
 /// The other nodes' answers about one blob.
@@ -28,16 +28,16 @@ pub struct SurveyResult {
 /// The set of nodes to ask about a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SurveyScope {
-    /// The nodes that may have the blob according to the rings, plus the nodes named in its record.
+    /// The nodes that may have the blob according to the hash rings, plus the nodes listed in the blob's record.
     ReadSet,
-    /// The nodes of the read set that are in this node's region.
+    /// Like `ReadSet`, but only the nodes in this node's region.
     LocalRegion,
     AllNodes,
 }
 
 impl Cluster {
-    /// Returns one result per digest, in order. Suspect nodes are not asked. Only a few batches are in flight at a
-    /// time. Cancel safe.
+    /// Asks the nodes in `scope` which of the blobs they have, and returns one result per digest, in order. Nodes that
+    /// are suspected to be down are not asked. Only a few batches are in flight at a time. Cancel safe.
     pub(crate) async fn survey(&self, digests: &[Digest], scope: SurveyScope) -> Vec<SurveyResult> {
         let mut surveyed = Vec::with_capacity(digests.len());
         for batches in digests.chunks(CONCURRENT_BATCHES * MAX_HAVE_DIGESTS) {

@@ -20,8 +20,8 @@ use super::{
 pub(crate) struct PeerDownload {
     pub len: ByteLen,
     pub head: BlobHead,
-    /// The blob's BLAKE3 root hash from the replicated state. If set, each piece is verified against it before it is
-    /// returned.
+    /// The blob's BLAKE3 hash, as recorded in the replicated state. If it is set, each piece of the body is verified
+    /// against it before being returned.
     pub root: Option<[u8; 32]>,
     pub body: PeerBody,
 }
@@ -59,8 +59,8 @@ impl PeerDownloadError {
     }
 }
 
-/// The body of a download from another node. Invariant: if the blob has piece hashes, only full pieces that match their
-/// hashes are returned.
+/// The body of a download from another node. Invariant: if the hashes of the blob's 1 MiB pieces are known, only full
+/// pieces that match their hashes are returned.
 pub(crate) struct PeerBody {
     node: NodeId,
     frames: FrameReader,
@@ -72,7 +72,8 @@ pub(crate) struct PeerBody {
 }
 
 impl Cluster {
-    /// Requests a blob from `node` and waits for the head frame for as long as the node sends keep-alives. Cancel safe.
+    /// Requests a blob from `node` and waits for the frame that announces it. There is no time limit while the node
+    /// sends keep-alives. Cancel safe.
     ///
     /// # Errors
     /// Fails if the node is unreachable or does not serve the blob.

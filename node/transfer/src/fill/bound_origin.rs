@@ -1,5 +1,5 @@
-//! Finds the origin from which an untrusted host is currently sending a blob, so that the host's other repositories can
-//! follow that fill.
+//! Finds the upstream repository from which an untrusted host is currently sending a blob. Requests for that host's
+//! other repositories can then share the download.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,8 @@ use flotilla_runtime::ByteStream;
 
 use crate::Transfer;
 
-/// Asks for the untrusted origin that the node's fill of a blob is bound to. Nodes below level 6 do not know this message.
+/// Asks a node which untrusted upstream repository its download of a blob is restricted to. Nodes that do not support
+/// level 6 of the state format do not know this message.
 pub(crate) struct FillOrigin;
 
 impl Protocol for FillOrigin {
@@ -30,8 +31,11 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Returns the origin from which this node, or else `other`, is filling the blob, provided that it is on the same
-    /// host as `origin`. If `other` is `None`, the region head is asked.
+    /// Returns the untrusted upstream repository from which the blob is being downloaded, if it is on the same host as
+    /// `origin`.
+    ///
+    /// Checks this node first, then the node `other`. If `other` is `None`, asks the node that fetches the blob for
+    /// this region.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;
         let other =

@@ -1,4 +1,4 @@
-//! Joins the running fill of a blob, or starts a new one.
+//! Joins the running download (fill) of a blob, or starts a new one.
 
 use std::sync::Arc;
 
@@ -14,14 +14,15 @@ use crate::{
     fill::{Fill, Follower, task, task::FillRole},
 };
 
-/// Maximum number of concurrent fills. Each holds a few buffers and an open file. Further requests are told to retry.
+/// Maximum number of concurrent blob downloads. Each holds a few buffers and an open file. Further requests are told to
+/// retry.
 const MAX_FILLS: usize = 256;
 
-/// An anonymous caller cannot start a fill while this many are running. The remaining slots are for authenticated
+/// An anonymous caller cannot start a download while this many are running. The remaining slots are for authenticated
 /// callers.
 pub(crate) const MAX_ANONYMOUS_FILLS: usize = MAX_FILLS / 4 * 3;
-/// Maximum number of concurrent fills per upstream, so that a stalled upstream does not block the others. A quarter of
-/// these slots is also reserved for authenticated callers.
+/// Maximum number of concurrent downloads per upstream, so that a stalled upstream does not block the others. A quarter
+/// of these slots is also reserved for authenticated callers.
 pub(crate) const MAX_FILLS_PER_UPSTREAM: usize = MAX_FILLS / 2;
 
 /// A request for a blob, from a local client or from another node.
@@ -30,25 +31,25 @@ pub(crate) struct FillRequest<'a> {
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
     pub class: Priority,
-    /// The untrusted origin that the bytes must come from, if any.
+    /// The untrusted upstream repository that the bytes must come from, if any.
     pub bound_origin: Option<&'a Origin>,
-    /// This node's role in the fill, if this request starts it.
+    /// How this node gets the blob, if this request is the one that starts the download.
     pub role: FillRole,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     pub rate_limit: Option<ByteLen>,
 }
 
-/// The result of joining a fill. The fill may not have reached any source yet.
+/// A request's handle on the shared download of a blob. The download may not have reached any source yet.
 pub(crate) struct JoinedFill {
     pub follow: Follower,
-    /// Whether this request started the fill.
+    /// Whether this request started the download, rather than joining a running one.
     pub started: bool,
-    /// A channel that closes when the fill's task ends, for whatever reason.
+    /// A channel that closes when the download's task ends, for whatever reason.
     pub flight: watch::Receiver<Option<Arc<Fill>>>,
 }
 
 impl Transfer {
-    /// Joins or starts a fill for a client of this node.
+    /// Joins or starts the download of a blob for a client of this node.
     pub(crate) async fn join(
         &self,
         wanted: &BlobRequest,
@@ -67,8 +68,8 @@ impl Transfer {
         self.join_or_start(&request, shared_priority).await
     }
 
-    /// Joins the blob's fill, or starts one. Returns `None` if the existing fill was just ending, in which case the
-    /// caller should retry.
+    /// Joins the running download of the blob, or starts one. Returns `None` if the running download was ending at that
+    /// moment, in which case the caller should retry.
     pub(crate) async fn join_or_start(
         &self,
         request: &FillRequest<'_>,
@@ -101,8 +102,8 @@ impl Transfer {
                 let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
                     return Ok(None);
                 };
-                // Read the priority again now that the fill is published. Any later increase reaches the fill through
-                // `raise_priority`.
+                // Read the priority again, because it may have risen before other requests could find this download.
+                // They pass on any later increase through `raise_priority`.
                 fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                 core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                 Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -119,7 +120,9 @@ impl Transfer {
                         .as_ref()
                         .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
                 {
-                    // An untrusted host's bytes serve only that host's repositories until they have matched the digest.
+                    // The running download comes from an untrusted host that this request does not use. Until the
+                    // digest has matched, only that host's repositories may get those bytes, so this request cannot
+                    // join.
                     if request.origins.is_empty() && core.cluster.is_alone() {
                         return Err(TransferError::Busy);
                     }
@@ -132,7 +135,7 @@ impl Transfer {
                 }
                 let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
                 if let Some(follow) = fill.and_then(attach) {
-                    // If the fill is rate-limited and this request is not, restart the download at full speed.
+                    // If the download is rate-limited and this request is not, restart the download at full speed.
                     let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
                     if request.role == FillRole::Fetcher || is_throttled {
                         follow.fill().take_over();

@@ -12,7 +12,7 @@ use crate::cluster::want::{PeerBody, PeerDownload, PeerDownloadError};
 /// next to hashing.
 const MAX_WRITE_LEN: usize = 256 << 10;
 
-/// An opened download from an origin or another node.
+/// An opened download from an upstream or another node.
 pub(crate) enum SourceDownload {
     Origin(Download),
     Peer(Box<PeerDownload>),
@@ -33,7 +33,7 @@ impl SourceDownload {
         }
     }
 
-    /// Returns the blob's recorded BLAKE3 root, if every incoming piece is verified against it.
+    /// Returns the blob's BLAKE3 hash from the replicated state, if every incoming piece is verified against it.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
             Self::Origin(_) => None,

@@ -1,8 +1,11 @@
-//! The task that runs one fill: it chooses sources, writes their bytes to the store and publishes the blob. See
-//! `docs/protocols.md#fills`.
+//! The task that runs one fill (the download of a blob into the store). It chooses sources, writes their bytes to the
+//! store and publishes the blob. See `docs/protocols.md#fills`.
 //!
-//! Invariant: a node only waits for another node's growing blob if that node is closer to an upstream. A requester
-//! waits for its region head, the head waits for the lease holder, and the lease holder waits only for its upstream.
+//! Invariant: a node only waits for another node's download if that node is closer to an upstream, so waiting cannot
+//! form a cycle:
+//! - A requester waits for its *region head*, the node that fetches the blob for the region.
+//! - The head waits for the *lease holder*, the one node that may ask the upstream.
+//! - The lease holder waits only for its upstream.
 
 mod choose_source;
 mod read_source;
@@ -24,32 +27,34 @@ use crate::{
     origins::limits::FillSlot,
 };
 
-/// If the blob's length is known, response headers are sent after this long even if no source has answered (invariant
-/// 11).
+/// If the blob's length is known, the client gets its response headers after this long, even if no source has answered
+/// yet.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum an origin must send per [`PROGRESS_WINDOW`], including the wait for its headers. A slower origin is
-/// replaced by an untried one, so that a client is not held up by another client's upstream.
+/// The minimum that an upstream must send per [`PROGRESS_WINDOW`], including the wait for its headers. If it is slower,
+/// the download switches to an untried upstream, so that a client is not held up by another client's upstream.
 const MIN_PROGRESS: ByteLen = ByteLen::kib(320);
 const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 
-/// The delay before retrying after the lease holder sent nothing.
+/// The delay before retrying when the node that holds the lease (the right to ask the upstream) has sent nothing.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Maximum number of times that a fill for an untrusted origin asks other nodes for that origin's bytes.
+/// Maximum number of times that a download restricted to an untrusted upstream asks another node to relay that
+/// upstream's bytes.
 const MAX_RELAYS: usize = 3;
 
-/// How long other nodes may copy a blob after an untrusted origin has sent it. The link is recorded long before this
-/// ends.
+/// How long this node remembers that an untrusted upstream has sent a blob, so that other nodes may copy it as proof.
+/// The replicated state records the proof long before this time is over.
 const DELIVERED_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum number of nodes that may send corrupt bytes before the fill fails.
+/// Maximum number of nodes that may send corrupt bytes before the download fails.
 const MAX_CORRUPT_PEERS: usize = 4;
 
-/// This node starts no replica copies while this many fills are running. The remaining fill slots are for clients.
+/// This node does not start copying a replica while this many downloads are running. The remaining download slots are
+/// for clients.
 pub(crate) const MAX_FILLS_FOR_REPLICAS: usize = 128;
 
-/// Runs one fill to its end and reports the result to its followers.
+/// Runs one download to its end and reports the result to its readers.
 pub(crate) async fn run(
     core: Arc<Core>,
     fill: Arc<Fill>,
@@ -87,24 +92,24 @@ impl Drop for InFlight {
     }
 }
 
-/// The reason why a fill ended without storing the blob.
+/// The reason why a download ended without storing the blob.
 enum FillError {
     PassThrough(PassThroughReason),
     Stop(StopReason),
-    /// Every source has failed. Each follower gets the error of its own origin.
+    /// Every source has failed. Each waiting request gets the error of its own upstream.
     Exhausted,
     Failed(TransferError),
 }
 
-/// This node's role in a fill, which determines where the fill gets its bytes.
+/// This node's role in a download, which determines where it gets the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillRole {
-    /// This node owns the blob and copies it from the given node, which sent an `Attach` notification.
+    /// This node must keep the blob, and copies it from the given node, which announced it with an `Attach` message.
     Attached(NodeId),
     /// This node lacks its replica and copies it from the given nodes, which have the complete blob. It contacts no
     /// upstream unless a client joins.
     Replica(Owners),
-    /// This node requests the blob from its region head.
+    /// This node requests the blob from its region head, the node that fetches it for the whole region.
     Requester,
     /// This node fetches the blob itself, from any node that has it or from an upstream.
     Fetcher,
@@ -118,22 +123,23 @@ struct NextSource {
     mode: WantMode,
 }
 
-/// The state of the task that runs one fill.
+/// The state of the task that runs one download.
 struct FillTask<'a> {
     core: &'a Arc<Core>,
     fill: &'a Arc<Fill>,
     role: FillRole,
-    /// Nodes that failed to serve the blob, and are skipped when choosing the region head.
+    /// Nodes that failed to serve the blob. They are skipped when choosing the node that fetches it for this region.
     avoid: Vec<NodeId>,
     /// Nodes that sent corrupt bytes.
     corrupt_peers: Vec<NodeId>,
     /// Nodes that have some or all of the blob, in the order in which to try them.
     holders: Vec<Holder>,
-    /// Nodes that were already asked for their complete copy without holding the lease. Each is asked only once.
+    /// Nodes whose complete copy was already requested while this node did not hold the lease (the right to ask the
+    /// upstream). Each is tried only once in this way.
     tried_without_lease: Vec<NodeId>,
-    /// Whether a region head has reported that the origins failed.
+    /// Whether a node that was asked to fetch the blob has reported that the upstreams failed.
     head_reported_failure: bool,
-    /// Whether the lookup of holders has been repeated as a last resort.
+    /// Whether the search for nodes that have the blob has been repeated as a last resort.
     lookup_repeated: bool,
     /// The nodes of [`FillRole::Replica`] that have not been tried yet.
     replicas: Vec<NodeId>,
@@ -145,7 +151,8 @@ struct FillTask<'a> {
     header_timer: Pin<Box<tokio::time::Sleep>>,
     header_timer_pending: bool,
     owners_notified: bool,
-    /// Requests with [`WantMode::FromOrigin`] that count towards [`MAX_RELAYS`].
+    /// Number of times that another node was asked to relay an untrusted upstream's bytes. It is limited to
+    /// [`MAX_RELAYS`].
     relays: usize,
 }
 
@@ -164,7 +171,8 @@ impl<'a> FillTask<'a> {
             FillRole::Replica(holders) => holders.as_slice().to_vec(),
             _ => Vec::new(),
         };
-        // Below level 6, no other node can fetch from an untrusted origin on this node's behalf.
+        // While the cluster's state format is below level 6, other nodes cannot fetch from an untrusted upstream on
+        // this node's behalf.
         let must_fetch = fill.bound_origin.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
         Self {
             core,
@@ -192,9 +200,9 @@ impl<'a> FillTask<'a> {
         let mut writer = None;
         let ended = self.fetch(&mut writer, stopped.as_mut()).await;
         match writer {
-            // Discard unverified bytes from an untrusted origin, so that no other fill continues from them.
+            // Discard unverified bytes from an untrusted upstream, so that no other download continues from them.
             Some(writer) if self.fill.bound_origin.is_some() => writer.discard().await,
-            // Keep the partial file, whatever went wrong, so that the next fill can continue from it.
+            // Keep the partial file, whatever went wrong, so that the next download can continue from it.
             Some(writer) => writer.abandon().await,
             None => {}
         }
@@ -250,7 +258,8 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Announces the completed blob to the lease, the replicated state and the other owners.
+    /// Makes the completed blob known: marks the lease as done, records the blob's BLAKE3 hash, and notifies the other
+    /// nodes that must keep a copy.
     fn on_complete(&mut self, reader: &BlobReader) {
         if let Some(origin) = &self.fill.bound_origin {
             self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_TTL);
@@ -270,15 +279,16 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Asks the region's other owners to copy the blob from this node. Does nothing after the first call.
+    /// Asks the other nodes of this region that must keep the blob to copy it from this node. Does nothing after the
+    /// first call.
     fn notify_owners(&mut self, len: ByteLen) {
         if !std::mem::replace(&mut self.owners_notified, true) {
             self.core.cluster.notify_owners(&self.fill.digest, len);
         }
     }
 
-    /// Handles a digest mismatch by blaming the sources of the bytes. Returns `Ok` if the fill can try again, which
-    /// requires that no origin was among them.
+    /// Handles a digest mismatch by marking every source of the bytes as bad. Returns `Ok` if the download can try
+    /// again, which requires that none of the bytes came directly from an upstream.
     fn on_mismatch(&mut self, error: TransferError) -> Result<(), FillError> {
         tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "discarded a blob that does not match its digest");
         let mut of_origin = false;
@@ -329,7 +339,8 @@ impl<'a> FillTask<'a> {
                 }
                 Ok(Some(writer))
             }
-            // The blob was completed meanwhile from another source, so it proves nothing about this origin.
+            // The blob was completed meanwhile from another source, so it does not prove that this untrusted upstream
+            // has it.
             Err(StorageError::AlreadyComplete { .. }) if self.fill.bound_origin.is_some() => {
                 Err(FillError::PassThrough(PassThroughReason::Unproven))
             }
@@ -345,7 +356,7 @@ impl<'a> FillTask<'a> {
                 tracing::debug!(digest = %self.fill.digest, "no room to store the blob, passing it through");
                 FillError::PassThrough(PassThroughReason::DiskFull)
             }
-            // The upstream is still reachable, so readers of the partial file can continue from there.
+            // Only the disk has failed, so the readers can still get the blob from the upstream without storing it.
             error @ StorageError::Io { .. } => {
                 tracing::error!(digest = %self.fill.digest, error = %error, "disk error during a fill, passing the blob through");
                 FillError::PassThrough(PassThroughReason::DiskFailed)

@@ -32,7 +32,7 @@ pub enum CredentialError {
     NoValue(String),
     #[error("the value of secret '{0}' cannot be decrypted with this node's keyring")]
     Undecryptable(String),
-    /// The secret is not pinned to this upstream's host, so its value must not be sent there.
+    /// The secret is not tied to this upstream's host, so its value must not be sent there.
     #[error(
         "secret '{secret}' does not belong to upstream '{host}': it was recreated, or first used with \
          another upstream; update the rule with a secret of its own"

@@ -12,7 +12,7 @@ use crate::TransferError;
 /// request.
 pub(crate) struct FailureCache(TtlCache<(Digest, Origin), (TransferError, Instant)>);
 
-/// Maximum number of cached failures (about 1 MiB). This is more than the blobs of a page of broken images.
+/// Maximum number of cached failures (about 1 MiB). That is enough even if all blobs of a whole page of images fail.
 const CAPACITY: usize = 4_096;
 
 /// How long a missing blob or a denied request is cached. This is short, because the blob may be pushed right after the
@@ -35,8 +35,8 @@ impl Default for FailureCache {
 }
 
 impl FailureCache {
-    /// Returns the cached failure, if any. A throttling error carries only the remaining wait, because other nodes
-    /// count from when they receive it.
+    /// Returns the cached failure, if any. The `retry_after` of a throttling error is reduced by the time that has
+    /// passed, because another node would count it from when it receives the error.
     pub(crate) fn get(&self, digest: &Digest, origin: &Origin) -> Option<TransferError> {
         let (error, since) = self.0.get(&(*digest, origin.clone()))?;
         let TransferError::Upstream(upstream) = &error else { return Some(error) };

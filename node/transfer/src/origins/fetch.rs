@@ -5,7 +5,7 @@ use flotilla_upstream::{Download, SharedPriority};
 
 use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
 
-/// The data plane's interface to origins. Tests replace it with a scripted implementation.
+/// Requests blobs from upstream repositories (origins). Tests replace it with a scripted implementation.
 pub trait Fetch: Send + Sync + 'static {
     /// Starts downloading a blob at offset `from`. `shared_priority` determines the request's place in the upstream's queue.
     fn open<'a>(
@@ -65,7 +65,8 @@ impl Fetch for Origins {
 
     fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost> {
         let resolved = self.resolve(origin).ok()?;
-        // The other half of the upstream's slots is reserved for fills, which slow clients cannot hold up.
+        // Downloads that stream directly to a client get only half of the upstream's slots, because slow clients can
+        // hold them up. The other half is reserved for downloads into the store.
         Some(UpstreamHost { max_pass_through: resolved.upstream.max_concurrent_blobs() / 2, host: resolved.host })
     }
 }

@@ -1,5 +1,6 @@
-//! Per-upstream limits on fills and on pass-through downloads, which run at their clients' speed. With these limits, a
-//! stalled upstream or slow clients only affect the users of that upstream.
+//! Per-upstream limits on two kinds of download. *Fills* write a blob into the store. *Pass-through* downloads stream
+//! it to a client without storing it, and so run at the client's speed. With these limits, a stalled upstream or slow
+//! clients only affect the users of that upstream.
 
 use std::{
     collections::HashMap,
@@ -28,19 +29,19 @@ const SPEED_WINDOW: Duration = Duration::from_secs(30);
 pub struct UpstreamHost {
     /// The upstream's canonical host.
     pub host: String,
-    /// Maximum number of concurrent pass-through downloads from this host.
+    /// Maximum number of concurrent downloads from this host that stream to a client without being stored.
     pub max_pass_through: usize,
 }
 
-/// Counts and limits the running fills of each upstream.
+/// Counts and limits the running fills (downloads into the store) of each upstream.
 pub(crate) struct FillQuotas {
     limit: usize,
-    /// An anonymous caller cannot start a fill while this many are running for the upstream.
+    /// An anonymous caller cannot start a download while this many are running for the upstream.
     anonymous_limit: usize,
     running: Mutex<HashMap<String, usize>>,
 }
 
-/// One fill's slot in its upstream's quota. Dropping it frees the slot.
+/// One download's slot in its upstream's quota. Dropping it frees the slot.
 pub(crate) struct FillSlot {
     quotas: Arc<FillQuotas>,
     host: String,
@@ -55,7 +56,7 @@ impl FillQuotas {
         self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a slot for a fill. Returns `None` if the upstream's quota is used up.
+    /// Takes a slot for a download from `host`. Returns `None` if the upstream's quota is used up.
     pub(crate) fn try_acquire(self: &Arc<Self>, host: String, class: Priority) -> Option<FillSlot> {
         let limit = if class <= Priority::Anonymous { self.anonymous_limit } else { self.limit };
         let mut taken = self.lock();
@@ -80,9 +81,11 @@ impl Drop for FillSlot {
     }
 }
 
-/// Limits the pass-through downloads of each upstream. The limit is below the upstream's concurrency limit, so fills
-/// always get a slot there. Anonymous callers have a lower limit still, or they would hold all slots here while
-/// queueing for the upstream.
+/// Limits, per upstream, the downloads that stream to a client without being stored. The limit is below the upstream's
+/// concurrency limit, so downloads into the store always have room.
+///
+/// Anonymous callers have an even lower limit. Otherwise they could hold all of these slots while they queue for the
+/// upstream.
 #[derive(Default)]
 pub(crate) struct PassThroughLimiter(Mutex<HashMap<String, Weak<HostSlots>>>);
 
@@ -106,8 +109,8 @@ impl HostSlots {
         Self { all: of(passes), anonymous: of(passes / 2) }
     }
 
-    /// Waits for a slot. An anonymous caller takes its own semaphore first, so that it holds no shared slot while it
-    /// waits.
+    /// Waits for a slot. An anonymous caller first waits for the `anonymous` semaphore, so that it does not occupy one
+    /// of the shared slots meanwhile.
     async fn acquire(self: Arc<Self>, class: Priority) -> Option<PassThroughSlot> {
         let anonymous = match class {
             Priority::Anonymous | Priority::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),

@@ -86,7 +86,7 @@ impl ResumedRead {
             }
         }
         self.is_last_source = true;
-        // No other node has the blob. Opening it starts a fill from the upstream, unless repair has replaced the local
+        // No other node has the blob. Opening it downloads it from the upstream, unless repair has replaced the local
         // copy by now.
         let transfer = Arc::new(Transfer { core: self.core.clone() });
         match transfer.open(&self.wanted).await? {
@@ -104,7 +104,7 @@ impl ResumedRead {
         if let Some(node) = likely.map(|holder| holder.node).find(|node| !tried.contains(node)) {
             return Some(node);
         }
-        // Ask all nodes, because any of them may have an edge copy.
+        // Ask all nodes, because a node may have cached the blob without being responsible for it.
         let surveyed = cluster.survey(&[digest], SurveyScope::AllNodes).await.pop()?;
         surveyed.holders.into_iter().find(|node| !tried.contains(node))
     }
@@ -116,8 +116,8 @@ impl ResumedRead {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // Nodes below level 6 cannot decode the lowest priority. The value does not matter, because no upstream is
-            // contacted.
+            // The priority has no effect, because no upstream is contacted. Avoid the lowest one, which nodes cannot
+            // decode unless they support level 6 of the state format.
             class: Priority::Authenticated,
             from,
             mode: WantMode::Copy,

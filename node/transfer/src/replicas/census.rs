@@ -1,5 +1,6 @@
-//! Counts the copies of a large number of blobs across nodes. Unlike `Have`, this opens no blobs. Opening them would
-//! cost two disk reads per blob and push the blobs that clients are pulling out of the cache of open files.
+//! Counts the copies of a large number of blobs across nodes. Unlike a `Have` request, this opens no blobs. Opening
+//! them would cost two disk reads per blob. It would also displace the files that clients are pulling from the cache of
+//! open files.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Lets an owner locate and copy its replicas, independently of client pulls. Only other nodes are contacted, never an
-//! upstream.
+//! Lets a node locate and copy the blobs that it must keep, independently of client pulls. Only other nodes are
+//! contacted, never an upstream.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,8 +20,8 @@ use crate::{
 };
 
 impl Transfer {
-    /// Returns the other nodes that have each blob completely, in the order of `digests`. Asks the nodes that may have
-    /// the blob according to the rings in effect, and the nodes named in its record. Cancel safe.
+    /// Returns, for each of `digests` in order, the other nodes that have the complete blob. Asks the nodes to which a
+    /// current or earlier hash ring points, and those listed in the blob's record. Cancel safe.
     pub async fn survey(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::ReadSet).await
     }
@@ -31,12 +31,14 @@ impl Transfer {
         self.core.cluster.survey(digests, SurveyScope::LocalRegion).await
     }
 
-    /// Like [`Transfer::survey`], but asks every node, since any node may have an edge copy.
+    /// Like [`Transfer::survey`], but asks every node, since a node may have cached a blob without being responsible
+    /// for it.
     pub async fn survey_all_nodes(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::AllNodes).await
     }
 
-    /// Returns the blobs that are complete neither on this node nor on any node that [`Transfer::survey`] asks.
+    /// Returns the blobs of which no complete copy was found. Checks this node and the nodes that [`Transfer::survey`]
+    /// asks.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -61,7 +63,7 @@ impl Transfer {
         self.survey_all_nodes(&[*digest]).await.iter().all(|found| found.is_complete && found.holders.is_empty())
     }
 
-    /// Waits until a suspect node answers again.
+    /// Waits until a node that was suspected to be down answers again.
     pub async fn wait_for_node_recovery(&self) {
         let mut health = self.core.cluster.health.clone();
         let mut now = health.load();
@@ -79,7 +81,7 @@ impl Transfer {
         &self.core.blobs
     }
 
-    /// Returns whether the complete blob is stored on this node. This is cheap and does not count as a use of the blob.
+    /// Returns whether the complete blob is stored on this node. This is cheap and does not affect the eviction order.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -95,11 +97,11 @@ impl Transfer {
         Ok(self.core.blobs.has_room_for_copy(len).await?)
     }
 
-    /// Copies the blob from one of `holders`, tried in order, or waits for its running fill. Returns when the blob is
-    /// complete on this node. Cancel safe.
+    /// Copies the blob from one of `holders`, tried in order, or waits for its running download. Returns when the blob
+    /// is complete on this node. Cancel safe.
     ///
-    /// If only other regions have the blob, it is fetched through this region's head. It then crosses the link between
-    /// regions only once, however many nodes here need it.
+    /// If only other regions have the blob, it is requested through the node that fetches it for this region. It then
+    /// travels between regions only once, however many nodes here need it.
     ///
     /// # Errors
     /// [`TransferError::NotFound`] if no holder sent the blob. If there is no room, [`TransferError::is_disk_full`] is
@@ -111,8 +113,8 @@ impl Transfer {
         {
             cluster.add_hint(digest, *nearest);
             match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
-                // The region head only asks the nodes that the rings name, which may not include these holders. Try
-                // them directly.
+                // The node that fetches for this region only asks the nodes that the hash rings name, so it may have
+                // missed `holders`. Try them directly.
                 Err(TransferError::NotFound(_)) => {}
                 taken => return taken,
             }
@@ -120,9 +122,10 @@ impl Transfer {
         self.copy_from_holders(digest, len, holders, false, None).await
     }
 
-    /// Like [`Transfer::replicate`], but copies directly from `holders`, even in another region. With `with_owners`,
-    /// this region's other owners copy the blob from this node at the same time. `rate_limit` applies, in bytes per
-    /// second, while no client is waiting.
+    /// Like [`Transfer::replicate`], but copies directly from `holders`, even in another region.
+    ///
+    /// With `with_owners`, the other nodes of this region that must keep the blob copy it from this node at the same
+    /// time. `rate_limit` is in bytes per second, and applies while no client is waiting.
     pub(crate) async fn copy_from_holders(
         &self,
         digest: &Digest,
@@ -135,8 +138,9 @@ impl Transfer {
         self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
     }
 
-    /// Copies a blob that may have no record, such as one from a push that a forced promotion discarded, and restarts
-    /// its grace period. Returns its length, or `None` if no reachable node has it. Cancel safe.
+    /// Copies a blob that the replicated state may not know, such as a layer of a push that disaster recovery
+    /// discarded. Also restarts the grace period that protects the blob from garbage collection. Returns its length, or
+    /// `None` if no reachable node has it. Cancel safe.
     ///
     /// # Errors
     /// As [`Transfer::replicate`].
@@ -152,8 +156,8 @@ impl Transfer {
         Ok(self.core.blobs.touch(digest).await?)
     }
 
-    /// Copies a blob with a fill that has no origin, so no upstream is contacted. The fill is a separate task and
-    /// continues for a while if this future is dropped.
+    /// Copies a blob from other nodes, without contacting an upstream. The download is a separate task and continues
+    /// for a while if this future is dropped.
     async fn copy_blob(
         &self,
         digest: &Digest,
@@ -170,8 +174,8 @@ impl Transfer {
             if let Some(mut flight) = core.fills.follow(digest)
                 && core.fill_of(digest).is_some_and(|fill| fill.bound_origin.is_some())
             {
-                // The running fill is bound to an untrusted origin. A replica copy does not preempt it, so wait for it
-                // to end.
+                // The running download is restricted to an untrusted upstream, so this copy cannot join it. A replica
+                // is no reason to interrupt it, so wait for it to end.
                 while flight.changed().await.is_ok() {}
                 continue;
             }
@@ -203,7 +207,7 @@ impl Transfer {
                 }
                 FillStage::Failed(Some(error)) => return Err(error),
                 FillStage::Failed(None) if joined.started => return Err(TransferError::NotFound(*digest)),
-                // The fill belonged to another request and used that request's sources. Try again.
+                // Another request started that download, with its own sources. Try again.
                 FillStage::Failed(None) | FillStage::Paused | FillStage::Deciding | FillStage::Streaming => {}
             }
         }

@@ -1,5 +1,5 @@
-//! Copies pushed blobs to the disaster recovery regions before the push is acknowledged (`dr.sync`). Without this,
-//! those regions copy the blobs on their own some time later.
+//! Copies pushed blobs to the disaster recovery regions before the push is acknowledged, if `dr.sync` is set. Without
+//! that setting, those regions copy the blobs on their own some time later.
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
@@ -58,8 +58,8 @@ impl Transfer {
         true
     }
 
-    /// Copies one blob to one region. The second node copies from the first, so the blob crosses the link between
-    /// regions only once.
+    /// Copies one blob to one region. The second node copies from the first, so the blob travels between regions only
+    /// once.
     async fn copy_to_region(&self, copy_jobs: &RegionCopy) -> bool {
         let RegionCopy { region, digest, len, holders } = copy_jobs;
         let cluster = &self.core.cluster;
@@ -67,7 +67,7 @@ impl Transfer {
         let copies = nodes.map.copies(region, COPIES);
         let is_there = |node: &NodeId| nodes.map.region_of(*node) == Some(region.as_str());
         let (mut in_region, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
-        // Suspect nodes are skipped. An owner that is down copies the blob itself when it returns.
+        // Skip nodes that are suspected to be down. If such a node must keep the blob, it copies it when it returns.
         for node in nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).iter() {
             if in_region.len() >= copies {
                 break;

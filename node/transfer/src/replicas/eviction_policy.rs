@@ -12,16 +12,18 @@ use crate::{
     cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
 };
 
-/// Decides from the replicated state which blobs may be evicted, which are the blobs that could be fetched again. A
-/// durable blob qualifies if other regions store it and have verified their copies. A cached blob qualifies unless it
-/// is linked to a repository without an upstream.
+/// Decides from the replicated state which blobs may be evicted. A blob may be evicted only if it could be fetched
+/// again:
+/// - A durable (permanently kept) blob qualifies if other regions store it and have verified their copies.
+/// - A cached blob qualifies unless it belongs to a repository without an upstream.
 ///
-/// Links to cached blobs are only created through a cache rule. A linked repository therefore only loses its upstream
-/// when its rule is deleted, goes offline or filters it out. The list of such repositories is cached until the rules,
-/// documents or settings change.
+/// A repository only gets cached blobs through a cache rule. So it only loses its upstream when that rule is deleted,
+/// goes offline or filters it out. The list of such repositories is therefore cached until the rules, documents or
+/// settings change.
 pub struct EvictionPolicy {
     view: Published<View>,
-    /// The node whose disk this policy governs. Blobs that the ring assigns to other nodes are edge copies there.
+    /// The node whose disk this policy applies to. Its copies of blobs that the hash ring assigns to other nodes are
+    /// evicted first.
     node: Option<NodeId>,
     without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
     handovers: Arc<Handovers>,
@@ -54,20 +56,22 @@ impl EvictionPolicy {
         Self { view, node: None, without_upstream: Mutex::default(), handovers: Arc::default(), caught_up: None }
     }
 
-    /// Sets the node whose disk is governed. Blobs that it does not own are evicted first, and nothing is evicted until
-    /// it has joined.
+    /// Sets the node whose disk this policy applies to. Blobs that the hash ring assigns to other nodes are evicted
+    /// first, and nothing is evicted until the node has joined the cluster.
     #[must_use]
     pub fn for_node(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
     }
 
-    /// Keeps blobs without a record until the node has caught up: they may have been pushed just before it stopped.
+    /// Prevents eviction of blobs that the local state does not know, until the node has caught up with the log. They
+    /// may have been pushed just before the node stopped.
     #[must_use]
     pub fn with_caught_up(self, caught_up: Published<bool>) -> Self {
         Self { caught_up: Some(caught_up), ..self }
     }
 
-    /// Returns what [`crate::Transfer::confirm_handovers`] needs. Without that task no pushed blob is evicted.
+    /// Returns the queue of blobs whose copies on other nodes must be verified before eviction. Pass it to
+    /// [`crate::Transfer::confirm_handovers`], or no pushed blob is ever evicted.
     pub fn handovers(&self) -> Arc<Handovers> {
         self.handovers.clone()
     }
@@ -131,7 +135,7 @@ impl Evictable for EvictionPolicy {
         let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
         let view = self.view.load();
         // Evict nothing while the node is joining. A returning node has missing or outdated records at first, and may
-        // have blobs that the owners lack.
+        // have blobs that the responsible nodes lack.
         let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
         if !self.node.is_none_or(has_joined) {
             return vec![false; digests.len()];

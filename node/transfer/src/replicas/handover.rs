@@ -1,6 +1,6 @@
-//! Verifies other nodes' replicas before this node gives up its copy of a durable blob. The blob's keepers (the nodes
-//! that must store it) read their copies and check them against the digest. A file with the right name and length is
-//! not proof enough.
+//! Verifies other nodes' replicas before this node gives up its copy of a permanently kept blob. The blob's keepers
+//! (the nodes that must store it) read their copies and check them against the digest. A file with the right name and
+//! length is not proof enough.
 
 use std::{
     collections::BTreeSet,
@@ -19,24 +19,25 @@ use crate::{Transfer, keepers};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
-/// Maximum number of pushed blobs whose remaining replicas are being verified at once.
+/// Maximum number of blobs whose existing replicas are being verified in the background because they were pushed again.
 const MAX_REPEATED_PUSHES: usize = 64;
-/// How long a verification stays valid. After a rollout many nodes give up their copies of the same blobs, and they all
-/// reuse one verification.
+/// How long a successful verification is reused. After an image was rolled out, many nodes evict the same blobs, and
+/// one verification then serves them all.
 const VERIFICATION_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of cached verifications, and also of blobs waiting for verification.
 const MAX_BLOBS: usize = 16_384;
-/// Number of blobs to verify before eviction is triggered again. Eviction must run while those verifications are still
-/// valid.
+/// Number of blobs to verify before eviction may reconsider them. The batch is small, so that the first verifications
+/// have not expired by then.
 const BATCH_SIZE: usize = 64;
-/// Number of verified replicas on other nodes that are required to evict a copy. Requiring all of them would fill the
-/// disks of other regions whenever one keeper is down.
+/// Number of verified replicas on other nodes that are required to evict a copy. If all replicas were required, one
+/// node being down would stop eviction in other regions, and their disks would fill up.
 const COPIES_FOR_EVICTION: usize = 2;
-/// The delay before verification starts. It gives the running eviction time to mark the blobs that it could not evict.
+/// The delay before verification starts. The eviction that queued the blobs is about to mark them as unevictable, and a
+/// successful verification clears that mark. The delay keeps those two steps in order.
 const START_DELAY: Duration = Duration::from_millis(100);
 
-/// Request to read a blob and report whether it is present and intact. Nodes below level 7 do not know this message, so
-/// their copies never count as verified.
+/// Request to read a blob and report whether it is present and intact. Nodes that do not support level 7 of the state
+/// format do not know this message, so their copies never count as verified.
 pub(crate) struct Verify;
 
 impl Protocol for Verify {
@@ -45,8 +46,8 @@ impl Protocol for Verify {
     /// Long enough for a large blob on a slow disk. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
-    /// The blob and the requester's ring epoch. A new epoch moves replicas permanently, so results cached in an earlier
-    /// epoch are not reused.
+    /// The blob, and the version (epoch) of the requester's hash ring. A ring change makes nodes delete replicas for
+    /// good, so a result cached under an earlier version is not reused.
     type Request = (Digest, u64);
     type Response = bool;
 }
@@ -81,7 +82,8 @@ impl Serve<Verify> for Transfer {
     }
 }
 
-/// The queue between eviction, which cannot wait for other nodes, and the task that asks them to verify their replicas.
+/// A queue of blobs that may be evicted once other nodes have verified their replicas. Eviction cannot wait for other
+/// nodes, so it only adds blobs here, and a background task requests the verification.
 pub struct Handovers {
     pending: Mutex<BTreeSet<Digest>>,
     work_available: Notify,
@@ -95,8 +97,8 @@ impl Default for Handovers {
 }
 
 impl Handovers {
-    /// Returns whether the blob's keepers have verified their copies recently. If not, queues the blob for background
-    /// verification.
+    /// Returns whether the nodes that must keep the blob have verified their copies recently. If not, queues the blob
+    /// for background verification.
     pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
         let is_confirmed = self.confirmed.get(digest).is_some();
         let mut pending = self.pending();
@@ -117,7 +119,8 @@ impl Handovers {
 }
 
 impl Transfer {
-    /// Starts the task that has replicas verified before eviction. The task ends when the node stops.
+    /// Starts the task that asks other nodes to verify their replicas of the blobs in `handovers`, so that the local
+    /// copies can be evicted. The task ends when the node stops.
     pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
         let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
         self.core.host.tasks.spawn("handovers", async move {
@@ -154,7 +157,7 @@ impl Transfer {
         handovers.pending().retain(|digest| !pending.contains(digest));
     }
 
-    /// Returns the other nodes that have to keep the blob; none if it is only cached.
+    /// Returns the other nodes that must keep the blob permanently. The list is empty if the blob is only cached.
     pub(crate) fn other_keepers(&self, digest: &Digest) -> Vec<NodeId> {
         let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
         let record = view.tables().blob(digest).ok().flatten();
@@ -175,13 +178,14 @@ impl Transfer {
         join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Asks the keepers of a re-pushed blob to verify their copies in the background. Skips the `verified` nodes, which
-    /// the push has already checked.
+    /// After a blob was pushed again, asks the nodes that must keep it to verify their copies in the background. Skips
+    /// the `verified` nodes, which the push has already checked.
     pub(crate) fn verify_remaining(&self, digest: Digest, verified: &[NodeId]) {
         let mut keepers = self.other_keepers(&digest);
         keepers.retain(|node| !verified.contains(node));
         let permit = self.core.verifier.repeated_pushes.clone().try_acquire_owned();
-        // If too many verifications are running, skip this one and leave any damage to the scrub.
+        // If too many verifications are running, skip this one. The periodic check of all blobs (the scrub) will find
+        // any damage.
         let Some(permit) = permit.ok().filter(|_| !keepers.is_empty()) else { return };
         let (transfer, drain) = (Self { core: self.core.clone() }, self.core.host.tasks.drain());
         self.core.host.tasks.spawn("verify keepers", async move {

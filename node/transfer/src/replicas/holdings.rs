@@ -16,11 +16,12 @@ const PAGE_SIZE: usize = 1_024;
 /// The number and size of this node's complete blobs. Each blob counts in exactly one category.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
-    /// Durable blobs, which are never evicted. Blobs that only other regions must store count as cached instead.
+    /// Blobs that must be kept permanently, and so are never evicted. Blobs that only other regions must keep count as
+    /// cached instead.
     pub pushed: BlobTotals,
-    /// Cached blobs that this node owns.
+    /// Cached blobs that the hash ring assigns to this node.
     pub replicas: BlobTotals,
-    /// Cached blobs that other nodes own. These are evicted first.
+    /// Cached blobs that the hash ring assigns to other nodes. These are evicted first.
     pub edge_copies: BlobTotals,
 }
 

@@ -1,5 +1,5 @@
-//! The write quorum of a push: a blob must be on the disks of two nodes before the push is acknowledged. The blob's
-//! other owners copy it as soon as it is recorded.
+//! The write quorum of a push: a blob must be on the disks of two nodes before the push is acknowledged. The other
+//! nodes that must keep the blob copy it as soon as it is in the replicated state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +30,7 @@ pub enum StoreOutcome {
     /// The node has the complete blob.
     Stored,
     Full,
-    /// No holder sent the blob, or the node could not write it.
+    /// None of the source nodes sent the blob, or the node could not write it.
     Failed,
     /// The node did not answer, so it may or may not have the blob.
     Unreachable,
@@ -45,8 +45,8 @@ struct StoreCopyRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// Whether the region's other owners should get the blob too. If it comes from another region, they copy it while
-    /// it arrives, so all finish together.
+    /// Whether the other nodes of the region that must keep the blob should get it too. If it comes from another
+    /// region, they copy it while it arrives, so all finish together.
     with_owners: bool,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     rate_limit: Option<ByteLen>,
@@ -55,8 +55,8 @@ struct StoreCopyRequest {
 impl Protocol for StoreCopy {
     const KIND: Kind = Kind(0x0206);
     const CLASS: Class = Class::Control;
-    /// Long enough for a large blob limited by `replication.bandwidth`. After a timeout the blob would take a second
-    /// turn on the link. If the node dies, the call fails immediately.
+    /// Long enough to copy a large blob at the rate that `replication.bandwidth` allows. If the call timed out, the
+    /// retry would have to queue for that bandwidth again. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
     const AFTER_SEEN: bool = false;
     type Request = StoreCopyRequest;
@@ -118,9 +118,9 @@ impl Transfer {
         Ok(is_only_one.then_some(copies))
     }
 
-    /// Asks an owner, which may be this node, to copy a blob from the first of `holders` that sends it. If the blob
-    /// comes from another region, the owner notifies its region's other owners, which copy it too. A started copy
-    /// continues for a while if this future is dropped.
+    /// Asks `node`, which may be this node, to copy a blob from the first of `holders` that sends it. If the blob comes
+    /// from another region, `node` also tells the other nodes of its region that must keep the blob to copy it. A
+    /// started copy continues for a while if this future is dropped.
     pub async fn store_on(&self, node: NodeId, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> StoreOutcome {
         let holders = holders.to_vec();
         self.request_copy(
@@ -130,8 +130,10 @@ impl Transfer {
         .await
     }
 
-    /// Like [`Transfer::store_on`], but limited to `bytes_per_second` until a client waits for the blob. The other
-    /// owners are not notified: they would not know about the limit, and would serve their own clients just as slowly.
+    /// Like [`Transfer::store_on`], but limited to `bytes_per_second` until a client waits for the blob.
+    ///
+    /// No other nodes are told to copy the blob meanwhile. They would not know about the limit, so they could not lift
+    /// it for their own clients.
     pub async fn store_throttled_on(
         &self,
         node: NodeId,
@@ -172,8 +174,8 @@ impl Transfer {
         }
     }
 
-    /// Returns whether this node is responsible for once-per-region work on `digest`. That is the first node in the
-    /// region's ring order that is not suspect.
+    /// Returns whether this node does the work on `digest` that is needed only once per region. That falls to the first
+    /// node in the region's ring order that is not suspected to be down.
     pub fn leads_region(&self, digest: &Digest) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
@@ -181,14 +183,14 @@ impl Transfer {
         candidates.iter().find(|node| !cluster.is_suspect(*node)) == Some(cluster.node)
     }
 
-    /// Returns whether this node is currently the region head for the blob, which fetches it for the region's other
-    /// nodes. That is the first candidate that is alive and accepts fills.
+    /// Returns whether this node is currently the blob's region head, which fetches it for the region's other nodes.
+    /// The head is the first node in the region's ring order that is alive and accepts new downloads.
     pub fn is_region_head(&self, digest: &Digest) -> bool {
         self.core.cluster.region_head(digest, &[]).is_none()
     }
 
-    /// Ensures that the complete blob is stored on this node and restarts its grace period, copying it from the holders
-    /// if necessary. Returns whether the blob is stored.
+    /// Ensures that the complete blob is stored on this node, copying it from the request's `holders` if necessary.
+    /// Also restarts the grace period that protects it from garbage collection. Returns whether the blob is stored.
     async fn store_locally(&self, request: &StoreCopyRequest) -> Result<bool, TransferError> {
         let StoreCopyRequest { digest, len, holders, with_owners, rate_limit } = request;
         let blobs = &self.core.blobs;

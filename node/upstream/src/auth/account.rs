@@ -14,7 +14,7 @@ pub struct Account {
 }
 
 impl Account {
-    /// Returns whether both accounts use the same client.
+    /// Returns whether both accounts have the same host and credential, and so share one client.
     pub fn is_same_as(&self, other: &Self) -> bool {
         AccountKey::of(self) == AccountKey::of(other)
     }

@@ -47,8 +47,8 @@ pub(crate) fn pull_scope(name: &Name) -> String {
     format!("repository:{name}:pull")
 }
 
-/// Returns the scopes that a Bearer challenge names, separated by spaces, unless they are just [`pull_scope`]. Actions
-/// that change a repository are left out.
+/// Returns the scopes that a Bearer challenge names, separated by spaces and without the actions that change a
+/// repository. Returns `None` if there are none, or if the result is just the usual [`pull_scope`].
 pub(crate) fn other_scope(headers: &HeaderMap, name: &Name) -> Option<String> {
     let raw = parse_all(headers);
     let named = raw.iter().filter(|raw| raw.scheme == "bearer").find_map(|raw| raw.get("scope"))?;

@@ -1,5 +1,6 @@
-//! Amazon ECR as an upstream. A signed `GetAuthorizationToken` call returns the password, which is cached like any
-//! token: fetched once at a time, used for 80 % of its lifetime, and dropped when it is rejected.
+//! Amazon ECR as an upstream. A signed `GetAuthorizationToken` call returns the registry password, which is cached like
+//! any token. Concurrent requests share one call. The password is used for 80 % of its lifetime, and dropped when it is
+//! rejected.
 
 use flotilla_aws::{
     ErrorBody, Operation,
@@ -26,7 +27,8 @@ use crate::{
 /// Maximum size of the reply. A password is a few KiB.
 const REPLY_LIMIT: ByteLen = ByteLen::kib(64);
 const HOST_SUFFIX: &str = ".amazonaws.com";
-/// The signing region if the host name contains none, as with an endpoint that the operator configured.
+/// The region to sign for if the upstream's host name contains none. That happens if the operator configured
+/// `ecr_endpoint` for a host outside AWS.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The ECR API endpoint that issues a registry's passwords.
@@ -97,7 +99,8 @@ impl Session {
             method: Method::POST,
             url: &endpoint.url,
             origin: &endpoint.origin,
-            // The endpoint is derived from the upstream's name, or configured by the operator.
+            // The endpoint's host is trusted like one that the operator named: it is either configured, or derived from
+            // the upstream's name.
             named_by: NamedBy::Operator,
             headers: head.headers,
         };

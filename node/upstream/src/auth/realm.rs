@@ -3,8 +3,8 @@ use crate::{
     net::{destinations::NamedBy, origin::Origin},
 };
 
-/// Built-in token services that are on a different host than their upstream, as (upstream, service) pairs. Any other
-/// must be on the upstream's own host, or be listed in `realm_allow`.
+/// Well-known upstreams whose token service is on another host, as (upstream, service) pairs. Any other token service
+/// must be on its upstream's own host, or be listed in `realm_allow`.
 const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
     ("registry-1.docker.io", "auth.docker.io"),
     ("registry.redhat.io", "sso.redhat.com"),
@@ -15,10 +15,10 @@ const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
 ];
 
 /// Checks that the token service `realm` may receive the credential for the upstream `host`, which is reached at
-/// `base`. Returns the `NamedBy` under which the service's address must be checked.
+/// `base`. Returns who counts as having named the service, which decides whether its address may be private.
 ///
 /// # Errors
-/// Returns the reason if it may not.
+/// Returns the reason if the service may not receive the credential.
 pub(crate) fn check_realm(
     host: &str,
     base: &Origin,
@@ -49,8 +49,9 @@ pub(crate) fn check_realm(
     Err(BlockReason::RealmUnlisted)
 }
 
-/// Returns whether the credential for the upstream `host`, reached at `base`, may be sent to `to` after a redirect.
-/// Only the upstream itself and known or listed token services may get it; other ports of its host are often storage.
+/// Returns whether the credential for the upstream `host`, reached at `base`, may be sent to the redirect target `to`.
+/// Only the upstream itself and well-known or configured token services may get it. Other ports of the upstream's host
+/// may not, because they often belong to a separate storage service.
 pub(crate) fn gets_credential_after_redirect(host: &str, base: &Origin, to: &Origin, allow: &[String]) -> bool {
     let is_named = |name: &str| to.matches_authority(name);
     let is_known =

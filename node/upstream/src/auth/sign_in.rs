@@ -13,8 +13,8 @@ use crate::{
     session::{Authorization, CachedChallenge, Session},
 };
 
-/// Maximum requests for one hop: without a token, with a cached one, with a new one, and with the scope that the host
-/// names.
+/// Maximum number of requests to one host while authenticating. At worst four are needed: without a token, with a
+/// cached token, with a new token, and with a token for the scope that the host asks for.
 const MAX_ROUNDS: usize = 4;
 /// How long to wait before requesting `/v2/` again after it offered no way to sign in.
 const PING_PAUSE: Duration = Duration::from_secs(60);
@@ -67,7 +67,8 @@ impl Session {
             let answer =
                 self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
             if !is_refusal(answer.status, authorization.as_ref()) {
-                // A scope from a challenge is remembered only once it has worked.
+                // The request was accepted, so remember the scope that the challenge asked for. A scope that has not
+                // worked is never stored.
                 if let Some(learned) = learned.filter(|learned| learned.scope.is_some() && hop.redirects == 0) {
                     self.learn(name, learned);
                 }
@@ -80,10 +81,12 @@ impl Session {
                 }
                 _ => false,
             };
-            // A host behind a redirect or a proxy may know the repository under another name.
+            // Note the scope that the challenge asks for. It can differ from the usual one, because a host behind a
+            // redirect or a proxy may know the repository under another name.
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
-                // Harbor answers an expired token with a Basic challenge.
+                // A cached token was rejected, so get a new one in the same way as before. Do so even if the new
+                // challenge is Basic, because that is how Harbor answers an expired token.
                 Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
                     old.clone()
                 }
@@ -122,8 +125,8 @@ impl Session {
         }
     }
 
-    /// Signs in with the response's challenge, or else with that of `/v2/`, as docker and skopeo do. Returns `None` if
-    /// this account cannot sign in.
+    /// Signs in although the response did not clearly ask for it. Uses the response's challenge if it has one, and
+    /// otherwise requests `/v2/` to get one, as docker and skopeo do. Returns `None` if this account cannot sign in.
     async fn sign_in_proactively(
         &self,
         ask: &RegistryRequest,
@@ -149,7 +152,8 @@ impl Session {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() => return Err(error),
-                // An anonymous token is not available, so the upstream's first response stands.
+                // No anonymous token is available. Ignore the error, so that the caller uses the upstream's first
+                // response.
                 Err(_) => {}
             }
         }

@@ -29,7 +29,7 @@ const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 const REFRESH_TOKEN_USER: &str = "<token>";
 
 impl Session {
-    /// Answers the challenge that came from `hop`, for pulling from `name`.
+    /// Returns the authorization that answers a challenge from the host `hop`, for pulling from the repository `name`.
     pub(crate) async fn authorize(
         &self,
         name: Option<&Name>,
@@ -62,7 +62,8 @@ impl Session {
             return Err(self.blocked("a token service".into(), BlockReason::RealmUrl));
         };
         let mut url = realm.clone();
-        // A registry behind a TLS-terminating proxy often names itself with http; upgrade that to https.
+        // A registry behind a TLS-terminating proxy often gives an `http://` URL for its own token service. Change that
+        // URL to https.
         let own = &challenger.origin;
         if own.https && !origin.https && origin.host == own.host && [80, own.port].contains(&origin.port) {
             url = Url::parse(&format!("https://{own}{}", &realm[Position::BeforePath..])).unwrap_or(url);
@@ -72,7 +73,8 @@ impl Session {
         if own.https && !origin.https {
             return Err(blocked(BlockReason::RealmDowngrade));
         }
-        // The token will be sent to the challenger, so a foreign host only gets an anonymous one.
+        // The token will be sent to the host that sent the challenge. If that host is not trusted with the credential,
+        // request the token anonymously.
         let with_credential = self.has_credential() && challenger.gets_credential;
         let named_by = match realm::check_realm(
             &self.site.name,
@@ -83,15 +85,16 @@ impl Session {
         ) {
             Ok(named_by) => named_by,
             Err(reason) if with_credential => return Err(blocked(reason)),
-            // A request without a credential may go wherever a redirect may.
+            // No credential is sent, so any token service is acceptable. Its address is checked like that of a
+            // redirect.
             Err(_) if self.shared.listed.contains(&origin) => NamedBy::Operator,
             Err(_) => NamedBy::Upstream { from_loopback },
         };
         Ok(Hop { url, origin, named_by, redirects: 0, gets_credential: with_credential })
     }
 
-    /// Requests a token with GET, as the token specification requires, or with the OAuth2 POST where only that can
-    /// work.
+    /// Requests a token with GET, as Docker's token specification requires. Uses the OAuth2 POST instead if the
+    /// credential is a refresh token, or if the service rejects the GET as unsupported.
     async fn fetch_token(&self, key: &TokenKey, service: &Hop) -> Result<Token, UpstreamError> {
         let credential = self.credential().filter(|_| service.gets_credential);
         let form = credential.as_ref().and_then(|credential| oauth_form(key, credential));
@@ -120,7 +123,8 @@ impl Session {
         token
     }
 
-    /// Sends a GET, or a POST of `form`, and follows its redirects. Neither `basic` nor `form` reaches a foreign host.
+    /// Sends a GET, or a POST of `form`, to a token service and follows its redirects. `basic` and `form` contain the
+    /// credential, so they are sent only to hosts that are trusted with it.
     async fn send_to_service(
         &self,
         url: Url,
@@ -155,7 +159,8 @@ impl Session {
     async fn read_token(&self, answer: UpstreamResponse, service: &Hop) -> Result<Token, UpstreamError> {
         let UpstreamResponse { status, headers, mut body, .. } = answer;
         let host = self.site.name.clone();
-        // A 403 may concern the repository, so it says nothing about the credential.
+        // Record whether the credential is valid. A 403 is ignored, because it may only mean that this one repository
+        // is forbidden.
         if service.gets_credential && (status.is_success() || status == StatusCode::UNAUTHORIZED) {
             self.set_credential_accepted(status.is_success());
         }

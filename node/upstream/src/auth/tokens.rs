@@ -1,4 +1,4 @@
-//! The cache of bearer tokens. Each scope is fetched by one request at a time. A token is used for 80 % of its
+//! The cache of bearer tokens. Concurrent requests for the same scope share one fetch. A token is used for 80 % of its
 //! lifetime, and dropped when it is rejected.
 
 use std::{
@@ -28,7 +28,8 @@ const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(5);
 pub(crate) struct TokenKey {
     /// The number of the account that the token belongs to.
     pub(crate) account: u64,
-    /// Whether the token was requested without the credential, so that it may be sent to a foreign host.
+    /// Whether the token was requested without the credential. Only such a token may be sent to a host that is not
+    /// trusted with the credential.
     pub(crate) anonymous: bool,
     pub(crate) realm: Url,
     pub(crate) service: Option<String>,
@@ -43,7 +44,8 @@ pub(crate) struct Token {
     expires_at: Instant,
 }
 
-/// A token, and whether it came from the cache. Only a rejected cached token is worth replacing with a new one.
+/// A token, and whether it came from the cache. If a cached token is rejected, it may be stale, so a new one is worth
+/// trying. If a new token is rejected, another would be too.
 pub(crate) struct GrantedToken {
     pub(crate) token: Token,
     pub(crate) cached: bool,
@@ -130,11 +132,12 @@ impl TokenCache {
 
 #[derive(Deserialize)]
 struct TokenReply {
-    /// `Token` is accepted too, because Go clients match member names case-insensitively.
+    /// The token. The spelling `Token` is accepted too, because Go clients ignore the case of JSON keys, so services
+    /// can get away with it.
     #[serde(alias = "Token")]
     token: Option<String>,
     access_token: Option<String>,
-    /// A number, or a number in a string.
+    /// The token's lifetime in seconds, as a JSON number or a string.
     #[serde(default)]
     expires_in: serde_json::Value,
 }
@@ -160,7 +163,8 @@ impl Token {
     }
 
     fn with_lifetime(header: String, seconds: f64) -> Option<Self> {
-        // Treat a lifetime of zero or less as the service's mistake: the token is still used for this request.
+        // A lifetime of zero or less is treated as the service's mistake. The token is still used for the current
+        // request, but not again.
         let lifetime = Duration::try_from_secs_f64(seconds).unwrap_or_default().min(MAX_LIFETIME);
         let mut header = HeaderValue::try_from(header).ok()?;
         header.set_sensitive(true);

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// Consecutive failures that open the circuit.
 const FAILURE_THRESHOLD: u32 = 5;
 const PERIOD: Backoff = Backoff { first: Duration::from_secs(10), max: Duration::from_secs(60) };
-/// The wait reported to callers while the trial request is in flight.
+/// How long other callers are told to wait while one trial request tests whether the upstream has recovered.
 const TRIAL_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub(crate) struct Breaker {
@@ -128,7 +128,7 @@ impl BreakerPermit {
                 let period = PERIOD.next(open.period);
                 *open = OpenCircuit { until: now + period, period, trial: false };
             }
-            // The request began before the circuit opened.
+            // The circuit is already open. This request began before that, so its failure does not extend the pause.
             Some(_) => {}
             None if state.failures >= FAILURE_THRESHOLD => {
                 state.open = Some(OpenCircuit { until: now + PERIOD.first, period: PERIOD.first, trial: false });

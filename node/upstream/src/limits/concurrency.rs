@@ -10,8 +10,8 @@ use tokio::{
 
 use crate::{Priority, SharedPriority};
 
-/// Minimum slots per node when many nodes share an upstream, so that an image's layers can still be fetched in
-/// parallel.
+/// Each node may have at least this many requests in flight to an upstream, however many nodes share its limit. An
+/// image's layers can then still be fetched in parallel.
 const MIN_SLOTS_PER_NODE: usize = 8;
 
 /// This node's share of an upstream's cluster-wide concurrency limit. When the share changes, a new
@@ -46,13 +46,13 @@ impl NodeShareLimiter {
     }
 }
 
-/// Limits the requests in flight to one upstream.
+/// Limits the requests in flight to one upstream. Each request takes one slot.
 ///
-/// - Blob downloads, which take long, leave a quarter of the slots to other requests.
-/// - Anonymous misses and revalidations each take at most half. So at least half of the slots are free of anonymous
-///   callers, however many are waiting.
-/// - Prefetches have their own queue and take at most half of the blob slots. Together with anonymous callers they take
-///   at most three quarters.
+/// - Blob downloads are slow, so they may use only three quarters of the slots.
+/// - Cache misses of anonymous callers may use at most half, however many are waiting.
+/// - Checks of cached tags (revalidations) may also use at most half.
+/// - Prefetches have their own queue, and may use at most half of the blob slots.
+/// - Prefetches and anonymous callers together may use at most three quarters.
 pub(crate) struct ConcurrencyLimiter {
     total: Lane,
     anonymous: Lane,
@@ -105,7 +105,8 @@ impl ConcurrencyLimiter {
     pub(crate) fn new(concurrency: usize, request_timeout: Duration, blob_timeout: Duration) -> Self {
         Self {
             total: Lane::new(concurrency),
-            // A lane has at least one slot, so nothing is reserved if the concurrency is 1.
+            // `Lane::new` gives at least one slot. With a concurrency of 1, every priority may therefore use the only
+            // slot.
             anonymous: Lane::new(concurrency / 2),
             revalidation: Lane::new(concurrency / 2),
             background: Lane::new(concurrency.div_ceil(2)),
@@ -143,7 +144,8 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Acquires the priority's own lane first, so that a request waiting for it holds no slot of the shared lanes.
+    /// Takes a slot from each pool (lane) that limits `priority`. The narrowest pool comes first, so that a request
+    /// that waits there does not hold a slot that other priorities could use.
     async fn acquire_with_priority(&self, priority: Priority, kind: SlotKind) -> Option<ConcurrencyPermit> {
         let lanes: &[&Lane] = match priority {
             Priority::Background => &[&self.background, &self.low_priority, &self.total],

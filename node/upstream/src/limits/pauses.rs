@@ -1,5 +1,5 @@
-//! Pauses that an upstream has imposed on an account with a 429. Until a pause ends, no node sends that kind of
-//! request.
+//! Pauses that an upstream has imposed on an account by answering 429. Nodes tell each other about them, so no node
+//! sends that kind of request until the pause ends.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -24,13 +24,14 @@ const KINDS: [RequestKind; 3] = [RequestKind::Head, RequestKind::Manifest, Reque
 #[derive(Debug, Default)]
 pub(crate) struct Pauses(Mutex<PauseEnds>);
 
-/// The end times of pauses, by kind of request. Pauses learned from other nodes are kept separately, so that they are
-/// not sent back to them.
+/// The end times of pauses, by kind of request. A node reports only its own pauses to other nodes, so those learned
+/// from them are stored separately.
 #[derive(Debug, Default)]
 struct PauseEnds {
     own: [Option<Instant>; 3],
     from_peers: [Option<Instant>; 3],
-    /// The end that the upstream requested, which may be later than [`MAX_PAUSE`] allows for the pause itself.
+    /// The end times that the upstream asked for, without the [`MAX_PAUSE`] cap. They are only used to tell clients
+    /// when to retry.
     requested: [Option<Instant>; 3],
 }
 

@@ -8,14 +8,15 @@ use tokio::sync::watch;
 pub enum Priority {
     /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
     Anonymous,
-    /// The revalidation of a cached tag, for any caller. Uses at most half of the slots, counted separately from those
-    /// of anonymous callers.
+    /// A check whether a cached tag has moved upstream, for any caller. Uses at most half of the slots; this limit is
+    /// separate from that of anonymous callers.
     Revalidation,
     /// A cache miss of a signed-in caller, or the node's own work.
     #[default]
     Authenticated,
-    /// A prefetch that no client waits for. This is the lowest priority, but is declared last because nodes exchange
-    /// priorities by number. Nodes below level 6 do not know it.
+    /// A prefetch that no client waits for. This is the lowest priority, but it is declared last because priorities are
+    /// sent between nodes by variant number, and the existing numbers must not change. Nodes below cluster version 6 do
+    /// not know it.
     Background,
 }
 

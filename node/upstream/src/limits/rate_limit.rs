@@ -10,10 +10,12 @@ use tokio::time::Instant;
 
 use crate::requests::headers;
 
-/// The last 1/n of the limit is reserved for signed-in callers and for revalidating cached tags.
+/// Once less than `limit / RESERVE_DIVISOR` of the rate limit is left, the rest is reserved for signed-in callers and
+/// for checking cached tags.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// How long a report is trusted at most. After that, the next request fetches a new one.
+/// The longest time for which an upstream's rate limit headers are trusted. After that, requests are sent again, and
+/// their responses bring fresh values.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
@@ -46,7 +48,8 @@ impl RateLimitTracker {
         (*self.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
     }
 
-    /// Returns how long the remainder stays reserved from anonymous callers, or `None` if enough is left.
+    /// Returns how long anonymous callers must wait because the rate limit is nearly used up, or `None` if enough of it
+    /// is left.
     pub(crate) fn reserved_for(&self) -> Option<Duration> {
         let RateLimitReport { limit, remaining, until } = (*self.lock())?;
         let left = until.saturating_duration_since(Instant::now());

@@ -28,8 +28,8 @@ use crate::{
 
 /// Delay before the next address is tried in parallel (RFC 8305, "Connection Attempt Delay").
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Time limit for resolving a name that the proxy will resolve anyway. Short, because in some networks only the proxy
-/// can resolve names.
+/// Time limit for the local DNS lookup that checks a destination before a proxy connects to it. It is short because in
+/// some networks only the proxy can resolve names, so the lookup never succeeds.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) enum Stream {
@@ -49,7 +49,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteEnd {
     Direct(SocketAddr),
-    /// A proxy. The origin was checked under the rules for this `NamedBy`.
+    /// A proxy. The `NamedBy` records under which rules the destination behind the proxy was checked.
     Proxied(NamedBy),
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Connector {
 }
 
 impl RemoteEnd {
-    /// Returns whether the other end is on this machine. It may then redirect to other local ports.
+    /// Returns whether the other end is on this machine. Only such a server may redirect to other loopback addresses.
     pub(crate) fn is_loopback(self) -> bool {
         matches!(self, Self::Direct(address) if address.ip().to_canonical().is_loopback())
     }
@@ -90,8 +90,8 @@ impl Connector {
         connected.await.unwrap_or_else(|_| Err(HttpError::ConnectTimeout { target: origin.to_string().into() }))
     }
 
-    /// Returns whether an existing connection may carry a request for `origin`. It may have been opened under more
-    /// permissive rules.
+    /// Returns whether an existing connection may carry a request for `origin`. This needs a check because the
+    /// connection may have been opened for a more trusted request, under looser address rules.
     pub(crate) fn permits(&self, named_by: NamedBy, origin: &Origin, peer: RemoteEnd) -> bool {
         match peer {
             RemoteEnd::Direct(address) => self.destinations.check_address(named_by, origin, address).is_ok(),
@@ -137,9 +137,9 @@ impl Connector {
         Ok((stream, RemoteEnd::Proxied(named_by)))
     }
 
-    /// Checks a destination that the proxy will resolve. The proxy's result is unknown, so a host named by an upstream
-    /// or a caller is resolved here too, and all its addresses must be allowed. If that lookup fails, only the proxy's
-    /// own rules apply.
+    /// Checks a destination that is reached through a proxy. The proxy resolves the name itself and does not report the
+    /// result. So if an upstream or an API caller chose the host, it is also resolved here, and all its addresses must
+    /// be allowed. If that lookup fails, only the proxy's own rules apply.
     async fn check_proxied_destination(&self, origin: &Origin, named_by: NamedBy) -> Result<(), HttpError> {
         let addresses = match (origin.address(), named_by) {
             (Some(address), _) => vec![SocketAddr::new(address, origin.port)],

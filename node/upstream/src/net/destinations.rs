@@ -14,7 +14,8 @@ use crate::{
     },
 };
 
-/// The party that named a host, which decides the addresses that it may resolve to.
+/// Who chose a host name. This decides which addresses it may resolve to: by default, only the operator's hosts may
+/// have private addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NamedBy {
     /// The operator, in a cache rule or in the configuration.
@@ -73,8 +74,8 @@ impl Destinations {
             return Ok(());
         }
         let listed = named_by == NamedBy::Operator || self.lists(origin);
-        // A metadata address is allowed only if the operator wrote it literally. A name's owner could point the name
-        // anywhere.
+        // An address of a cloud metadata service is allowed only if the operator wrote that IP address. A host name is
+        // not enough, because whoever controls its DNS could point it there.
         if listed && (kind != AddressKind::Metadata || origin.address().is_some()) {
             return Ok(());
         }

@@ -64,8 +64,8 @@ pub(crate) struct HostEntry {
 
 impl HostEntry {
     pub(crate) fn parse(text: &str) -> Option<Self> {
-        // Parse under both schemes, because `Url` drops a port that equals the scheme's default, even if it was
-        // written.
+        // Parse the text as both an https and an http URL. `Url` drops a port that equals the scheme's default, so an
+        // explicit 443 or 80 survives in only one of the two.
         let url = Url::parse(&format!("https://{}/", authority(text)?)).ok()?;
         let plain = Url::parse(&format!("http://{text}/")).ok()?;
         let host = Origin::of(&url)?.host.as_ref().into();

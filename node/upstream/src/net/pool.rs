@@ -31,12 +31,12 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IDLE: usize = 256;
 /// Maximum size of a response's headers.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// Maximum size of hyper's read buffer. Large enough for over 1.5 GB/s on one stream, and small enough that 32 of them
-/// do not matter.
+/// Maximum size of hyper's read buffer. It is large enough for over 1.5 GB/s on one connection, and small enough that
+/// 32 concurrent downloads use little memory.
 const READ_BUFFER_BYTES: usize = 512 << 10;
 
-/// Requests may share a connection if they have the same origin and the same trusted roots, identified by the
-/// upstream's number.
+/// The key under which idle connections are pooled. It includes the upstream's number as well as the origin, because
+/// upstreams can trust different root certificates.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PoolKey {
     pub(crate) origin: Origin,

@@ -1,7 +1,7 @@
 //! Blob downloads that resume after disconnects and stalls.
 //!
-//! Invariant: the returned bytes have contiguous offsets and belong to one total length. A resumed response that does
-//! not fit ends the body with an error.
+//! Invariant: the returned bytes have no gaps or overlaps. If a resumed response starts at the wrong offset or reports
+//! another total length, the body ends with an error.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,7 +31,7 @@ use crate::{
 /// Maximum consecutive resumptions without progress. With backoff they take about 12 s, or minutes if the upstream asks
 /// for longer waits.
 const MAX_ATTEMPTS: u32 = 8;
-/// The longest wait requested by an upstream that is accepted in the middle of a download.
+/// The longest wait to accept from an upstream in the middle of a download. If it asks for more, the download fails.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// One response that carries a blob from some offset on.
@@ -48,7 +48,7 @@ struct BlobResponse {
 /// The outcome of the first request for a blob.
 enum FirstResponse {
     Streaming(BlobResponse),
-    /// The headers were inconclusive, so the body was read to its end and verified.
+    /// The headers did not show reliably that the body is the blob, so the body was read to its end and verified.
     Scanned(Scanned),
 }
 
@@ -59,15 +59,17 @@ struct ResumingDownload {
     total: u64,
     position: u64,
     response: Option<BlobResponse>,
-    /// The upstream applies a gzip encoding to this blob, so its ranges and lengths are not those of the blob.
+    /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Ranges and lengths then refer to the encoded
+    /// bytes, so a resumed download must start from the beginning.
     gzipped: bool,
-    /// Whether an earlier response was read completely and matched the digest, whatever its content type.
+    /// Whether an earlier response was read completely and matched the digest. If so, a later response is not rejected
+    /// merely for being labelled as HTML.
     scanned: bool,
     /// Resumptions since the last byte was received.
     attempts: u32,
     failed: bool,
-    /// The hop trail of the request that opened the download. The task that reads the body may have a different one, or
-    /// none.
+    /// The clusters that the original request passed through, which are sent upstream to detect loops. They are saved
+    /// here because the body may be read by a task that serves another request, or none.
     trail: Trail,
     /// The concurrency permit. Released after the last byte or an error, even if the stream is kept.
     permit: Option<ConcurrencyPermit>,
@@ -99,7 +101,7 @@ pub(crate) async fn open(
     }
     let scanned = matches!(stat, BlobStat::Scanned(_));
     let gzipped = match stat {
-        // `from` is at most the length of these bytes.
+        // The slice is in bounds: `from` was checked against `total`, the length of these bytes.
         BlobStat::Scanned(Scanned { bytes: Some(bytes), .. }) => {
             return Ok(Download { len: ByteLen(total), body: bytes.slice(from as usize..).into() });
         }
@@ -138,8 +140,9 @@ pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> Re
 /// Sends one request for a blob and returns its final response, if that is 200 or 206.
 pub(crate) async fn send(session: &Session, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
     let answer = session.exchange(request).await?;
-    // A 4xx from the storage behind a redirect concerns the signed URL, not the account. Its 404 still counts as
-    // absence, because some registries redirect without checking that the blob exists.
+    // After a redirect, a 4xx from the storage service means a problem with the signed URL, not with the account, so
+    // report it as a temporary failure. A 404 still means that the blob does not exist, because some registries
+    // redirect without checking that.
     if answer.redirected && matches!(answer.status.as_u16(), 400..=403 | 405..=409 | 411..=415 | 417..=428) {
         let error = session.unavailable(&answer);
         answer.body.discard().await;

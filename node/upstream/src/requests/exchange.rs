@@ -114,7 +114,8 @@ impl Session {
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
                 request.count_failure(&mut pass);
             }
-            // A 500 counts as a success too: the upstream is alive, and may only have a problem with this image.
+            // Any other status, even 500, counts as a success for the circuit breaker. The upstream is alive, and may
+            // only have a problem with this image.
             _ => pass.success(),
         }
         drop(pass);
@@ -138,8 +139,8 @@ impl Session {
         Box::pin(self.follow(request, hop, (answer, authorization))).await
     }
 
-    /// Follows redirects to the final response. An authorization is carried along only within one origin; any other
-    /// host must send its own challenge.
+    /// Follows redirects to the final response. The `Authorization` header is sent again only if the redirect stays on
+    /// the same origin. Any other host must ask for authentication with its own challenge.
     async fn follow(
         &self,
         request: &RegistryRequest,
@@ -178,7 +179,8 @@ impl Session {
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 UpstreamError::Mismatch { host: host(), reason: "it does not have the range that was asked for" }
             }
-            // Never retried, because each retry on each node of the loop would go around again.
+            // The request went around a loop of caches. This error is never retried, because every cache in the loop
+            // would retry too, and multiply the requests.
             StatusCode::LOOP_DETECTED => UpstreamError::Loop { host: host() },
             status if status.is_server_error() => self.unavailable(&answer),
             status => UpstreamError::Status { host: host(), status: status.as_u16() },
@@ -210,7 +212,8 @@ impl Session {
             }
             sleep(self.backoff(attempt)).await;
             match call().await {
-                // The earlier attempts opened the circuit, and their error is more informative.
+                // The earlier attempts opened the circuit breaker. Stop, and return their error, which says more than
+                // `CircuitOpen`.
                 Err(UpstreamError::CircuitOpen { .. }) => break,
                 Err(error) => last = error,
                 done => return done,

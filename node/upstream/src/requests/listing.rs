@@ -14,14 +14,16 @@ use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::Re
 
 /// Maximum pages of one list. Registries that choose the page size send 50 or 100 tags on each.
 const MAX_PAGES: usize = 2_000;
-/// Maximum bytes of all pages of a tag list. Google's registries describe every manifest in it as well.
+/// Maximum total size of all pages of a tag list. It is large because Google's registries also describe every manifest
+/// in the list.
 const TAGS_LIMIT: ByteLen = ByteLen::mib(32);
 /// Maximum tags of one repository.
 const MAX_TAGS: usize = 200_000;
 
 #[derive(Deserialize)]
 struct TagPage {
-    /// Registries send `null` for no tags. The member itself must be present, or any JSON object would be an empty list.
+    /// The tags; registries send `null` if there are none. The key is required, because otherwise any JSON object would
+    /// be mistaken for an empty list.
     #[serde(deserialize_with = "Option::deserialize")]
     tags: Option<Vec<String>>,
 }
@@ -116,7 +118,8 @@ impl<'a> Pages<'a> {
         Self { upstream, name, endpoint, accept, limit, received: 0, next, visited: HashSet::new() }
     }
 
-    /// Fetches the next page. Each page queues for the upstream on its own, so a long list does not hold up pulls.
+    /// Fetches the next page. Each page waits for its own turn under the upstream's concurrency limit, so a long list
+    /// does not hold up pulls.
     async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
         let Some(path) = self.next.take() else { return Ok(None) };
         if !self.visited.insert(path.clone()) {

@@ -20,8 +20,9 @@ pub(crate) struct Hop {
     pub(crate) named_by: NamedBy,
     /// The number of redirects that led here.
     pub(crate) redirects: usize,
-    /// Whether the account's credential, and tokens issued for it, may be sent here. Once false, it stays false for the
-    /// rest of the chain: a foreign host must not choose which request carries the credential.
+    /// Whether the account's credential, and tokens issued for it, may be sent to this host. Once false, it stays false
+    /// for the rest of the chain. Otherwise an untrusted host could redirect back to the upstream, and so choose a
+    /// request that is sent with the credential.
     pub(crate) gets_credential: bool,
 }
 

@@ -15,7 +15,8 @@ use crate::{
     session::Session,
 };
 
-/// Maximum size of a body that could be an error or login page, and of a blob that a scan keeps in memory.
+/// A body up to this size counts as small. A small text body is suspected of being an error or login page. A small blob
+/// is kept in memory after it has been verified.
 const SMALL_BODY_LIMIT: ByteLen = ByteLen::mib(1);
 /// Time limit for one scan, because a body without a length might never end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -29,10 +30,11 @@ pub(crate) struct Scanned {
     pub(crate) gzipped: bool,
 }
 
-/// Returns whether a successful response, which gives the blob's length as `len`, may be something other than the blob.
+/// Returns whether a successful response might not be the blob, so that its body must be read and verified. `len` is
+/// the length that the response reports.
 ///
-/// Servers that answer every path with 200 send an empty body or a short text. But storage services also put text
-/// content types on real blobs, and label gzip files as gzip-encoded, so the headers alone cannot decide.
+/// Some servers answer every path with 200 and an empty body or a short text. The headers alone cannot identify these,
+/// because storage services also put text content types on real blobs, and label gzip files as gzip-encoded.
 pub(crate) fn needs_scan(headers: &HeaderMap, len: Option<u64>, digest: &Digest) -> bool {
     let names_another = headers::content_digest(headers).is_some_and(|named| named != *digest);
     let may_be_page = (headers::is_text(headers) || names_another) && len.is_none_or(|len| len <= SMALL_BODY_LIMIT.0);

@@ -1,8 +1,8 @@
 //! Finds out whether an upstream has a blob, and its length, with the cheapest request that works: HEAD, then a GET of
 //! the first byte, then a GET of the entire blob.
 //!
-//! Invariant: only a final 200 or 206 counts. A redirect proves nothing, because registry.k8s.io redirects every blob
-//! request, and the result decides whether a repository may serve a blob that is stored for another one.
+//! Invariant: only a final 200 or 206 counts. A redirect does not, because registry.k8s.io redirects every blob
+//! request. A false positive would let a repository serve a blob that is stored only for another repository.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,7 +23,7 @@ use crate::{
 pub(crate) enum BlobStat {
     /// The length, taken from the headers.
     FromHeaders(u64),
-    /// The headers were inconclusive, so the blob was read.
+    /// The headers did not show reliably that the body is the blob, so it was read and verified.
     Scanned(Scanned),
 }
 
@@ -38,7 +38,8 @@ impl BlobStat {
 pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
-        // Mark the HEAD as already counted, so that the circuit breaker only counts the GET that follows a failure.
+        // Setting `failed` keeps the circuit breaker from counting a failure of this HEAD. A GET follows such a
+        // failure, and only the GET counts.
         let head = RegistryRequest { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
         match send(session, &head).await {
             Ok(answer) => {

@@ -94,7 +94,8 @@ impl ListEntry {
     }
 }
 
-/// Returns the remaining tags of the image at `last`, if it still exists. A page may end between two tags of one image.
+/// Returns the tags that follow `last` on the same image, because the previous page may have ended between two tags of
+/// one image. Returns none if the image no longer exists.
 async fn remaining_tags(
     call: Call<'_>,
     name: &Name,
@@ -137,7 +138,8 @@ impl Handle for DescribeImages {
                 if input.filter.is_none_or(|filter| filter.image_status.is_none()) {
                     filter.archived = None;
                 }
-                // An unknown repository is reported before an unknown image.
+                // Look up the repository first, so that a missing repository is reported as such, and not as a missing
+                // image.
                 call.services().repositories.get(call.permit, &name).await?;
                 let ids = ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id));
                 let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
@@ -162,7 +164,8 @@ impl Handle for DescribeImages {
     }
 }
 
-/// Whether a filter asks for `ACTIVATING` images. There are none, because an image leaves the archive at once.
+/// Returns whether a filter asks for images that are being restored from the archive (`ACTIVATING`). Such a filter
+/// matches nothing, because restoring is immediate here.
 pub(in crate::aws) fn wants_activating(status: Option<&str>) -> bool {
     status == Some("ACTIVATING")
 }

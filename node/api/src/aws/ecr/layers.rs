@@ -58,8 +58,8 @@ impl Handle for InitiateLayerUpload {
 
 impl Handle for UploadLayerPart {
     const ACTION: Action = Action("ecr:UploadLayerPart");
-    /// A 20 MiB part takes 27 MiB in Base64. The headroom lets a slightly oversized part get the error that names the
-    /// part size limit.
+    /// The largest allowed part, 20 MiB, takes 27 MiB in Base64. This limit is higher, so that a slightly oversized
+    /// part is still read and gets the specific error about the part size.
     const BODY_LIMIT_BYTES: usize = 32 << 20;
 
     fn resource(input: &UploadLayerPartInput) -> Result<Resource, InvalidParameter> {
@@ -72,7 +72,7 @@ impl Handle for UploadLayerPart {
         let part = BASE64_STANDARD.decode(input.layer_part_blob);
         let part = part.map_err(|_| InvalidParameter::new("layerPartBlob", "is not Base64"))?;
         let (first, last) = (input.part_first_byte.unsigned_abs(), input.part_last_byte.unsigned_abs());
-        // Clients resume the upload after `lastValidByteReceived`.
+        // The error includes `lastValidByteReceived`, which tells the client where to resume the upload.
         let invalid = |at: ByteLen, text: String| {
             AwsError::new(ErrorCode("InvalidLayerPartException"), text)
                 .with("registryId", registry_id.as_str())
@@ -129,8 +129,8 @@ impl Handle for CompleteLayerUpload {
                     return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());
                 }
             }
-            // An earlier attempt may have completed the layer but failed to record it or to reply. SDKs then retry, and
-            // `finish` below handles the retry.
+            // The upload may be unknown because an earlier attempt of this call finished it, but then failed to record
+            // the layer or to reply. `finish` below handles such a retry.
             Err(ServiceError::Push(PushError::UnknownUpload)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -218,7 +218,7 @@ impl Handle for GetDownloadUrlForLayer {
 
 impl Handle for PutImage {
     const ACTION: Action = Action("ecr:PutImage");
-    /// Fits a 4 MiB manifest in which every character is escaped.
+    /// Large enough for a 4 MiB manifest even if JSON escaping doubles its size.
     const BODY_LIMIT_BYTES: usize = 9 << 20;
 
     fn resource(input: &PutImageInput) -> Result<Resource, InvalidParameter> {
@@ -246,7 +246,8 @@ impl Handle for PutImage {
                 let text = "The calculated digest of the manifest does not match the one that was given";
                 AwsError::new(ErrorCode(DIGEST_MISMATCH), text).into()
             }
-            // The missing parts of a manifest list are images, not layers.
+            // If the manifest is a manifest list, what is missing are images instead of layers, and AWS has a separate
+            // error code for that.
             ServiceError::Refused(Refusal::Unlinked { .. })
                 if is_list(input.image_manifest_media_type.as_deref(), &bytes) =>
             {
@@ -276,8 +277,8 @@ impl Handle for PutImage {
 
 impl Handle for ListImageReferrers {
     const ACTION: Action = Action("ecr:ListImageReferrers");
-    /// The handler checks the permission to read images, because AWS's policies have no separate permission for listing
-    /// referrers.
+    /// Skips the usual permission check, because AWS has no permission for listing referrers. The handler checks the
+    /// permission to read images instead.
     const OPEN_TO: OpenTo = OpenTo::Signers;
 
     fn resource(input: &ListImageReferrersInput) -> Result<Resource, InvalidParameter> {
@@ -333,8 +334,8 @@ impl Handle for ListImageReferrers {
     }
 }
 
-/// Parses a digest. ECR's pattern also admits texts such as `sha256:aa`, which match no content: they get `unmatched`, the
-/// operation's error for a digest that does not match.
+/// Parses a digest. A text such as `sha256:aa` satisfies ECR's pattern, but cannot be the digest of any content. It
+/// fails with the error code `unmatched` instead of an invalid parameter error.
 fn digest(member: &'static str, text: &str, unmatched: &'static str) -> Result<Digest, AwsError> {
     text.parse::<Digest>().map_err(|error| match is_digest(text) {
         true => AwsError::new(ErrorCode(unmatched), format!("'{member}' matches no content: {error}")),
@@ -342,7 +343,8 @@ fn digest(member: &'static str, text: &str, unmatched: &'static str) -> Result<D
     })
 }
 
-/// Refuses a manifest whose media type is neither in the manifest nor in the request. The message begins as ECR's does.
+/// Refuses the call unless the manifest or the request gives a media type. The error message starts with the same words
+/// as ECR's.
 fn check_media_type(input: &PutImageInput) -> Result<(), InvalidParameter> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -374,8 +376,8 @@ fn upload_failure(error: ServiceError, upload_id: &str, name: &Name, registry_id
     }
 }
 
-/// Converts an error, reporting upstream failures under `code`. AWS has a separate code for each kind of upstream
-/// content.
+/// Converts an error, using the error code `code` if the upstream failed. The caller chooses the code, because AWS has
+/// different ones for images, layers and referrers.
 fn upstream_failure(call: Call<'_>, error: &ServiceError, code: &'static str) -> Failure {
     let error = AwsError::from_service(error, &call.app.account_id());
     error.replace_code(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, ErrorCode(code)).into()

@@ -67,7 +67,7 @@ async fn start_preview(
         registry_id,
         repository_name: input.repository_name,
         lifecycle_policy_text: text,
-        // Clients expect to wait for the preview. Their first poll finds it complete.
+        // The preview is already complete, but clients expect this status and then poll for the result.
         status: "IN_PROGRESS".to_owned(),
     })
 }

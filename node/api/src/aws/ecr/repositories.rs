@@ -37,7 +37,8 @@ impl Handle for CreateRepository {
         let account = call.registry(input.registry_id.as_deref())?;
         let mut encryption = shapes::encryption(input.encryption_configuration);
         if encryption.kind != EncryptionKind::Aes256 && encryption.kms_key.is_none() {
-            // AWS reports its default key in this case. The ARN is only a label: nothing is encrypted with it.
+            // When KMS is requested without a key, AWS reports its default key, so do the same. The ARN is only a
+            // label: nothing is encrypted with it.
             encryption.kms_key = Some(format!("arn:aws:kms:{}:{account}:alias/aws/ecr", call.region()));
         }
         let mode = input.image_tag_mutability.as_deref();

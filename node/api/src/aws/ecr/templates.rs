@@ -165,7 +165,8 @@ impl Handle for DeleteRepositoryCreationTemplate {
     }
 }
 
-/// Combines new exclusion filters with the template's stored mode, for an update that gives filters but no mode.
+/// Returns the tag mutability for an update that gives exclusion filters but no mode, by combining the filters with the
+/// template's current mode.
 async fn with_stored_mode(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result<Mutability, Failure> {
     let named = std::slice::from_ref(prefix);
     let found = call.services().templates.describe(call.permit, Some(named), None, 1).await?;
@@ -191,7 +192,8 @@ fn non_empty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// Converts scenario names, keeping their order and removing duplicates. The names have already been validated.
+/// Converts the names in a template's `appliedFor` list, keeping their order and removing duplicates. The names have
+/// already been validated.
 fn scenarios(names: &[String]) -> Vec<Scenario> {
     let mut scenarios = Vec::new();
     for name in names {

@@ -95,7 +95,7 @@ impl Call<'_> {
         requested: Option<ImageIdentifier>,
     ) -> Result<(String, Name, ImageIdentifier, ImageId), Failure> {
         let (registry_id, name) = self.target(registry_id, repository_name)?;
-        // A missing repository is reported before an id that no image can have.
+        // Look up the repository first, so that a missing repository is reported even if the image id is invalid too.
         self.services().repositories.get(self.permit, &name).await?;
         let requested = requested.unwrap_or_default();
         let id = image_id(&requested, repository_name, &registry_id)?;

@@ -143,7 +143,7 @@ fn new_key(key: &NewKey) -> NewAccessKey {
 fn key_shape(call: Call<'_>, key: &access::AccessKey, last: Option<&KeyUse>) -> AccessKey {
     let name = key.principal.user_name();
     let short_name = name.and_then(|name| name.rsplit('/').next());
-    // Robots and users share one namespace, so look up whether this name belongs to a user.
+    // The ARN does not show whether the key's owner is a robot or a user, so look for a user with this name.
     let user_name = short_name
         .and_then(|short_name| call.services().principals.get_local::<User>(short_name))
         .map(|user| user.name);

@@ -59,7 +59,7 @@ serve!(ListEntitiesForPolicy, |call, input| {
     let roles = roles.filter(|role| role.policies.attached.contains(arn));
     let users = principals.all::<User>(call.permit).into_iter().map(|user| user.value);
     let users = users.filter(|user| user.policies.attached.contains(arn));
-    // No policy is ever used as a permissions boundary.
+    // Permissions boundaries are not supported, so a filter that asks for them matches nothing.
     let is_boundary = input.policy_usage_filter.as_deref() == Some("PermissionsBoundary");
     let page = Page::read::<Self>(call, input.marker.as_deref(), input.max_items)?;
     let mut found: Vec<Entity> = roles
@@ -82,7 +82,7 @@ serve!(ListEntitiesForPolicy, |call, input| {
     }
 });
 
-/// A user or a role in the one paged list of `ListEntitiesForPolicy`.
+/// A user or a role. `ListEntitiesForPolicy` merges both kinds into one list for paging.
 struct Entity {
     /// `"User"` or `"Role"`, as in the `EntityFilter` parameter.
     kind: &'static str,

@@ -30,8 +30,8 @@ pub(in crate::http) fn client_info(headers: &HeaderMap, peer: IpAddr, trusts: im
     let hops: Vec<&str> = lines(headers, X_FORWARDED_FOR).flat_map(|line| line.split(',').map(str::trim)).collect();
     let legacy = (!hops.is_empty()).then(|| find_client(hops.iter().map(|hop| Some((*hop).to_owned())), peer, &trusts));
     let client = match (standard, legacy) {
-        // A proxy writes one of the two headers and passes the other through from its client. If they disagree, neither
-        // can be trusted.
+        // A proxy writes only one of the two headers, so the client may have forged the other. There is no telling
+        // which, so ignore both if they disagree.
         (Some(standard), Some(legacy)) if standard != legacy => return ClientInfo { client: peer, tls: None },
         (Some(client), _) | (None, Some(client)) => client,
         (None, None) => peer,
@@ -66,8 +66,8 @@ fn lines<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item =
     headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default())
 }
 
-/// Splits one `Forwarded` header into its elements. A header with unbalanced quotes yields one empty element, because a
-/// quote left open by the client would swallow what a proxy appended.
+/// Splits one `Forwarded` header into its elements. A header with unbalanced quotes is treated as unreadable, and
+/// yields one empty element. Otherwise a client could leave a quote open to hide the element that a proxy appends.
 fn elements(line: &str) -> Vec<&str> {
     if line.matches('"').count() % 2 == 1 {
         return vec![""];

@@ -10,7 +10,7 @@ use serde::{
 /// The source of the server's TLS certificate.
 #[derive(Clone, Debug)]
 pub enum TlsConfig {
-    /// `"internal"`: certificates are issued by the cluster's own HTTP authority.
+    /// `"internal"`: certificates are issued by the cluster's own certificate authority for HTTPS.
     Internal,
     Files(TlsFiles),
 }
@@ -26,7 +26,7 @@ pub struct TlsFiles {
 
 const INTERNAL: &str = "internal";
 
-/// Implemented by hand, so that an unknown key in the table of files is named in the error, as for other settings.
+/// Implemented by hand instead of as an untagged enum, so that the error for an unknown key names that key.
 impl<'de> Deserialize<'de> for TlsConfig {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct TlsConfigVisitor;

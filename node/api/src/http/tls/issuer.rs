@@ -13,8 +13,8 @@ use crate::http::reloadable::ReloadableSettings;
 
 /// How long before its expiry a certificate is renewed. Certificates are valid for 90 days.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// How far the clock may go back before a new certificate is issued. Certificates are backdated by an hour, and clients
-/// reject one that is not valid yet.
+/// If the clock is set back by more than this, a new certificate is issued. Certificates are backdated by only an hour,
+/// so after a larger jump clients could reject the current one as not yet valid.
 const MAX_CLOCK_SETBACK: Duration = Duration::from_secs(30 * 60);
 /// How often to check the certificate and to retry a failed issuance. Short, because clients cannot connect until the
 /// first certificate exists.
@@ -53,7 +53,8 @@ impl CertificateIssuer {
         loop {
             tokio::select! {
                 () = drain.begun() => return,
-                // The host names may have changed. This branch is disabled once the server is dropped.
+                // A reload may have changed the host names. Once the server is dropped, `changed()` returns `None`,
+                // which disables this branch.
                 Some(_) = settings.changed() => {}
                 () = sleep(CHECK_INTERVAL) => {}
             }

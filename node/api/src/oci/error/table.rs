@@ -168,8 +168,8 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
     }
 }
 
-/// Converts a name mapping failure. The message does not name the rules involved, which not every client may see; the
-/// log and `flotilla rule check` do.
+/// Converts a failure to map an image name to a repository. The message omits the cache rules involved, because not
+/// every client may see them. The log and `flotilla rule check` show them.
 fn from_unmapped(unmapped: &MappingError) -> OciError {
     let unknown = |text: String| OciError::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text);
     let why = |reason, error: OciError| {
@@ -246,8 +246,8 @@ fn from_push(error: &PushError) -> OciError {
     }
 }
 
-/// Converts a failure to reach the disaster recovery regions. The cause is also in the message, because `docker push`
-/// shows nothing else.
+/// Converts a failure to reach the disaster recovery regions. The message itself states the cause, because `docker
+/// push` shows only the message and not the hint.
 fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
     let error = OciError::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unavailable, apart.to_string())
         .retry_after(Duration::from_secs(5));
@@ -264,7 +264,8 @@ fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
 fn from_transfer(error: &TransferError) -> OciError {
     match error {
         TransferError::NotFound(_) => no_blob(),
-        // An upstream that sent wrong bytes is not asked for that blob again for a minute.
+        // The upstream sent wrong bytes, and will not be asked for this blob again for a minute. Tell the client to
+        // wait that long.
         TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(60)),
         TransferError::Origin(_) => bad_gateway("origin"),
         TransferError::Lost(_) => {

@@ -10,8 +10,8 @@ impl Scope<'_> {
         condition.map_or(Ok(true), |name| self.condition(name))
     }
 
-    /// Evaluates a named condition and caches the result. Without the cache, conditions that each name another one
-    /// twice would take exponential time.
+    /// Evaluates a named condition and caches the result. Without the cache, a chain in which each condition refers to
+    /// the next one twice would take exponential time.
     pub(super) fn condition(&self, name: &str) -> Result<bool, TemplateError> {
         if let Some(holds) = self.state.conditions.borrow().get(name) {
             return Ok(*holds);
@@ -27,8 +27,8 @@ impl Scope<'_> {
         Ok(holds)
     }
 
-    /// Fails if a condition is being evaluated. Conditions decide which resources exist, so they cannot depend on
-    /// resources.
+    /// Fails if called during the evaluation of a condition. Conditions decide which resources exist, so they must not
+    /// refer to resources. `what` names the reference in the error message.
     pub(super) fn refuse_in_condition(&self, what: &str) -> Result<(), TemplateError> {
         match self.state.open_conditions.borrow().is_empty() {
             true => Ok(()),
@@ -53,7 +53,7 @@ impl Scope<'_> {
                 None => Err(TemplateError::Arguments { function: "Condition", takes: "a name" }),
             },
             ("Fn::Not", [one]) => self.holds(one).map(|holds| !holds),
-            // Every operand is evaluated, so that a mistake in one is found whatever the parameters are.
+            // Do not short-circuit, so that a mistake in any operand is reported regardless of the parameter values.
             ("Fn::And" | "Fn::Or", _) if (2..=10).contains(&list.len()) => {
                 let operands = list.iter().map(|one| self.holds(one)).collect::<Result<Vec<_>, _>>()?;
                 Ok(if function == "Fn::And" { !operands.contains(&false) } else { operands.contains(&true) })

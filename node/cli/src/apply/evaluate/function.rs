@@ -127,7 +127,7 @@ impl Scope<'_> {
         if delimiter.is_empty() || delimiter.contains(PLACEHOLDER) {
             return Err(takes("Fn::Split", "a delimiter that is known and not empty"));
         }
-        // The text contains a placeholder, so the number of pieces is not known yet.
+        // The text contains a placeholder for a value that is not known yet, so it cannot be split yet.
         if text.contains(PLACEHOLDER) {
             return Ok(text.into());
         }
@@ -138,7 +138,8 @@ impl Scope<'_> {
     fn select(&self, index: &Value, items: &Value) -> Result<Value, TemplateError> {
         let written = items.as_array().map_or(0, Vec::len);
         let items = match self.value(items)? {
-            // An `AWS::NoValue` in the list would shift the items after it.
+            // Reject a list that evaluation has shortened by dropping an `AWS::NoValue`, because the later items would
+            // have shifted to other indexes.
             Some(Value::Array(items)) if items.len() >= written && !items.contains(&Value::Null) => items,
             Some(unknown @ Value::String(_)) if !is_known(&unknown) => return Ok(unknown),
             _ => return Err(takes("Fn::Select", "an index and a list without null values")),
@@ -156,7 +157,7 @@ impl Scope<'_> {
         let found = place.iter().try_fold(&self.template.mappings, |at, key| at.get(key));
         match (found, default) {
             (Some(found), _) => Ok(Some(found.clone())),
-            // The default stands in for a missing key, not for a missing mapping.
+            // The default applies only if a key is missing. A missing mapping is still an error.
             (None, Some(default)) if self.template.mappings.get(&place[0]).is_some() => self.value(default),
             (None, _) => Err(TemplateError::Mapping(place.join("."))),
         }

@@ -72,8 +72,8 @@ impl ResourceHandler for CacheRules {
         })
     }
 
-    /// Recreates the rule with its existing Flotilla-specific options, which templates cannot express. They are set in
-    /// the same call, because the filters must apply from the first moment.
+    /// Deletes and recreates the rule, keeping its Flotilla-specific options, which templates cannot express. One call
+    /// creates the rule together with its options, so that the rule never exists without its allow and deny filters.
     fn replace<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let options = describe(session, Some(id.to_owned())).await?.into_iter().next().unwrap_or_default();

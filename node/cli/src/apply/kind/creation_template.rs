@@ -58,8 +58,8 @@ impl ResourceHandler for Templates {
     fn update<'a>(&'a self, session: &'a Session, change: Update<'a>) -> Pending<'a, ()> {
         Box::pin(async move {
             let wanted = change.wanted;
-            // The API keeps the value of an absent member and clears an empty one, so omitted properties are sent as
-            // empty.
+            // The API leaves an absent member unchanged, and clears a member that is empty. A property that the
+            // template omits must be cleared, so it is sent as an empty value.
             let input = UpdateRepositoryCreationTemplateInput {
                 prefix: change.id.to_owned(),
                 description: Some(text(wanted, "Description").unwrap_or_default()),

@@ -20,7 +20,8 @@ macro_rules! holder {
             use super::super::{Update, repository};
             use crate::{error::CliError, session::Session};
 
-            /// Returns the names of the holder's inline policies and the ARNs of its attached policies.
+            /// Returns the names of the inline policies and the ARNs of the attached policies of the user or role
+            /// `holder`.
             pub(in crate::apply::kind) async fn policies(
                 session: &Session,
                 holder: &str,
@@ -46,8 +47,8 @@ macro_rules! holder {
                 }
             }
 
-            /// Puts `text` as the inline policy named `policy`. Without `text`, attaches the managed policy whose ARN
-            /// is `policy`.
+            /// Gives the user or role `holder` a policy. With `text`, stores that document as the inline policy named
+            /// `policy`. Without `text`, attaches the managed policy whose ARN is `policy`.
             pub(in crate::apply::kind) async fn give(
                 session: &Session,
                 holder: &str,

@@ -20,8 +20,8 @@ pub(super) const SHAPE: Shape = Shape::Record(&[
 
 const DEFAULT_LEN: u64 = 32;
 const MAX_LEN: u64 = 4096;
-/// Maximum attempts to draw a password with every required character type. Even for four characters and four types,
-/// about one attempt in ten succeeds.
+/// Maximum attempts to generate a random password that contains every required character type. This is ample: even for
+/// a password of four characters that needs four types, about one attempt in ten succeeds.
 const MAX_ATTEMPTS: usize = 1000;
 
 /// Generates the value of the secret: the password, or `SecretStringTemplate` with the password inserted.

@@ -158,7 +158,8 @@ impl ResourceHandler for Policies {
         Some(&KIND)
     }
 
-    /// Returns the part of the id that names the user or role, because its policies share one record.
+    /// Returns the part of the id that names the user or role. The node stores all policies of a user or role in one
+    /// record, so they must be changed one at a time.
     fn record_key<'a>(&self, id: &'a str) -> &'a str {
         let policy_id = PolicyId::parse(id);
         id.strip_suffix(policy_id.policy).unwrap_or(id)

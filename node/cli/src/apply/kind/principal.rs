@@ -1,6 +1,7 @@
 //! IAM users and roles. Their policies are tracked as separate resources; see [`policy`].
 //!
-//! Properties that Flotilla would not enforce (permissions boundaries, groups, login profiles) are rejected by name.
+//! Flotilla does not enforce permissions boundaries, groups or login profiles. A template that sets one is rejected
+//! with an error that names the property.
 
 use std::collections::BTreeMap;
 

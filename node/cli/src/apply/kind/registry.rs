@@ -1,4 +1,4 @@
-//! Registry-wide settings, of which there is one each: the registry policy and the replication, scanning and signing
+//! The settings that exist once per registry: the registry policy and the replication, scanning and signing
 //! configurations.
 
 use std::collections::BTreeMap;

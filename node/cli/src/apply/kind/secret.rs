@@ -19,7 +19,7 @@ pub(super) static KIND: ResourceKind = ResourceKind {
         property("Name", Shape::Text, Change::Replaces).or(Otherwise::Anything),
         property("Description", Shape::Text, Change::InPlace),
         property("KmsKeyId", Shape::Text, Change::InPlace),
-        // If the template has no value, the value is managed elsewhere and left unchanged.
+        // If the template omits `SecretString`, the secret's value is managed elsewhere and is left unchanged.
         property("SecretString", Shape::Sensitive, Change::InPlace).or(Otherwise::Anything),
         property("GenerateSecretString", password::SHAPE, Change::NotCompared),
         property("Tags", TAGS, Change::InPlace),
@@ -64,7 +64,8 @@ impl ResourceHandler for Secrets {
         })
     }
 
-    /// Predicts nothing, because a secret's ARN ends with a suffix that the node chooses.
+    /// Returns no attributes. They are all the secret's ARN, which ends with a suffix that the node chooses when it
+    /// creates the secret.
     fn predict_attributes(&self, _: &DeployContext, _: &DesiredResource) -> Attributes {
         Attributes::new()
     }

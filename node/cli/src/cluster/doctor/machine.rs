@@ -26,11 +26,12 @@ const EARLIEST_PLAUSIBLE_TIME: Timestamp = Timestamp(1_793_491_200_000);
 
 /// Median fsync time above which the check warns. Every write waits for an fsync on a majority of the nodes.
 const FSYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(20);
-/// Median fsync time above which the check fails. It equals the heartbeat interval of the `lan` profile; a slower voter
-/// is considered dead.
+/// Median fsync time above which the check fails. It equals the Raft heartbeat interval of the `lan` timing profile. A
+/// voter that takes longer than that is considered dead.
 const FSYNC_FAILURE_THRESHOLD: Duration = Duration::from_millis(200);
 const FSYNC_ROUNDS: usize = 16;
-/// Time limit for all fsync rounds together. On a disk that slow, a few rounds are conclusive.
+/// Time limit for all fsync measurements together. If a disk is slow enough to reach this limit, a few measurements
+/// suffice to judge it.
 const FSYNC_TIME_LIMIT: Duration = Duration::from_secs(5);
 
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -56,7 +57,7 @@ fn open_files(proc: &Path) -> Check {
     const NAME: &str = "open files";
     let limits = std::fs::read_to_string(proc.join("self/limits")).unwrap_or_default();
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"));
-    // The second column is the hard limit. A node raises its soft limit to that value.
+    // Check the hard limit (the second column), because a node raises its soft limit to the hard limit.
     let hard = line.and_then(|line| line.split_whitespace().nth(1));
     let limit = match hard {
         Some("unlimited") => u64::MAX,

@@ -1,4 +1,5 @@
-//! `flotilla node drain`: moves all blobs and the vote off a node, and optionally waits for that.
+//! `flotilla node drain`: moves a node's blobs and its Raft vote to other nodes, and optionally waits until that is
+//! done.
 
 use std::time::Duration;
 
@@ -77,8 +78,8 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<ProgressUpdate>, Cl
         return Ok(None);
     }
     let name = &node.node_name;
-    // Count repairs as well as rebalancing. If only two nodes remain, a moving blob has a single copy until it arrives,
-    // so its move is a repair.
+    // Count repairs as well as rebalancing. Nodes report a move as a repair if they find only one copy of the blob,
+    // which happens during a drain that leaves only two nodes.
     let moving = || status.cluster.repair.iter().chain(&status.cluster.rebalance);
     let sum = |of: fn(&MoveProgress) -> u64| moving().map(of).fold(0, u64::saturating_add);
     let (bytes_left, bytes_moved) = (sum(|moving| moving.bytes_left), sum(|moving| moving.bytes_moved));

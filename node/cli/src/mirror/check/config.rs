@@ -7,7 +7,8 @@ use toml::{Table, Value};
 
 use crate::{client::transport::Endpoint, files::input};
 
-/// The names of the CRI plugin that has the registry settings: up to containerd 1.7, and from 2.0 on.
+/// The names of the CRI plugin that has the registry settings. The first is used up to containerd 1.7, and the second
+/// from 2.0 on.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
 /// A node with the certificate authority and login that containerd uses for it.
@@ -69,8 +70,8 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let folder = file.parent().unwrap_or(Path::new("/")).to_owned();
     let tables = hosts.get("host").and_then(Value::as_table).into_iter().flatten();
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
-    // With `--fail-closed`, `server` is the last node. Only then are there top-level capabilities; otherwise `server`
-    // is the upstream registry.
+    // `server` is normally the upstream registry. In a file written with `--fail-closed` it is the last node instead,
+    // and only such a file has top-level `capabilities`.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
         targets.extend(target(url, Some(&hosts), &folder));
     }

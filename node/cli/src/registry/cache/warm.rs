@@ -25,10 +25,10 @@ use crate::{
     time_arg,
 };
 
-/// Number of images fetched concurrently. Each fetches several blobs at once, so more would only queue for the same
-/// upstream.
+/// Number of images fetched concurrently. Each image already fetches several blobs at once, so further images would
+/// only wait for the same upstream.
 const IMAGES_AT_ONCE: usize = 3;
-/// Maximum size of the `--file` image list. This is more than all images of a large cluster need.
+/// Maximum size of the `--file` image list. This is enough to list all images of a large cluster.
 const LIST_LIMIT: ByteLen = ByteLen::mib(1);
 /// The progress units that one complete image contributes to the bar.
 const UNITS_PER_IMAGE: u64 = 1_000;
@@ -42,16 +42,16 @@ const UNITS_PER_IMAGE: u64 = 1_000;
     Name images by their repository here, or by their own registry if a rule mirrors it. Images \
     stay until their space is needed. If the command is interrupted, run it again and it continues.")]
 pub struct WarmOptions {
-    /// Images as clients pull them
+    /// Images to fetch, named as clients pull them
     #[arg(value_name = "IMAGE", required_unless_present = "file")]
     images: Vec<String>,
-    /// Also the images in this file, one per line; # starts a comment, - is standard input
+    /// Also fetch the images in this file (- for standard input), one per line; # starts a comment
     #[arg(short, long, value_name = "FILE")]
     file: Option<PathBuf>,
     /// Only this platform of multi-platform images, such as linux/arm64; may be repeated
     #[arg(long = "platform", value_name = "PLATFORM")]
     platforms: Vec<String>,
-    /// Copy them to every node, not only to this one and those that own the blobs
+    /// Copy the images to every node, instead of only to this node and the nodes responsible for their blobs
     #[arg(long)]
     all_nodes: bool,
     /// Run as a job in the cluster, which continues even if this command or a node stops

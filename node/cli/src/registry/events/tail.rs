@@ -36,8 +36,8 @@ pub(crate) async fn latest(options: &TailOptions, session: &Session) -> Result<R
     Ok(Report::of(text(&listed, session.json)))
 }
 
-/// Writes new events to `out` until its reader closes the pipe. A transient error is reported once to `notes`, and the
-/// call is retried.
+/// Writes new events to `out`, until the reader of `out` closes the pipe. A transient error is reported once to
+/// `notes`, and the call is retried.
 ///
 /// # Errors
 /// Fails if the command is invalid or the caller may not list events.

@@ -18,7 +18,7 @@ use crate::{
 #[derive(Args, Clone, Debug, Default)]
 #[command(next_help_heading = "Options of the rule")]
 pub struct RuleOptions {
-    /// Mirror the upstream host: plain image names of that registry lead through this rule
+    /// Act as a mirror of the upstream: clients can pull its images by their original names, without the rule's prefix
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub mirror: Option<bool>,
     /// Allow anonymous pulls although the rule has a credential
@@ -36,7 +36,7 @@ pub struct RuleOptions {
     /// Deny nothing
     #[arg(long, conflicts_with = "deny")]
     pub no_deny: bool,
-    /// Allow pushes to names of this rule; pushed tags are not checked upstream
+    /// Allow pushes to the repositories of this rule; pushed tags are not checked against the upstream
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub allow_push: Option<bool>,
     /// Serve only stored images, and do not contact the upstream
@@ -45,7 +45,8 @@ pub struct RuleOptions {
     /// What to do with a stored tag that no longer exists upstream
     #[arg(long, value_name = "WHAT", value_parser = ["serve", "hide"])]
     pub on_upstream_missing: Option<String>,
-    /// Fetch whole images in the background: for the platforms that clients pull (the default), for all, or not at all
+    /// Which platforms of a pulled image to fetch completely in the background: those that clients pull (the default),
+    /// all, or none
     #[arg(long, value_name = "PLATFORMS", value_parser = ["pulled", "all", "none"])]
     pub prefetch: Option<String>,
 }
@@ -66,7 +67,7 @@ impl RuleOptions {
             offline: self.offline,
             on_upstream_missing: self.on_upstream_missing.as_ref().map(|what| what.to_uppercase()),
             prefetch: self.prefetch.as_ref().map(|mode| mode.to_uppercase()),
-            // The budget is set with `flotilla cache budget` instead.
+            // This option is set by `flotilla cache budget`, not by these flags.
             max_bytes: None,
         };
         (options != OptionsToSet::default()).then_some(options)

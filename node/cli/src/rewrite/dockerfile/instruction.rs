@@ -57,7 +57,8 @@ pub(super) fn instructions(text: &str) -> Result<Vec<Instruction>, SyntaxError> 
     Ok(found)
 }
 
-/// Reads the `escape` directive. Directives end at the first line that is not one.
+/// Returns the Dockerfile's escape character, which the `escape` parser directive can change. Directives are recognized
+/// only at the top of the file, up to the first line that is not a directive.
 fn escape_character(text: &str) -> char {
     let directives = text.lines().map_while(|line| {
         let (name, value) = line.trim_start().strip_prefix('#')?.split_once('=')?;
@@ -67,7 +68,8 @@ fn escape_character(text: &str) -> char {
     if directives.into_iter().any(|(name, value)| name == "escape" && value == "`") { '`' } else { '\\' }
 }
 
-/// Takes the lines of the next instruction. Comments and empty lines between them do not end it.
+/// Consumes the lines of the next instruction and joins them. Comments and empty lines between them do not end the
+/// instruction.
 fn join_lines<'a>(lines: &mut impl Iterator<Item = (Line, &'a str)>, escape: char) -> Option<Instruction> {
     let mut instruction = Instruction::default();
     for (line, content) in lines.filter(|(_, line)| !line.trim().is_empty() && !line.trim_start().starts_with('#')) {
@@ -127,7 +129,7 @@ impl Instruction {
         let mut words = self.words().map(|word| word.text);
         let mut in_arithmetic = false;
         while let Some(word) = words.next() {
-            // In `$(( 1 << 2 ))` the operator is a shift.
+            // Inside shell arithmetic such as `$(( 1 << 2 ))`, `<<` is a shift and does not start a here-document.
             in_arithmetic = (in_arithmetic || word.contains("((")) && !word.contains("))");
             let opened = word.trim_start_matches(|c: char| c.is_ascii_digit()).strip_prefix("<<");
             let Some(rest) = opened.filter(|rest| !in_arithmetic && !rest.contains('<')) else { continue };

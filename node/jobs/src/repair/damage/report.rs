@@ -23,7 +23,8 @@ const EVENTS_PER_PROPOSAL: usize = 16;
 /// of the event log.
 const EVENTS_PER_MINUTE: usize = 300;
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long to collect changes before looking up their images. The lookup reads all links, so changes should share one.
+/// How long to collect damaged blobs before looking up their images. The lookup scans the blobs of all repositories, so
+/// it should serve many blobs at once.
 const DEBOUNCE: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -10,9 +10,9 @@ use flotilla_state::View;
 use super::{MAX_SCANNED, Repositories};
 use crate::{Permit, ServiceError};
 
-/// Number of links read from the state at a time.
+/// Number of links (records that a repository has a blob) read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
-/// Number of repositories, and of rules, in the result.
+/// How many repositories the result lists, and also how many cache rules.
 const TOP_COUNT: usize = 3;
 
 /// The largest repositories and cache rules by total layer size, largest first. A shared layer counts for each
@@ -25,8 +25,10 @@ pub struct Largest {
 }
 
 impl Repositories {
-    /// Returns the largest rules, and the largest repositories that the caller may see among the top few thousand. This
-    /// scans all links, which takes a second or two for a million.
+    /// Returns the largest cache rules, and the largest repositories that the caller may see. Only the few thousand
+    /// largest repositories are considered.
+    ///
+    /// This reads the record of every blob of every repository, which takes a second or two per million records.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -68,7 +70,8 @@ fn sizes(view: &View) -> Result<Vec<(Name, ByteLen)>, StoreError> {
     loop {
         let page = tables.links_page(after.as_ref(), PAGE_SIZE)?;
         for ((name, _), link) in &page {
-            // Links are sorted by repository, so the links of one repository are adjacent.
+            // Each link records one blob of one repository. They are sorted by repository, so only the last total can
+            // match.
             match sizes.last_mut() {
                 Some((known, size)) if known == name => size.0 = size.0.saturating_add(link.size.0),
                 _ => sizes.push((name.clone(), link.size)),

@@ -10,10 +10,11 @@ pub(crate) struct ActivePrincipal {
     pub(crate) ends_at: Option<Timestamp>,
 }
 
-/// Returns `None` if the principal was deleted or has expired.
+/// Returns `None` if the principal of an access key was deleted or has expired.
 ///
-/// No read barrier is needed. A robot is created and deleted together with its keys, and a user can only be deleted
-/// after its keys. If a key's principal is missing, it is therefore really gone.
+/// This node need not catch up with the leader first, because a key never exists without its principal. A robot account
+/// is created and deleted together with its keys, and a user can only be deleted after its keys. If this node knows the
+/// key but not the principal, the principal is therefore really gone.
 ///
 /// # Errors
 /// Fails if the state cannot be read.

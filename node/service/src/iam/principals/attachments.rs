@@ -14,13 +14,13 @@ use crate::{Permit, ServiceError};
 const ATTACHED_MAX: usize = 20;
 const TAGS_MAX: usize = 50;
 
-/// A document that has tags.
+/// A stored user, role or managed policy, all of which have resource tags.
 pub trait Tagged: DocumentType + Clone + PartialEq + Into<Document> + Send + Sync {
     fn tags(&self) -> &BTreeMap<String, String>;
     fn tags_mut(&mut self) -> &mut BTreeMap<String, String>;
 }
 
-/// A user or role: a document that has policies.
+/// A stored user or role, both of which have inline and attached policies.
 pub trait PolicyHolder: Tagged {
     fn policies(&self) -> &IdentityPolicies;
     fn policies_mut(&mut self) -> &mut IdentityPolicies;

@@ -1,5 +1,5 @@
-//! Finds, creates, changes and deletes documents on behalf of a caller. Changes are conditional on the revision that
-//! was read.
+//! Finds, creates, changes and deletes documents (stored users, roles and managed policies) on behalf of a caller. A
+//! change succeeds only if the document still has the revision that was read.
 
 use flotilla_base::{Timestamp, codec};
 use flotilla_registry::{
@@ -44,7 +44,7 @@ impl DocumentStore {
     /// Finds a document by name.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`, after a read barrier.
+    /// `Refused(NoDocument)` if it is still unknown after this node has caught up with the leader.
     pub(super) async fn find<T: DocumentType + Clone>(&self, name: &str) -> Result<DocumentEntry<T>, ServiceError> {
         let id = DocumentId::of::<T>(name);
         let lookup = || self.view.load().documents.record(&id).and_then(|record| DocumentEntry::of(record));

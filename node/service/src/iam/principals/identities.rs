@@ -29,7 +29,8 @@ pub struct RoleUpdate {
 }
 
 impl Principals {
-    /// Returns a document from this node's current view, without a read barrier.
+    /// Returns a user, role or policy from this node's copy of the state. It does not catch up with the leader, so a
+    /// very recent change may be missing.
     pub fn get_local<T: DocumentType + Clone>(&self, name: &str) -> Option<T> {
         self.view.load().documents.get::<T>(name).cloned()
     }

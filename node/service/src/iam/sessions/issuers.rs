@@ -19,7 +19,7 @@ use super::{
 };
 use crate::Parts;
 
-/// How long keys are cached, and so how long a key that its issuer has withdrawn is still accepted.
+/// How long an issuer's keys are cached. A key that the issuer has withdrawn is still accepted for up to this long.
 const KEYS_TTL: Duration = Duration::from_secs(3600);
 /// Minimum time between two loads of an issuer's keys. Any client can trigger a load by naming an unknown key.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -88,10 +88,11 @@ impl OidcIssuer {
         }
     }
 
-    /// Reads `jwks_file`, if there is one. A node reads it only when the first token arrives.
+    /// Checks that `jwks_file`, if it is set, can be used. A running node reads the file only when the first token
+    /// arrives, so a mistake would otherwise show up late.
     ///
     /// # Errors
-    /// If the file cannot be read or is not a JSON Web Key Set.
+    /// Fails if the file cannot be read or is not a JSON Web Key Set.
     pub fn check_keys_file(&self, host: &Host) -> Result<(), String> {
         let Some(path) = &self.jwks_file else { return Ok(()) };
         match read_keys_file(&*host.disk, path) {
@@ -109,7 +110,7 @@ fn read_keys_file(disk: &dyn Disk, path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 impl WebIdentity {
-    /// As policies name the issuer: without its scheme.
+    /// Returns the issuer's URL without its scheme, which is how policies refer to the issuer.
     pub(super) fn name(&self) -> &str {
         self.issuer.split_once("://").map_or(&*self.issuer, |(_, rest)| rest).trim_end_matches('/')
     }
@@ -137,8 +138,8 @@ impl Issuers {
         Ok(WebIdentity { issuer: issuer.clone(), audience: audience.clone(), subject: claims.sub.clone() })
     }
 
-    /// Returns an issuer's keys. Reloads them if they have expired or lack the key `id`, but not more often than
-    /// [`MIN_RELOAD_INTERVAL`].
+    /// Returns the keys of the issuer at index `at`. Reloads them if they have expired or do not include the key `id`.
+    /// Reloads are at least [`MIN_RELOAD_INTERVAL`] apart.
     async fn keys(&self, at: usize, id: Option<&str>) -> Result<Arc<KeySet>, WebIdentityError> {
         let issuer = &self.all[at];
         let CachedKeys { keys, requested_at } = issuer.cached().clone();

@@ -76,9 +76,11 @@ pub(super) async fn check(
             if !allows(&trust, &request(account_id)) {
                 return Err(denied());
             }
-            // If the trust policy names the caller directly, only an explicit Deny stops it. As in AWS, a caller that
-            // is trusted only as a member of the account also needs an Allow in its own policies. So does a session
-            // with a session policy, which must not gain permissions through another role.
+            // As in AWS, a caller whom the trust policy names directly needs no Allow in its own policies; only an
+            // explicit Deny stops it. Evaluating with an empty account tests for that case.
+            //
+            // Two kinds of caller do need an Allow. One is trusted only as a member of the account. The other has a
+            // session policy, and must not escape that limit by assuming another role.
             if caller.session_policy.is_none() && allows(&trust, &request("")) {
                 let permit = access.allow_unchecked(caller, ASSUME_ROLE);
                 let simulation = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;

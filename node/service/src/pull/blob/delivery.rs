@@ -1,10 +1,11 @@
-//! Coordinates blob proofs for untrusted hosts (those that the operator added), so that each blob is proven once for
-//! the whole cluster.
+//! Verifies that an untrusted upstream host (one that the operator added) has a blob, once for the whole cluster.
 //!
-//! Such a host can prove that it has a blob only by sending it, which is called a *delivery*. A lease on the host and
-//! digest allows one delivery at a time. If the delivery is a fill, other clients follow it, including clients of the
-//! host's other repositories: they only get bytes that the host has sent. If the blob is already stored from another
-//! source, the download passes through to its client, and the other clients wait for its link.
+//! Such a host can prove that it has a blob only by sending it, which is called a *delivery*. A cluster-wide lease on
+//! the host and digest allows one delivery at a time. There are two cases:
+//! - If the blob is not stored yet, the delivery is a *fill*: a download into the store, from which other clients can
+//!   read. That includes clients of the host's other repositories, because they only get bytes that the host has sent.
+//! - If the blob is already stored from another source, the delivery streams to one client. The other clients wait
+//!   until the repository's access to the blob is recorded (its *link*).
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,25 +21,27 @@ use tokio::time::{Instant, sleep};
 use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
-/// Longest wait for the lease's holder to start a fill that can be followed.
+/// If another request has the right to download the blob, how long to wait for it to start a download that this request
+/// can share.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
 /// Longest wait before the client gets its response head. containerd gives up after 30 s without one.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Longest wait for another download before the client downloads the blob itself. Load balancers cut a response that has
-/// been silent for a minute.
+/// Longest wait for another request's download of the blob. After that, this request downloads the blob itself, because
+/// load balancers cut off a response that has been silent for a minute.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
-/// The pause between two checks of the lease. It doubles each time, up to `max`.
+/// The pause between two attempts to claim the right to download. It doubles each time, up to `max`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// The exclusive right to download one blob from one host as a proof. It is held until the link is recorded or the
-/// download has failed.
+/// The exclusive right to download one blob from one untrusted host, in order to verify that the host has it. It is
+/// held until the blob is recorded for the repository or the download has failed.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Marks the lease as done, so that its next holder knows to catch up and look for the link.
+    /// Reports that the blob is now recorded for the repository. The next node to claim this download then catches up
+    /// with the log, and finds that record instead of downloading again.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.mark_done());
     }
@@ -46,10 +49,12 @@ impl Delivery {
 
 /// How a wait for the right to download ended.
 enum WaitOutcome {
-    /// No download is needed any more: the repository has a link or a proof, or the host is trusted for this blob.
+    /// No download is needed any more. Either the repository may already serve the blob, or the host is now trusted for
+    /// it.
     NotNeeded,
-    /// The blob can be read from `source`, which is the origin of a running fill or else the repository's own origin.
-    /// If `delivery` is `None`, the request may only follow the running fill.
+    /// The blob can be read from `source`. That is the upstream repository from which a running download reads, or this
+    /// repository's own upstream if none is running. `delivery` is the right to start a download; without it, the
+    /// request may only join the running one.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -58,8 +63,8 @@ enum WaitOutcome {
 }
 
 impl BlobProver {
-    /// Starts or follows a fill from the untrusted host, on behalf of all of this node's clients of the repository.
-    /// Returns `None` if a proof is no longer needed.
+    /// Starts or joins a download from the untrusted host, to verify that the host has the blob. All of this node's
+    /// clients of the repository share the result. Returns `None` if the verification is no longer needed.
     pub(super) async fn prove_by_bytes(
         self: &Arc<Self>,
         target: &Target,
@@ -77,8 +82,9 @@ impl BlobProver {
         }))
     }
 
-    /// Streams the blob from the host to one client, even if it is already stored. The link is recorded if the bytes
-    /// match the digest. Returns `None` if another client's download has made this one unnecessary.
+    /// Streams the blob from the untrusted host to one client, even if it is already stored. If the bytes match the
+    /// digest, the blob is recorded as belonging to the repository. Returns `None` if another client's download has
+    /// made this one unnecessary.
     pub(super) async fn must_deliver(
         self: &Arc<Self>,
         caller: &Caller,
@@ -130,8 +136,8 @@ impl BlobProver {
         ByteStream::new(opened.try_flatten())
     }
 
-    /// Waits for any other download, and then downloads the blob if that is still necessary: into the store if possible, and
-    /// otherwise to this client alone.
+    /// Waits until no other request is downloading the blob from this host, and then downloads it if that is still
+    /// necessary. The bytes go into the store if possible, and otherwise only to this client.
     async fn deliver(
         self: Arc<Self>,
         caller: Caller,
@@ -143,7 +149,7 @@ impl BlobProver {
         let delivery = loop {
             match self.wait_to_deliver(&target, &origin, &wanted, WAIT_FOR_LINK, can_follow).await? {
                 WaitOutcome::NotNeeded => return Ok(None),
-                // A prefetch is tried again later, so it never has to download a second copy.
+                // A prefetch can simply be retried later, so it gives up instead of starting a second download.
                 WaitOutcome::TimedOut if wanted.class == Priority::Background => return Err(Failure::Busy),
                 WaitOutcome::TimedOut => break None,
                 WaitOutcome::Ready { source, delivery } => {
@@ -169,8 +175,9 @@ impl BlobProver {
         Ok(Some(blob))
     }
 
-    /// Opens a fill from `source`, which is `origin` or another origin on its host, and links the blob when it has matched.
-    /// Returns `None` if the blob is stored here or is arriving from elsewhere.
+    /// Starts or joins a download into the store from `source`, which is either `origin` or another repository on the
+    /// same upstream host. Once the bytes match the digest, the blob is recorded for the target's repository. Returns
+    /// `None` if the blob is already stored here or is arriving from elsewhere.
     async fn open_fill(
         self: &Arc<Self>,
         target: &Target,
@@ -187,7 +194,8 @@ impl BlobProver {
         let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
         let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &priority, &done).await {
-            // A failure of another repository's origin does not apply to this repository.
+            // The failed download was from another repository on the same host. This repository's own upstream may
+            // still work.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -197,7 +205,8 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits up to `max_wait` for the right to download or, if `can_follow`, for a fill to follow.
+    /// Waits up to `max_wait` for the exclusive right to download the blob from the host. With `can_follow`, it also
+    /// returns as soon as there is a running download to join.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -218,8 +227,8 @@ impl BlobProver {
             }
             match claim {
                 Ok(delivery) => {
-                    // A fill started by an earlier lease holder may still be running, even if that holder has died or
-                    // left.
+                    // The previous holder of this right may have started a download that is still running, even if that
+                    // holder is gone. If so, use the same source.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(WaitOutcome::Ready { source, delivery: Some(Arc::new(delivery)) });
@@ -249,7 +258,8 @@ impl BlobProver {
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
         let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
-            // Catch up to see the previous holder's link. If the barrier fails, the only cost is one more download.
+            // Another node has just downloaded the blob. Catch up with the log to see whether it recorded the blob for
+            // this repository. If that fails, the only cost is one more download.
             let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })

@@ -1,5 +1,6 @@
-//! Records a blob's link once its bytes have matched the digest, whether the blob was stored or only passed through.
-//! Also waits for links that are about to be recorded.
+//! Records links. A link is the record in the replicated state that lets a repository serve a blob. It is written once
+//! the blob's bytes have matched the digest, whether they were stored or only streamed to a client. This module also
+//! waits for links that are about to be recorded.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,10 +19,11 @@ use tokio::time::timeout;
 use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
-/// How long to wait for a link that another node may be about to record. This allows for a leader election.
+/// How long to wait in case another node is about to record that the repository has the blob. This allows for a leader
+/// election.
 const LINK_WAIT: Duration = Duration::from_secs(2);
 
-/// A guard that counts a link as pending, so that shutdown waits for it.
+/// A guard that exists until a pulled blob is recorded for its repository. Shutdown waits for all such guards.
 struct PendingLink(Arc<BlobProver>);
 
 impl PendingLink {
@@ -40,10 +42,11 @@ impl Drop for PendingLink {
 }
 
 impl BlobProver {
-    /// Returns the blob's length if the repository may serve it.
+    /// Returns the blob's length if the repository has a link to it, which is the record that lets it serve the blob.
     ///
-    /// Below level 6 a redirect may have proven a link of a pull-through repository, so such a link counts only if an image
-    /// of the repository names the blob. The step to level 6 deletes the others (`state/apply/unproven_links.rs`).
+    /// While the cluster's state format is below level 6, a cache repository's link may be wrong: nodes at those levels
+    /// take a mere redirect as proof that the upstream has the blob. Such a link counts only if an image of the
+    /// repository references the blob. The upgrade to level 6 deletes the other ones (`state/apply/unproven_links.rs`).
     pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
         let view = self.context.view.load();
         let tables = view.tables();
@@ -59,8 +62,8 @@ impl BlobProver {
         Ok(named.contains(digest).then_some(link.size))
     }
 
-    /// Returns a callback that records the link once the blob has passed through completely. The matching bytes are the
-    /// proof.
+    /// Returns a callback to run once the whole blob has been streamed to a client and has matched its digest. That
+    /// shows that the upstream has the blob, so the callback records it for the repository.
     pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
@@ -76,9 +79,11 @@ impl BlobProver {
         })
     }
 
-    /// Spawns a task that records the link of a proven blob. It does so as soon as the bytes match the digest, because
-    /// the client may then already send its next request to another node. `proven` must have been read before the
-    /// upstream was asked.
+    /// Spawns a task that records the link that lets the repository serve the blob. The task acts as soon as the bytes
+    /// match the digest, because the client may then send its next request to another node.
+    ///
+    /// `proven` must have been read before the upstream was asked, so that a change of the cache rule in between is
+    /// detected.
     pub(super) fn spawn_link(
         self: &Arc<Self>,
         target: &Target,
@@ -88,8 +93,8 @@ impl BlobProver {
         sealing: Option<FillCompletion>,
         delivery: Option<Arc<Delivery>>,
     ) {
-        // Read the incarnation now, so that the link is refused if the repository is deleted and recreated in the
-        // meantime.
+        // Read the repository's incarnation number now. It changes if the repository is deleted and created again, and
+        // the state machine then refuses this link.
         let incarnation = self.context.view.load().tables().repository(&target.repository);
         let Ok(incarnation) = incarnation else { return };
         let link = LinkBlob {
@@ -109,12 +114,13 @@ impl BlobProver {
             {
                 return;
             }
-            // The proof is void if the rule or its credential has changed, because the new one might not have access to
-            // the blob.
+            // Give up if the cache rule or its credential has changed since the upstream was asked. The new one might
+            // not have access to the blob.
             if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
-            // The bytes have matched, so the blob is proven even if the upstream is untrusted.
+            // The upstream sent bytes that match the digest. So it has the blob, and even an untrusted upstream needs
+            // no further check.
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
             prover.record_link(link).await;
@@ -122,7 +128,8 @@ impl BlobProver {
         });
     }
 
-    /// Waits for a pending link's digest check to finish. Returns `false` if no link is pending.
+    /// If a running download is about to grant the repository access to the blob, waits until its digest check has
+    /// finished. Returns `false` if there is no such download.
     pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
@@ -130,12 +137,14 @@ impl BlobProver {
         true
     }
 
-    /// Returns whether a link exists although the proof failed, because another node may have just pulled the blob.
-    /// This is checked before every "not found" (invariant 13). If the upstream was merely unavailable, it also waits
-    /// briefly for a link.
+    /// Returns whether the repository has the blob although its upstream did not confirm it. Another node may have just
+    /// pulled the blob, so this node catches up with the leader before any "not found" (invariant 13 in
+    /// `docs/invariants.md`). If the upstream was merely unavailable, it also waits briefly for another node to record
+    /// the blob.
     ///
     /// # Errors
-    /// Fails if the upstream said "not found" but the read barrier failed, so that a link cannot be ruled out.
+    /// Fails if the upstream said "not found" but this node cannot catch up, because the repository might then still
+    /// have the blob.
     pub(super) async fn is_linked_after_all(
         &self,
         target: &Target,
@@ -177,9 +186,11 @@ impl BlobProver {
         }
     }
 
-    /// Queues a link until there is a quorum. Returns `false` if the queue is full.
+    /// Keeps a link (the record that a repository has a blob) in memory until a quorum can commit it. Returns `false`
+    /// if the queue is full.
     pub(in crate::pull) fn keep_link(self: &Arc<Self>, link: LinkBlob) -> bool {
-        // The prover owns the queue, so a strong reference would leak both if the node stopped with queued links.
+        // Use a weak reference. `self` owns the queue that will hold this callback, so a strong one would form a cycle
+        // and leak both.
         let prover = Arc::downgrade(self);
         let on_refused = move |link: &LinkBlob, refusal: &Refusal| {
             if let Some(prover) = prover.upgrade() {
@@ -189,10 +200,11 @@ impl BlobProver {
         self.provisional.keep_provisional_link(link, Arc::new(on_refused))
     }
 
-    /// Handles a link that the state machine refused. This only costs one HEAD request, because the next pull proves
-    /// the blob again.
+    /// Handles the state machine's refusal to record a blob for a repository. Little is lost: the next pull asks the
+    /// upstream about the blob again, which takes one HEAD request.
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
-        // The repository was recreated, so the proof for the old one no longer counts.
+        // The repository was deleted and created again. Forget the upstream's confirmation, which was for the old
+        // repository.
         if *refusal == Refusal::Moved {
             self.current_proof.remove(&(repository.clone(), *digest));
         }

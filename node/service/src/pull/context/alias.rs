@@ -1,4 +1,5 @@
-//! Decides whether a repository's alias may answer for it. Pulls and lists follow the same rules.
+//! Decides whether content may be served from a repository's alias, such as `hub/library/nginx` for `hub/nginx`. Pulls
+//! and listings follow the same rules.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
@@ -8,22 +9,24 @@ use flotilla_state::Tables;
 use super::PullContext;
 
 impl PullContext {
-    /// Returns the alias if it may stand in for the upstream. A caller who may not import gets no alias, because that
-    /// caller would get nothing from a healthy upstream either.
+    /// Returns the repository's alias (its second name), if the alias may supply content while the upstream is
+    /// unavailable. Returns `None` for a caller who may not import, because that caller would get nothing from a
+    /// healthy upstream either.
     pub(in crate::pull) fn alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_offline = || target.filtered_by.as_ref().is_some_and(|rule| self.view.load().is_offline(rule));
         target.alias.as_ref().filter(|_| target.origin.is_some() || is_offline())
     }
 
-    /// Returns the alias for a listing, unless one of the two repositories is blocked.
+    /// Like [`PullContext::alias`], but returns `None` if an operator has blocked the repository or its alias. Used for
+    /// listings.
     pub(in crate::pull) fn usable_alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_open = |repository: &Name| self.blocks.check(&self.view.load(), repository, None, None).is_ok();
         self.alias(target).filter(|alias| is_open(alias) && is_open(&target.repository))
     }
 }
 
-/// Returns whether the alias has an image that `own` may serve: it came from the upstream, and neither repository has
-/// archived it. Images that were pushed to the alias are not shared.
+/// Returns whether repository `own` may serve an image that is stored in its alias. The image must have come from the
+/// upstream, rather than from a push. It must also not be archived in either repository.
 pub(in crate::pull) fn shares(
     tables: &Tables<'_>,
     own: &Name,

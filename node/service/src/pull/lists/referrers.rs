@@ -128,7 +128,8 @@ impl ListFetcher {
         stored.map(List::from).into_iter().chain(self.lists.get(&key, rule_version)).max_by_key(|list| list.listed_at)
     }
 
-    /// Returns the best index that can be given without the upstream, or `None` if nothing is known about the subject.
+    /// Returns the best index of referrers that is available without the upstream. Returns `None` if nothing is known
+    /// about the subject's referrers.
     fn fallback_referrers(&self, target: &Target, subject: &Digest) -> Result<Option<Bytes>, StoreError> {
         let (view, repository) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
@@ -149,8 +150,9 @@ impl ListFetcher {
         Ok(stored_suffice.then_some(Bytes::from_static(EMPTY)))
     }
 
-    /// Stores the list that is in memory, if the replicated state lacks it. An admission check lists the referrers of an
-    /// image before the first pull, when the list cannot be stored yet.
+    /// Writes the list that is cached in memory to the replicated state, if the state lacks it. A list can be stored
+    /// only once the repository has the subject image. But clients such as admission controllers ask for an image's
+    /// referrers before they pull it.
     pub(in crate::pull) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
         if let Some(list) = self.lists.get(&key, self.context.rule_version(target))
@@ -160,7 +162,8 @@ impl ListFetcher {
         }
     }
 
-    /// Stores a list that was just fetched, and waits briefly so that the client's next request may go to any node.
+    /// Writes a list that was just fetched to the replicated state. Waits briefly for the write, so that the client
+    /// sees the same list if its next request goes to another node.
     pub(super) async fn record_fetched_referrers(self: &Arc<Self>, target: &Target, subject: &Digest, list: &List) {
         let mut recording = self.spawn_recording(target, subject, list.clone());
         let _ = timeout(STATE_WAIT, recording.changed()).await;
@@ -193,7 +196,8 @@ impl ListFetcher {
             return Ok(view.tables().image(&target.repository, subject)?.is_some());
         };
         let differs = (stored.digest, stored.rule_version) != (list.digest, list.rule_version);
-        // An unchanged list is written once per validation period, to keep it fresh on the other nodes.
+        // Write even an unchanged list once per validation period. Otherwise the other nodes would consider their copy
+        // expired.
         let is_due = list.listed_at.since(stored.listed_at) >= self.validation_period(origin).max(SHORT_TTL);
         Ok(stored.listed_at <= list.listed_at && (differs || is_due))
     }
@@ -237,8 +241,9 @@ impl From<ReferrerList> for List {
     }
 }
 
-/// Fetches all referrers of `subject`. If the upstream lacks the referrers API, reads the fallback tag that clients use
-/// there. Our own clients never request that tag, because this registry supports the API.
+/// Fetches all referrers of `subject` from the upstream. If the upstream lacks the referrers API, reads the fallback
+/// tag (`sha256-<hex>`) instead. Clients of this registry would not try that tag themselves, because this registry does
+/// support the API.
 pub(super) async fn fetch(
     upstream: &Upstream,
     name: &Name,

@@ -23,9 +23,11 @@ use crate::{
     pull::{Freshness, context::shares, failure::Failure},
 };
 
-/// How long a tag list is fresh, unless the rule's validation period is shorter.
+/// How long an upstream's tag list is served from memory. If the cache rule revalidates tags more often than this, its
+/// interval is used instead.
 const LIST_TTL: Duration = Duration::from_secs(10);
-/// Extra freshness for requests of later pages, so that a paginating client can finish with the list it started with.
+/// How much longer a cached list is served for requests after the first page. This lets a paginating client finish with
+/// the list that it started with.
 const PAGING_GRACE: Duration = Duration::from_secs(50);
 
 /// One page of a tag list, in lexical order.

@@ -12,7 +12,8 @@ use crate::{
     pull::{CACHE_CAPACITY, Freshness, ServedManifest},
 };
 
-/// Maximum number of events queued for the prefetcher. If the queue is full, its periodic sweep finds the import later.
+/// Maximum number of events queued for the prefetcher. Further events are dropped. The prefetcher's periodic scan of
+/// all images later finds any import that it missed.
 const MAX_EVENTS: usize = 1_024;
 /// Minimum time between two reports of pulls of the same image.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);

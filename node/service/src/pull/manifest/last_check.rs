@@ -1,5 +1,6 @@
-//! Shares recent tag revalidations between nodes. A revalidation reaches the log up to a minute later. Until then, the
-//! next holder of the tag's lease asks the previous holder before it asks the upstream (invariant 1).
+//! Shares recent tag revalidations between nodes. A revalidation is written to the Raft log up to a minute later, so
+//! other nodes may not know about it yet. A node that is about to check a tag therefore first asks the node that
+//! checked it last. This avoids a second upstream request (invariant 1 in `docs/invariants.md`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,8 +13,9 @@ use flotilla_runtime::ByteStream;
 use super::{ManifestResolver, validate::CheckResult};
 use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
-/// Peer request for the version of a tag that the upstream last confirmed, and when. The handler never waits, because
-/// the requester holds the tag's lease.
+/// Asks another node which version of a tag the upstream last confirmed, and when. The handler answers at once, without
+/// waiting for a running check: the requester holds the tag's lease (the exclusive right to check it), so that check
+/// could be waiting for the requester.
 pub(super) struct LastCheck;
 
 impl Protocol for LastCheck {
@@ -38,8 +40,8 @@ impl Serve<LastCheck> for ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// Returns the cached image if `node` revalidated the tag recently enough for a request that arrived at
-    /// `requested_at`. Cancel safe.
+    /// Asks `node` when it last revalidated the tag. If the tag was still fresh at `requested_at` according to that
+    /// check, returns the cached image. Cancel safe.
     pub(super) async fn checked_by(
         &self,
         node: NodeId,

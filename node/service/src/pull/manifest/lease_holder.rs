@@ -1,8 +1,8 @@
-//! Claims the lease on a tag or manifest, or gets the result from the node that holds it. That result is used once this
-//! node has applied the changes that the holder recorded.
+//! Ensures that only one node asks the upstream for a tag or manifest. A node first claims the *lease*, which is the
+//! exclusive right to make that request. If another node holds the lease, this node asks it for the result, and uses
+//! the result once it has applied the holder's changes to the state.
 //!
-//! The whole cluster therefore sends only one request to the upstream, and the lease holder keeps a tag's updates in
-//! order (invariant 14).
+//! The lease also keeps the updates of a tag in order (invariant 14 in `docs/invariants.md`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,18 +21,23 @@ use tokio::time::{sleep, timeout};
 use super::{ManifestResolver, last_check::LastCheck, validate::CheckResult};
 use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
-/// Maximum attempts to claim the lease or get its holder's answer. Together they take longer than the lease of a dead
-/// holder lasts. After that the node proceeds without the lease, which is safe because a tag update is conditional on
-/// the version that was read.
+/// Maximum attempts to claim the lease (the exclusive right to ask the upstream) or to get its holder's answer. The
+/// attempts last long enough for a dead holder's lease to expire.
+///
+/// After that, the node proceeds without the lease. That is safe, because an import moves a tag only if the tag has not
+/// changed since it was read.
 const MAX_LEASE_ATTEMPTS: usize = 12;
-/// The pause between attempts, when the holder has only just finished or not yet started.
+/// The pause between attempts to claim the lease. An attempt fails if the node that holds it has no result yet, or has
+/// just finished.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// How long to wait until this node has applied the holder's changes. After that, the holder's answer is discarded.
+/// How long to wait until this node has applied the import that another node made for it. After that, the other node's
+/// answer is discarded.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// Peer request for the result of fetching a tag or manifest, sent to the node that holds its lease.
+/// Asks another node for the result of its upstream request for a tag or manifest. It is sent to the node that holds
+/// the lease, which is the exclusive right to make that request.
 pub(crate) struct QueryLeaseHolder;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,7 +68,8 @@ pub(crate) enum HolderResponse {
 pub(crate) struct HolderResult {
     digest: Digest,
     media_type: MediaType,
-    /// Whether the manifest is in the replicated state as of `applied`. If not, its bytes are in the response body.
+    /// Whether the manifest is in the replicated state at log index `applied`. If not, its bytes are in the response
+    /// body.
     kept: bool,
     applied: LogIndex,
     freshness: WireFreshness,
@@ -108,13 +114,14 @@ pub(crate) enum WireFailure {
 impl Protocol for QueryLeaseHolder {
     const KIND: Kind = Kind(0x0310);
     const CLASS: Connection = Connection::Control;
-    /// Only a backstop: the holder's upstream timeouts expire earlier.
+    /// This is rarely reached, because the other node's request to the upstream times out earlier.
     const DEADLINE: Duration = Duration::from_secs(60);
     type Request = HolderRequest;
     type Response = HolderResponse;
 }
 
-/// The outcome of trying to claim a lease: either this node does the work, or another node has supplied the result.
+/// The outcome of trying to claim a lease, which is the exclusive right to ask the upstream. Either this node makes the
+/// request, or another node has supplied the result.
 pub(super) enum LeaseOutcome<T> {
     /// This node does the work, and holds the lease until the guard is dropped. `None` means that it proceeds without a
     /// lease, because no node granted one or answered.
@@ -127,8 +134,9 @@ impl ManifestResolver {
         router.mount::<QueryLeaseHolder>(self).mount::<LastCheck>(self)
     }
 
-    /// Claims the lease on a tag, or returns the current holder's result. Unless `forced`, a recent check by the
-    /// previous holder is accepted too.
+    /// Claims the lease on a tag, which is the exclusive right to ask the upstream about it. If another node holds the
+    /// lease, returns that node's result instead. Unless `forced`, also returns the previous holder's result if that is
+    /// still fresh.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -149,7 +157,8 @@ impl ManifestResolver {
         lease_outcome
     }
 
-    /// Claims the lease on a manifest, or returns the current holder's result.
+    /// Claims the lease on a manifest, which is the exclusive right to fetch it from the upstream. If another node
+    /// holds the lease, returns that node's result instead.
     pub(super) async fn lease_digest(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -186,7 +195,8 @@ impl ManifestResolver {
         LeaseOutcome::Local(None)
     }
 
-    /// Asks the lease holder for its result. Returns `None` if that node is unreachable or has no result.
+    /// Asks the node that is fetching this reference from the upstream for its result. Returns `None` if that node is
+    /// unreachable or has no result.
     pub(in crate::pull) async fn query_holder(
         self: &Arc<Self>,
         node: NodeId,
@@ -199,7 +209,8 @@ impl ManifestResolver {
         let mut health = self.health.clone();
         let answer = tokio::select! {
             answer = self.peers.call::<QueryLeaseHolder>(node, &request) => answer,
-            // The holder may have died. Its lease will then expire, and another node takes over.
+            // Stop waiting if the other node seems to have died. Its lease on the request will expire, and another node
+            // can then take over.
             Some(_) = health.wait_until(|health| health.is_suspect(node)) => return None,
         };
         let answer = match answer {
@@ -268,8 +279,8 @@ impl ManifestResolver {
     async fn local_result(self: &Arc<Self>, request: &HolderRequest) -> Result<CheckResult, Option<Failure>> {
         let HolderRequest { repository, reference, class } = request;
         let key = request.key();
-        // While a lease is being released, two nodes can each be told that the other holds it. To avoid a deadlock,
-        // answer "idle" if this node is itself waiting for another node.
+        // Answer "idle" if this node is itself waiting for another node's result. While the lease on a request is being
+        // released, two nodes can each be told that the other holds it, and they would otherwise deadlock.
         if self.peer_queries.follow(&key).is_some() {
             return Err(None);
         }

@@ -38,8 +38,8 @@ impl Usage {
         self.validated.put((repository.clone(), tag.clone()), (version, at));
     }
 
-    /// Proposes the records collected since the last flush. On failure they are dropped, because they would be outdated
-    /// later.
+    /// Proposes the records collected since the last flush. If that fails, they are dropped rather than retried,
+    /// because they would be outdated by then.
     pub(super) async fn flush(&self, proposer: &Proposer) {
         for uses in take_batches(self) {
             if let Err(error) = proposer.propose_as_node(Op::RecordUse(uses)).await {

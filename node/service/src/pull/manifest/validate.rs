@@ -23,8 +23,8 @@ use crate::pull::{
     import::{ImportBasis, ImportOutcome, Importer},
 };
 
-/// The initial backoff after a failed check. It doubles with each further failure, up to `MAX_BACKOFF`. A tag with a
-/// shorter TTL starts with its TTL instead, but with at least `MIN_BACKOFF`.
+/// The backoff after the first failed check of a tag. It doubles with each further failure, up to `MAX_BACKOFF`. If the
+/// tag's TTL is shorter, the first backoff is the TTL, but at least `MIN_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
@@ -32,8 +32,9 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
 const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long a finished check is still given to nodes that were told that this node holds the lease. A lease lingers no
-/// longer than this, and their request would have joined the check had it come slightly earlier.
+/// How long after a tag's check other nodes can still get its result from this node. A node may be told that this node
+/// is checking the tag, and ask just after the check has finished. That information is never outdated by more than this
+/// time.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
@@ -109,8 +110,8 @@ fn is_pushed(view: &View, repository: &Name, digest: &Digest) -> bool {
 }
 
 impl ManifestResolver {
-    /// Returns whether the tag needs no revalidation: it was confirmed within its TTL, according to the replicated
-    /// state or this node, or its image was pushed.
+    /// Returns whether the tag needs no revalidation. That is so if the upstream confirmed it within its TTL, as
+    /// recorded in the replicated state or in this node's memory. It is also so if the tag's image was pushed here.
     pub(in crate::pull) fn is_fresh(
         &self,
         view: &View,
@@ -141,7 +142,8 @@ impl ManifestResolver {
             && target.origin.as_ref().is_some_and(|origin| self.hides_missing(origin))
     }
 
-    /// Performs the check of a tag. Only the request that leads the shared work calls this.
+    /// Checks a tag against the upstream. Of the concurrent requests for the tag, only the first calls this; the others
+    /// wait for its result.
     pub(super) async fn check_now(
         &self,
         target: &Target,
@@ -149,8 +151,9 @@ impl ManifestResolver {
         forced: bool,
         shared_priority: &SharedPriority,
     ) -> Result<CheckResult, Failure> {
-        // Continue even without a quorum. A cached image is then served regardless of the upstream's answer, and an
-        // uncached one passes through.
+        // Continue even without a quorum, although nothing can be recorded then. A cached tag keeps serving its cached
+        // image, even if the upstream has a newer one. For an uncached tag, the upstream's image is served without
+        // being recorded.
         let barrier = self.context.barrier().await;
         let mut may_retry = true;
         loop {
@@ -161,7 +164,8 @@ impl ManifestResolver {
             let checked = match &read.tag {
                 Some(stored) => {
                     let view = self.context.view.load();
-                    // Another request may have checked the tag while this one was acquiring the lease.
+                    // Another request may have checked the tag while this one was waiting for the right to ask the
+                    // upstream.
                     let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, stored);
                     if is_pushed(&view, &target.repository, &stored.digest) || !forced && is_fresh() {
                         return self.cached_result(target, stored.digest, Freshness::Hit, Validation::Unchanged);
@@ -190,8 +194,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Serves the cached image after a failed check, and starts the backoff (invariant 4). Returns the failure if the
-    /// tag is not cached.
+    /// Serves the cached image after a failed check (invariant 4 in `docs/invariants.md`), and delays the next check.
+    /// Returns the failure if the tag is not cached.
     fn fall_back_to_cached(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<CheckResult, Failure> {
         let view = self.context.view.load();
         let Some(stored) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
@@ -206,8 +210,8 @@ impl ManifestResolver {
                 self.checks.gone.put(key, stored.version, DELETED_TAG_BACKOFF.max(MAX_BACKOFF));
                 Validation::MissingUpstream
             }
-            // Do not back off after a loop error. Otherwise a client could keep a tag from being revalidated by
-            // claiming to come through many caches.
+            // Do not back off if the request reported a loop of caches. Any client can forge that report in a header,
+            // and could otherwise keep the tag from ever being revalidated.
             loop_error if loop_error.is_loop() && !Trail::current().hops().is_empty() => {
                 Validation::UpstreamFailed(loop_error.explain())
             }
@@ -233,8 +237,8 @@ impl ManifestResolver {
         outcome.or_else(|failure| self.fall_back_to_cached(target, tag, failure))
     }
 
-    /// Returns whether the upstream confirmed the tag recently enough for the result to be given to a node that was
-    /// waiting for this one.
+    /// Returns whether the upstream confirmed the tag within the last [`RESULT_REUSE_WINDOW`]. The result can then
+    /// still be given to a node that wanted to join that check.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
         let confirmed = self.last_confirmation(view, repository, tag);
         confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < RESULT_REUSE_WINDOW)
@@ -302,13 +306,13 @@ impl ManifestResolver {
         read: &ImportBasis,
         stored: &TagRecord,
     ) -> Result<CheckResult, Failure> {
-        // Use revalidation priority for every caller: other clients share this cached tag.
+        // Use the same priority whoever the caller is, because all clients benefit from revalidating a cached tag.
         let upstream = read.resolved.upstream.with_priority(Priority::Revalidation);
         let name = &read.resolved.name;
         let upstream_digest = match upstream.head(name, &Reference::Tag(tag.clone())).await {
             Ok(head) => head.digest,
-            // Fall back to GET if only HEAD seems to fail. HEAD is just an optimization, because GET counts against
-            // rate limits.
+            // Fall back to GET if the error may only affect HEAD requests. HEAD is tried first only because registries
+            // count GET requests against their rate limits.
             Err(error) if error.may_be_specific_to_head() => None,
             Err(error) => return Err(error.into()),
         };
@@ -348,7 +352,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Marks a tag as fresh: immediately on this node, and on the other nodes after the next usage flush.
+    /// Marks a tag as fresh. This takes effect immediately on this node. Other nodes learn of it when the batch of
+    /// revalidations is next written to the replicated state.
     fn confirm(&self, target: &Target, tag: &Tag, read: &ImportBasis, stored: &TagRecord) {
         let (view, now) = (self.context.view.load(), self.context.host.clock.now());
         let ttl = self.context.ttl(&view, &read.origin, &target.repository, tag);

@@ -12,7 +12,7 @@ use flotilla_storage::BlobSelection;
 use super::{CacheRuleContentUpdate, Rules};
 use crate::{Permit, ServiceError};
 
-/// Number of links read from the state at a time.
+/// Number of links (records that a repository has a blob) read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
 
 impl Rules {
@@ -36,8 +36,8 @@ pub fn budget_of(view: &View, rule: &Prefix) -> Option<ByteLen> {
     view.documents.get::<CacheRuleContent>(rule.as_str())?.max_bytes
 }
 
-/// Returns an enumerator of the evictable blobs that are linked to the rule's repositories. Other repositories may link
-/// to the same blobs.
+/// Returns a function that enumerates the evictable blobs of the rule's repositories. Other repositories may use the
+/// same blobs.
 pub fn blobs_of(view: Published<View>, rule: Prefix) -> BlobSelection {
     Arc::new(move |visit| {
         if let Err(error) = visit_links(&view.load(), &rule, visit) {
@@ -47,7 +47,7 @@ pub fn blobs_of(view: Published<View>, rule: Prefix) -> BlobSelection {
 }
 
 fn visit_links(view: &View, rule: &Prefix, visit: &mut dyn FnMut(&[Digest])) -> Result<(), StoreError> {
-    // Links are sorted by repository name, so start at the rule's prefix.
+    // The blob records (links) are sorted by repository name, so start at the rule's prefix.
     let (start, mut after) = match rule {
         Prefix::Root => ("", None),
         Prefix::Below(name) => (name.as_str(), Some((name.clone(), Digest::Sha256([0; 32])))),

@@ -5,7 +5,7 @@ use flotilla_base::causes;
 use flotilla_transfer::{OriginError, ResolvedOrigin};
 use flotilla_upstream::{BlockReason, HttpError, UpstreamError};
 
-/// Probes the upstream with the rule's credential and a new token.
+/// Tests the connection to the upstream. It signs in with the rule's credential instead of reusing a cached token.
 pub(super) async fn probe_upstream(resolved: Result<ResolvedOrigin, OriginError>) -> Result<(), String> {
     let resolved = resolved.map_err(|error| match error {
         OriginError::Credential { source, .. } => format!("secret: {source}"),

@@ -9,7 +9,8 @@ use super::{Secrets, too_large};
 use crate::ServiceError;
 
 impl Secrets {
-    /// Adds a version unless `token` already has one with the same value. Returns whether a version was added.
+    /// Adds a version whose id is the client's request token. Does nothing if that version already exists with the same
+    /// value. Returns whether a version was added.
     pub(super) fn put(
         &self,
         secret: &mut Secret,

@@ -14,9 +14,10 @@ const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
 /// The pause after an attempt was delayed by rate limits or a busy node. The requester's limits recover in less time
 /// than this.
 const DELAYED_RETRY_PAUSE: Duration = Duration::from_secs(15);
-/// The job age after which delayed images are given up.
+/// Once a job is this old, an image that is still delayed by rate limits or a busy node counts as failed.
 const MAX_DELAYED_AGE: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Maximum length of a failure reason, if the document has room for it.
+/// Maximum length of a failure reason. Reasons are cut shorter if the job's stored record would otherwise exceed its
+/// size limit.
 const MAX_REASON_BYTES: usize = 300;
 /// Upper bound on how much one image's record can grow, excluding its failure reason.
 const RECORD_OVERHEAD_BYTES: usize = 32;
@@ -25,7 +26,8 @@ const RECORD_OVERHEAD_BYTES: usize = 32;
 enum Attempt {
     /// The image is on all target nodes, and takes this many bytes there.
     Complete(u64),
-    /// More of the image is stored than before: this many bytes.
+    /// The image is still incomplete, but the attempt stored more of it. The value is the total number of bytes stored
+    /// now.
     Progressed(u64),
     /// Rate limits or a busy node delayed the attempt. This does not count as a failure.
     Delayed,
@@ -106,8 +108,8 @@ pub(super) fn advance(
     warming
 }
 
-/// Returns the maximum length of a failure reason, such that the job still fits into a document if all waiting images
-/// fail.
+/// Returns the maximum length of a failure reason. It is chosen so that the job's stored record stays within its size
+/// limit even if all waiting images fail.
 fn reason_bytes(warming: &Warming) -> usize {
     let taken = codec::encode(0, warming).map_or(MAX_BYTES, |bytes| bytes.len());
     let share = MAX_BYTES.saturating_sub(taken) / warming.waiting.len().max(1);

@@ -1,5 +1,5 @@
-//! Creates, updates and deletes documents. A change is refused unless the document still has the revision that the
-//! proposer read.
+//! Creates, updates and deletes documents: small records that are replaced as a whole, such as users and policies. A
+//! change is refused unless the document still has the revision that the proposing node read.
 
 use std::time::Duration;
 
@@ -77,7 +77,8 @@ impl Applier<'_, '_> {
         self.emit(EventKind::Block { what: block.what.clone(), reason: block.reason.clone(), lifted })
     }
 
-    /// Deletes a document without checking its revision, when the thing that it belongs to is deleted.
+    /// Deletes a document without checking its revision. Used when the thing that it belongs to, such as a cache rule,
+    /// is deleted.
     pub(in crate::apply) fn forget_document(&mut self, id: &DocumentId) -> Result<(), StoreError> {
         self.remove(DOCUMENTS, document_key(id))
     }
@@ -104,7 +105,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Checks that every attached managed policy exists. A missing policy could no longer deny anything.
+    /// Checks that every attached managed policy exists. Otherwise the `Deny` statements of a missing policy would
+    /// silently not apply.
     fn check_attached(&self, policies: &IdentityPolicies) -> Result<(), OpError> {
         for name in policies.attached.iter().filter_map(|arn| ManagedPolicy::name_in(arn)) {
             let id = DocumentId::of::<ManagedPolicy>(name);

@@ -18,7 +18,8 @@ const MAX_ROBOTS: usize = 1000;
 /// Maximum keys per robot or user, as in AWS: the one in use and its replacement.
 const MAX_ROBOT_KEYS: usize = 2;
 
-/// Maximum keys of the root principal. Higher, because the operator's own machines use them too.
+/// Maximum keys of the root principal. The limit is higher than a user's, because the operator's own machines also use
+/// root keys.
 const MAX_ROOT_KEYS: usize = 10;
 
 /// Access keys read per page when searching for the keys of one principal.

@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Creates a cache rule. A caller's rule replaces a default rule with the same prefix. Another default rule does
-    /// not, because `flotilla dev` may try to create its defaults at every start.
+    /// Creates a cache rule. If the prefix already has a default rule, a user's rule replaces it. A default rule never
+    /// replaces an existing rule, because `flotilla dev` may try to create its defaults again at every start.
     pub(in crate::apply) fn create_rule(
         &mut self,
         rule: CacheRule,
@@ -106,7 +106,8 @@ impl Applier<'_, '_> {
     }
 }
 
-/// Returns the row key for a prefix. It is unambiguous, because `ROOT` is not a valid repository name.
+/// Returns the row key for a prefix. The special prefix `ROOT` cannot collide with another, because it is not a valid
+/// repository name.
 fn key(prefix: &Prefix) -> Vec<u8> {
     prefix.as_str().as_bytes().to_vec()
 }

@@ -14,7 +14,7 @@ use crate::{
     format::SECRETS,
 };
 
-/// Maximum number of secrets. Every tick scans all of them.
+/// Maximum number of secrets. The cleanup that runs every minute scans all of them.
 const MAX_SECRETS: usize = 1000;
 
 impl Applier<'_, '_> {
@@ -25,7 +25,8 @@ impl Applier<'_, '_> {
                 Err(Refusal::Moved.into())
             }
             Some(existing) => {
-                // Keep the pinned host: only a cache rule sets it, and only once.
+                // An update must not change the one host to which the secret may be sent. The first cache rule that
+                // uses the secret sets that host for good.
                 let pinned_host = existing.pinned_host.clone();
                 let (created_at, changed_at) = (existing.created_at, self.meta.time);
                 if existing.current() != secret.current() || existing.is_deleted() != secret.is_deleted() {
@@ -54,8 +55,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Secret(Box::new(secret)))
     }
 
-    /// Pins a secret to the upstream `host` of a rule that uses it. Refused if the secret is missing, deleted, or
-    /// pinned to another host.
+    /// Pins a secret to `host`, the upstream of a rule that uses it, so that it can never be sent to another upstream.
+    /// Refused if the secret is missing, deleted, or already pinned to another host.
     pub(in crate::apply) fn pin_secret(&mut self, id: &str, host: &str) -> Result<(), OpError> {
         let Some(secret) = self.tables().secret_by_id(id)? else { return Err(Refusal::NoSecret(id.to_owned()).into()) };
         if secret.is_deleted() {
@@ -71,8 +72,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Gives every rule that uses `secret` a new version, which invalidates the results and proofs obtained with the
-    /// old credential.
+    /// Gives every rule that uses `secret` a new version, so that upstream answers obtained with the old credential are
+    /// no longer used.
     fn bump_rules_using(&mut self, secret: &Secret) -> Result<(), OpError> {
         for rule in self.tables().rules()?.iter() {
             let is_this_secret = |id: &String| SecretId::candidates(id).iter().any(|reading| reading.matches(secret));

@@ -39,7 +39,8 @@ impl Applier<'_, '_> {
         self.put_node(&node)
     }
 
-    /// Raises the cluster version to `to`. Refused if any node that is neither removed nor lost does not support it.
+    /// Raises the cluster version to `to`. Refused unless every node supports that version. Removed and lost nodes are
+    /// ignored.
     pub(in crate::apply) fn raise_cluster_version(&mut self, to: u16) -> Result<Outcome, OpError> {
         let nodes = self.tables().nodes()?;
         if nodes.iter().any(|node| !node.state.is_gone() && node.speaks < to) {
@@ -59,7 +60,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
             return Err(Refusal::NodeGone(node.id).into());
         }
-        // The ring does not change for the founding node, which forms the initial ring, or below cluster version 3.
+        // Update the hash ring too, with two exceptions: the founding node forms the initial ring anyway, and cluster
+        // versions below 3 store no rings.
         let is_founding = stored.is_none() && self.tables().nodes()?.is_empty();
         if self.has_rings() && !is_founding {
             let member = self.tables().member(node.id)?;

@@ -13,11 +13,11 @@ use crate::{
     format::{AUTHORITIES, JOIN_REQUESTS, JOIN_TOKENS, MEMBERS, NODES, PROCESSES, node_key, number_key},
 };
 
-/// Maximum number of nodes that are neither removed nor lost; well above the tested size.
+/// Maximum number of nodes, not counting removed and lost ones. It is well above the largest tested cluster.
 const MAX_NODES: usize = 128;
 
-/// Maximum number of removed or lost nodes that are remembered. A forgotten node has no recorded key, so it still
-/// cannot return without a token.
+/// Maximum number of removed or lost nodes that are remembered. Forgetting one is safe: to return without a join token,
+/// a node needs its public key on record, and that key is forgotten too.
 const MAX_GONE_NODES: usize = 1_024;
 
 const MAX_AUTHORITIES: usize = 16;
@@ -40,7 +40,8 @@ impl Applier<'_, '_> {
         }
         let (retired, stored): (Vec<_>, Vec<_>) = stored.into_iter().partition(|stored| stored.retired);
         check_limit("authorities", stored.len(), MAX_AUTHORITIES)?;
-        // Retired authorities are only history. Delete the expired ones, and the oldest ones if space is needed.
+        // Retired authorities are kept only as a record of the past. Delete the expired ones, and the oldest ones if
+        // space is needed.
         let room = MAX_AUTHORITIES - stored.len() - 1;
         let surplus = retired.len().saturating_sub(room);
         for (at, retired) in retired.into_iter().enumerate() {
@@ -145,8 +146,8 @@ impl Applier<'_, '_> {
         self.admit(record, member)
     }
 
-    /// Replaces node `old` with a new id that has the same key pair. A lost node may return this way, but a removed one
-    /// may not. The node keeps its weight and its disaster recovery flag.
+    /// Lets node `old` return under a new id, with the same key pair. A lost node may return this way, but a removed
+    /// one may not. The node keeps its weight and its disaster recovery flag.
     pub(in crate::apply) fn rejoin(
         &mut self,
         old: NodeId,
@@ -207,7 +208,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Records a node as joining. It gets no share of the ring until it is active.
+    /// Records a node as joining. It gets no share of the hash ring, and so owns no blobs, until it is active.
     fn admit(&mut self, record: NodeRecord, member: Member) -> Result<Outcome, OpError> {
         let record = NodeRecord { state: NodeState::Joining, joined_at: self.meta.time, ..record };
         let member = Member { placed: 0, maintenance_until: None, ..member };

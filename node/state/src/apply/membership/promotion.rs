@@ -1,5 +1,5 @@
-//! Applies a promotion, the first command of a new epoch, in which one node continues without the others
-//! (`docs/protocols.md#losing-the-majority`).
+//! Applies a promotion: the disaster recovery step in which one node continues without the others. It is the first
+//! command of a new cluster epoch (`docs/protocols.md#losing-the-majority`).
 
 use std::collections::BTreeSet;
 
@@ -13,9 +13,12 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Makes the promoted node the only active node and voter. All others become lost, and may rejoin under new ids
-    /// with their recorded keys. An epoch has only one promotion (invariant 15). The promoted node's own state and
-    /// weight are not checked, because no other node could continue instead.
+    /// Makes the promoted node the only active node and the only voter. All other nodes are marked as lost; they may
+    /// rejoin later under new ids, with their old keys.
+    ///
+    /// Refused unless the promotion starts the next cluster epoch, so each epoch has only one (invariant 15 in
+    /// `docs/invariants.md`). The promoted node's own state and weight are not checked, because no other node could
+    /// take its place.
     pub(in crate::apply) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, OpError> {
         let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
         if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {

@@ -1,8 +1,9 @@
-//! Maintains the rings in use, one row per ring epoch: the last settled ring and all later ones. An epoch is settled
-//! when every node with a share has all the blobs that it owns in that ring (`docs/protocols.md#the-ring`).
+//! Maintains the hash rings, which assign blobs to nodes (`docs/protocols.md#the-ring`). Each change creates a new
+//! ring, with the next number (its epoch) and its own row. A ring is *settled* once all its nodes have the blobs that
+//! it assigns to them. The last settled ring and all later ones are kept.
 //!
-//! Invariant: the newest row, if any, lists the nodes that have a share. There is no row until the founding ring first
-//! changes, so that a state of cluster version 2 keeps the same rows.
+//! Invariant: the newest row, if any, lists the nodes that have a share of the ring. No row is written until the
+//! initial ring first changes, because cluster version 2 has no such rows.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
@@ -14,7 +15,8 @@ use crate::{
     format::{MEMBERS, RINGS, node_key, number_key},
 };
 
-/// Maximum number of unsettled ring epochs. Each one adds nodes that a reader has to ask.
+/// Maximum number of ring changes whose blobs are still moving to their new owners. The limit exists because a reader
+/// may have to ask the owners in each of these rings.
 pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 
 /// The effect of a node change on the ring, computed before anything is written.
@@ -22,17 +24,20 @@ pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 pub(in crate::apply) struct RingChange(Option<NextRing>);
 
 struct NextRing {
-    /// The founding ring, if it has no row yet.
+    /// The cluster's initial ring and its epoch, if that ring has not been stored yet.
     base: Option<(u64, Vec<RingNode>)>,
-    /// The epoch that the new one replaces.
+    /// The epoch of a ring to delete, because there are too many rings and the new one takes its place.
     merged: Option<u64>,
     nodes: Vec<RingNode>,
 }
 
 impl Applier<'_, '_> {
-    /// Computes the ring that results from a node change. Refused while too many epochs are unsettled, unless the node
-    /// is removed or lost. Its keys need new owners, so the newest epoch is then replaced. The remaining owners of a
-    /// key in that epoch are among its first candidates in the new one.
+    /// Computes the ring that results from a node change.
+    ///
+    /// The change is refused while too many earlier changes are still moving blobs. A removed or lost node is the
+    /// exception, because its blobs need new owners. The new ring then replaces the newest one instead of being added.
+    /// Readers still find the blobs, because a blob's remaining owners in the replaced ring are among the first nodes
+    /// asked in the new one.
     pub(in crate::apply) fn plan_ring_change(&self, changed: &ClusterNode) -> Result<RingChange, OpError> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -85,8 +90,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Replaces all rings with one that contains only `node`, after a promotion. The other nodes of the old rings are
-    /// gone.
+    /// Replaces all rings with one that contains only `node`. Used when that node is promoted for disaster recovery,
+    /// and all others are lost.
     pub(in crate::apply) fn reset_ring(&mut self, node: &ClusterNode) -> Result<(), StoreError> {
         for (epoch, _) in self.tables().rings()? {
             self.remove(RINGS, number_key(epoch))?;
@@ -96,7 +101,8 @@ impl Applier<'_, '_> {
         self.put(RINGS, number_key(self.meta.ring_epoch), &nodes)
     }
 
-    /// Deletes the rings older than the newest settled one, because no data is placed by them any more.
+    /// Finds the newest ring whose blobs have all reached their owners, and deletes the older rings, which are no
+    /// longer needed to find a blob.
     fn settle_rings(&mut self) -> Result<(), StoreError> {
         let nodes = self.tables().cluster_nodes()?;
         let sharing = nodes.values().filter(|node| node.record.state == NodeState::Active && node.weight() > 0);

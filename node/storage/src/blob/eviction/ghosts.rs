@@ -1,16 +1,16 @@
-//! The LRU's ghost list: recently requested blobs that are not stored, because they were evicted or were passed through
-//! for lack of space.
+//! The LRU's ghost list: recently requested blobs that are not stored, because they were evicted or there was no room
+//! for them. If such a blob is requested again, it may displace blobs that were used repeatedly.
 
 use std::collections::{HashMap, VecDeque};
 
 use flotilla_oci::Digest;
 
-/// Maximum number of entries, which take less than 1 MiB. A cache of a few terabytes turns over about this many blobs a
+/// Maximum number of entries, which take less than 1 MiB. A cache of a few terabytes replaces about this many blobs a
 /// day.
 const CAPACITY: usize = 16_384;
 
-/// Records when each blob was first requested, or when it was last used before its eviction. Entries are keyed by the
-/// first eight bytes of the hash. A collision only causes a blob to be admitted one pull too early.
+/// Records when each absent blob was first requested, or when it was last used before its eviction. Entries are keyed
+/// by the first eight bytes of the hash. A collision is harmless: a blob's first request is then treated as its second.
 #[derive(Default)]
 pub(in crate::blob) struct GhostList {
     requested_s: HashMap<u64, u32>,
@@ -30,8 +30,8 @@ impl GhostList {
         self.requested_s.get(&key(digest)).copied()
     }
 
-    /// Adds a blob unless it is already listed. The first time is kept, so that repeated requests do not postpone the
-    /// blob's admission.
+    /// Adds a blob unless it is already listed. The earliest time is kept, because a request counts as a repeat only
+    /// once enough time has passed since then.
     pub(in crate::blob) fn add(&mut self, digest: &Digest, requested_s: u32) {
         let key = key(digest);
         if self.requested_s.contains_key(&key) {

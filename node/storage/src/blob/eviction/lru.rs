@@ -1,6 +1,6 @@
 //! A segmented LRU index of the complete blobs, which decides the order of eviction.
 //!
-//! A new blob is on *probation*, and becomes *protected* on its second use. A **use** is the fill itself, or the
+//! A new blob is on *probation*, and becomes *protected* on its second use. A **use** is the download itself, or the
 //! opening of a reader. Reads within `window_s` of the last counted use belong to that use. The range requests of one
 //! pull, or a fleet that pulls one image at once, thus count as one use: a burst does not show that a blob will be
 //! needed again later.
@@ -18,11 +18,13 @@ use flotilla_oci::{Algorithm, Digest};
 
 use super::ghosts::GhostList;
 
-/// Maximum share of the stored bytes that stays protected. It is enforced when room is needed.
+/// Maximum share of the stored bytes that stays in the protected list (blobs used more than once). It is enforced when
+/// room is needed.
 const PROTECTED_PERCENT: u64 = 80;
 /// Blobs completed or used within this many seconds are not evicted: a waiting client is about to open them.
 pub(in crate::blob) const MIN_EVICTION_AGE_S: u32 = 5;
-/// Maximum number of slots that one search examines per list, so that many pinned or recent blobs cannot stall a fill.
+/// Maximum number of entries that one search for blobs to evict examines per list. It keeps the search short when many
+/// blobs are being read or are too recent to evict.
 const MAX_SCANNED_SLOTS: usize = 8_192;
 /// The slot index that marks the end of a list.
 const NONE: u32 = u32::MAX;
@@ -89,8 +91,8 @@ pub(in crate::blob) struct SegmentedLru {
     sha512_tails: BTreeMap<u32, [u8; 32]>,
     lists: [List; 3],
     ghosts: GhostList,
-    /// The blobs removed while the startup scan is running, which its results must not add back. `None` once the scan
-    /// has finished.
+    /// The blobs removed while the startup scan is running. The scan may already have seen them, and must not add them
+    /// back. `None` once the scan has finished.
     removed_during_scan: Option<HashSet<Digest>>,
 }
 
@@ -147,8 +149,8 @@ impl SegmentedLru {
         self.removed_during_scan = None;
     }
 
-    /// Adds a newly completed blob. It starts as protected if `used_twice` is set, meaning that it had been requested
-    /// before this fill.
+    /// Adds a newly completed blob. `used_twice` means that it had already been requested on an earlier occasion, and
+    /// puts it directly into the protected list.
     pub(in crate::blob) fn insert_completed(&mut self, digest: &Digest, len: u64, used_twice: bool, now_s: u32) {
         self.ghosts.remove(digest);
         self.remove(digest);
@@ -190,8 +192,8 @@ impl SegmentedLru {
         (occupied.map(|(at, slot)| self.entry_at(at, slot)).collect(), (end < self.slots.len()).then_some(end))
     }
 
-    /// Returns whether any blob on probation is too recent to evict. May briefly stay `true` after such a blob was
-    /// removed.
+    /// Returns whether any blob in the probation list (blobs used once) is too recent to evict. May briefly stay `true`
+    /// after such a blob was removed.
     pub(in crate::blob) fn has_recent_probation(&self, now_s: u32) -> bool {
         let is_recent = |slot: &Slot| now_s.saturating_sub(slot.used_s) < MIN_EVICTION_AGE_S;
         self.slots.iter().any(|slot| slot.class == LruClass::Probation && is_recent(slot))
@@ -209,12 +211,13 @@ impl SegmentedLru {
         self.lists[LruClass::Protected as usize].bytes
     }
 
-    /// Returns whether this absent blob was already requested at least one reuse window ago.
+    /// Returns whether this absent blob was already requested at least `window_s` ago, so that a request now counts as
+    /// its second use.
     pub(in crate::blob) fn is_repeat_request(&self, digest: &Digest, now_s: u32) -> bool {
         self.ghosts.requested_s(digest).is_some_and(|requested_s| now_s.saturating_sub(requested_s) >= self.window_s)
     }
 
-    /// Adds a blob that found no room to the ghost list.
+    /// Remembers a request for a blob that did not fit, so that a later request is recognised as a repeat.
     pub(in crate::blob) fn record_rejected(&mut self, digest: &Digest, now_s: u32) {
         self.ghosts.add(digest, now_s);
     }
@@ -257,11 +260,11 @@ impl SegmentedLru {
         }
     }
 
-    /// Returns victims in eviction order, and whether they are enough to meet `need`. Returns at most `limit` victims,
-    /// and skips `pinned` and recent blobs.
+    /// Returns the blobs to evict, in order, and whether they are enough to meet `need`. Returns at most `limit` blobs,
+    /// and skips `pinned` and recent ones.
     ///
-    /// Victims come from the probation list. Protected blobs are added only if `is_repeat_request` is set.
-    /// `stored_bytes` is the total size of all complete blobs.
+    /// They come from the probation list (blobs used once). Protected blobs are added only if `is_repeat_request` says
+    /// that the incoming blob was requested before. `stored_bytes` is the total size of all complete blobs.
     pub(in crate::blob) fn victims(
         &mut self,
         need: Shortfall,
@@ -294,8 +297,8 @@ impl SegmentedLru {
         (victims, need.is_met_by(bytes, blobs))
     }
 
-    /// Moves protected blobs back to probation, least recently used first, until they take at most
-    /// [`PROTECTED_PERCENT`] of `stored_bytes`.
+    /// Moves blobs from the protected list back to the probation list, which is evicted first. Starts with the least
+    /// recently used, and stops when the protected blobs take at most [`PROTECTED_PERCENT`] of `stored_bytes`.
     pub(in crate::blob) fn demote(&mut self, stored_bytes: u64) {
         let limit = stored_bytes / 100 * PROTECTED_PERCENT;
         while self.protected_bytes() > limit {

@@ -1,10 +1,11 @@
-//! Makes room for a fill that does not fit. Partial blobs without a writer are deleted first, then cached blobs in LRU
-//! order. Background eviction (the parent module) makes this rare.
+//! Makes room for a new blob that does not fit. Partial blobs without a writer are deleted first, then cached blobs in
+//! LRU order. Background eviction (the parent module) makes this rare.
 //!
 //! Invariants:
 //! - A blob that could not be fetched again ([`Evictable`]), or is being read or written, is never evicted.
 //! - Nothing is evicted unless enough space can be freed.
-//! - A crash leaves complete blobs, or an outboard without a blob, which the next start removes.
+//! - A crash leaves no half-deleted blob. At worst a blob's file of piece hashes remains, and the next start removes
+//!   it.
 //!
 //! Folders are not synced. If a power loss undoes an eviction, the blob is simply cached again.
 
@@ -18,33 +19,35 @@ use tokio::time::Instant;
 use super::lru::{LruClass, Shortfall, Victim};
 use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Space, store::Inner};
 
-/// Maximum number of blobs that one fill evicts or checks for evictability. If that is not enough, this fill's blob is
-/// passed through without being stored, and the next fill continues evicting.
+/// Maximum number of blobs that are evicted, or checked for eviction, to make room for one new blob. If that is not
+/// enough, the new blob is streamed to the client without being stored, and the next download continues evicting.
 const MAX_VICTIMS: usize = 4_096;
 /// Number of digests passed to [`Evictable`] per call.
 pub(in crate::blob) const EVICTABLE_BATCH_SIZE: usize = 256;
-/// Number of least recently used blobs that one fill searches for edge copies.
+/// Number of least recently used blobs to search for edge copies when making room. Those are blobs that other nodes
+/// keep, so they are evicted first.
 const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
-/// Maximum rounds of choosing and evicting victims. One may not be enough, because a victim may gain a reader, or free
-/// less space than its length.
+/// Maximum rounds of choosing and evicting blobs. One may not be enough, because a chosen blob may gain a reader, or
+/// free less space than its length.
 const MAX_ROUNDS: usize = 2;
 /// How long blobs stay classified as unevictable before they are checked again.
 const UNEVICTABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Decides which blobs may be evicted because they could be fetched again. It is called in the blocking pool.
+/// Decides which blobs may be evicted. A blob qualifies only if it could be fetched again. The methods are called in
+/// the blocking pool.
 pub trait Evictable: Send + Sync + 'static {
     /// Returns, for each digest in order, whether the blob may be evicted. A missing answer counts as `false`.
     fn evictable(&self, digests: &[Digest]) -> Vec<bool>;
 
-    /// Returns, for each digest in order, whether the blob is an edge copy. Other nodes keep such blobs, so they are
-    /// evicted first. Returns `None`, for any input, if there are no other nodes.
+    /// Returns, for each digest in order, whether the blob is an edge copy: one that other nodes are responsible for
+    /// keeping. Those are evicted first. Returns `None`, for any input, if there are no other nodes.
     fn edge_copies(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
 
-    /// Returns whether blobs reported as unevictable are still being checked, and may become evictable shortly. The
-    /// implementer calls [`BlobStore::reconsider_unevictable`] when they do.
+    /// Returns whether some blobs that were reported as unevictable are still being checked, and may become evictable
+    /// shortly. When that happens, the implementer calls [`BlobStore::reconsider_unevictable`].
     fn is_deciding(&self) -> bool {
         false
     }
@@ -63,10 +66,11 @@ impl Evictable for AlwaysEvictable {
 pub(in crate::blob) struct MakeRoomOutcome<'a> {
     /// The file system's usage after any eviction.
     pub(in crate::blob) usage: DiskUsage,
-    /// Whether the blob was refused although it would have fitted by evicting protected blobs.
+    /// Whether the blob was refused only because it is new: it would have fitted by evicting blobs that were used
+    /// repeatedly.
     pub(in crate::blob) refused: bool,
-    /// The eviction lock. The caller holds it until it has reserved the freed space, so that another fill's eviction
-    /// does not count on that space.
+    /// The eviction lock. The caller holds it until it has reserved the freed space, so that another download does not
+    /// count on the same space.
     pub(in crate::blob) _eviction_lock: Option<MutexGuard<'a, ()>>,
 }
 
@@ -110,7 +114,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Evicts until a new blob of `len` bytes fits. Evicts nothing for the blob if it would not fit even then.
+    /// Evicts until a new blob of `len` bytes fits. If eviction cannot free enough space for it, nothing is evicted for
+    /// its sake.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
@@ -157,8 +162,8 @@ impl Inner {
         Ok(MakeRoomOutcome { usage, refused: false, _eviction_lock: eviction_lock })
     }
 
-    /// Evicts until usage is within `max_bytes`, including protected blobs if necessary. Usage can exceed the limit
-    /// after it was lowered, or after a power loss undid evictions.
+    /// Evicts until usage is within `max_bytes`, even blobs that were used repeatedly. Usage can exceed the limit after
+    /// the limit was lowered, or after a power loss undid evictions.
     fn shrink(&self) {
         let (over, stored_bytes) = {
             let space = self.space();
@@ -180,8 +185,9 @@ impl Inner {
         self.host.disk.usage(dir).map_err(io_error("measure", dir))
     }
 
-    /// Chooses enough victims to meet the need, edge copies first. Returns `None` if there are not enough. If the
-    /// search reaches [`MAX_VICTIMS`], returns the victims found so far even if they are not enough.
+    /// Chooses blobs to evict until `search.need` is met, starting with those that other nodes keep. Returns `None` if
+    /// there are not enough. If the search reaches [`MAX_VICTIMS`], returns the blobs found so far even if they are not
+    /// enough.
     fn search(&self, search: &VictimSearch) -> Option<Vec<Victim>> {
         if search.need.is_zero() {
             return Some(Vec::new());
@@ -200,7 +206,8 @@ impl Inner {
         Some(victims)
     }
 
-    /// Chooses evictable edge copies among the least recently used blobs, until the need is met or none are left.
+    /// Chooses evictable edge copies (blobs that other nodes keep) among the least recently used blobs, until
+    /// `search.need` is met or none are left.
     fn search_edge_copies(&self, search: &VictimSearch, pinned: &HashSet<Digest>) -> Vec<Victim> {
         if self.evictable.edge_copies(&[]).is_none() {
             return Vec::new();
@@ -237,7 +244,7 @@ impl Inner {
         edge_copies
     }
 
-    /// Returns whether evicting only edge copies would meet `need`. Evicts nothing.
+    /// Returns whether `need` could be met by evicting only edge copies (blobs that other nodes keep). Evicts nothing.
     pub(in crate::blob) fn is_met_by_edge_copies(&self, need: Shortfall) -> bool {
         if need.is_zero() {
             return true;

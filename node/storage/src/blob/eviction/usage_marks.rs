@@ -1,8 +1,9 @@
 //! Persists each blob's LRU state across restarts, in the modification time of its data file.
 //!
-//! A blob that was used only once keeps the time of its fill. A blob that was used twice is *marked*: its time is set
-//! to the minute of its last counted use plus exactly [`USED_TWICE_OFFSET_MS`]. A power loss may lose a mark, and
-//! copying the files without their times loses all marks. Those blobs return to probation.
+//! A blob that was used only once keeps the time of its download. A blob that was used twice is *marked*: its time is
+//! set to the minute of its last counted use plus exactly [`USED_TWICE_OFFSET_MS`]. A power loss may lose a mark, and
+//! copying the files without their times loses all marks. Those blobs count as used once again, and so are evicted
+//! sooner.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -13,19 +14,21 @@ use flotilla_runtime::Stat;
 use crate::blob::{open_blob::OpenBlob, store::Inner};
 
 const MINUTE_MS: u64 = 60_000;
-/// The offset within a minute that marks a blob as used twice. On a file system with one-second resolution, one fill in
-/// sixty gets this offset by chance, which only protects that blob needlessly.
+/// A file whose modification time is this far past a full minute holds a blob that was used twice. On a file system
+/// with one-second resolution, one file in sixty gets such a time by chance. That only makes its blob stay cached
+/// longer.
 const USED_TWICE_OFFSET_MS: u64 = 2_000;
-/// Maximum number of marks waiting to be written. Further marks are dropped, which only puts those blobs on probation
-/// after a restart.
+/// Maximum number of blobs whose use is waiting to be recorded in their file's modification time. Further uses are not
+/// recorded, which only makes those blobs count as used once after a restart.
 const MAX_PENDING_MARKS: usize = 4_096;
-/// The value of the LRU clock when the store is opened. It is large so that uses before the start can be represented.
+/// The value of the LRU clock, in seconds, when the store is opened. It is large so that uses before the start also
+/// have positive times.
 const START_S: u32 = 1 << 30;
 
 #[derive(Default)]
 pub(in crate::blob) struct PendingMarks {
     pending: Vec<Digest>,
-    /// Whether a task is writing the pending marks.
+    /// Whether a task is updating the modification times of the `pending` blobs.
     writing: bool,
 }
 
@@ -47,8 +50,8 @@ impl Inner {
         START_S.saturating_add(self.now_s())
     }
 
-    /// Adds a newly completed blob to the LRU index, and marks its file if the blob was requested before. Call it in
-    /// the blocking pool, without holding the index's lock.
+    /// Adds a newly completed blob to the LRU index. If the blob was requested before, also marks its file as used
+    /// twice. Call it in the blocking pool, without holding the index's lock.
     pub(in crate::blob) fn record_completed(&self, blob: &Arc<OpenBlob>, is_repeat_request: bool) {
         let now_s = self.lru_now_s();
         let protected_bytes = {
@@ -63,8 +66,8 @@ impl Inner {
         }
     }
 
-    /// Records that a reader of a complete blob was opened. Takes no lock if the last counted use is within the reuse
-    /// window.
+    /// Records that a reader of a complete blob was opened. Reads shortly after a counted use belong to that use, and
+    /// return without taking a lock.
     pub(in crate::blob) fn record_use(self: &Arc<Self>, blob: &Arc<OpenBlob>) {
         let now_s = self.lru_now_s();
         let counted_s = blob.used_s.load(Ordering::Relaxed);

@@ -8,10 +8,11 @@ use crc32fast::Hasher;
 use super::pieces::PIECE_BYTES;
 use crate::blob::read::buffers::SMALL_BYTES;
 
-/// Bytes per checksum. It equals the smallest chunk of a reader, so that even a slow reader reads each byte once.
+/// Bytes per checksum. It equals the smallest chunk that a reader returns, so that no block is read from disk twice for
+/// the same reader.
 const BLOCK_BYTES: u64 = SMALL_BYTES;
 
-/// The known block checksums of one blob, indexed by piece.
+/// The known CRC-32 checksums of one blob's blocks, grouped by the 1 MiB piece that contains them.
 #[derive(Clone, Default)]
 pub(in crate::blob) struct BlockSums(Vec<PieceSums>);
 
@@ -70,7 +71,7 @@ impl BlockSums {
         *self.piece_mut(offset) = sums;
     }
 
-    /// Records that all pieces matched the blob's digest at `now_s`.
+    /// Records that the blob matched its digest at `now_s`, so that all of its pieces count as verified at that time.
     pub(in crate::blob) fn mark_hashed(&mut self, now_s: u32) {
         self.0.iter_mut().for_each(|piece| piece.hashed_s = now_s);
     }

@@ -17,8 +17,9 @@ use crate::blob::{
     write::resume,
 };
 
-/// Maximum number of damaged files kept for an operator to inspect. Beyond that, a new file replaces one whose blob has
-/// been repaired, or is deleted, so that a failing disk does not fill up with quarantined files.
+/// Maximum number of damaged files kept for an operator to inspect, so that a failing disk does not fill up with them.
+/// At the limit, a newly damaged file replaces one whose blob has been repaired. If there is none, the new file is
+/// deleted.
 const MAX_QUARANTINED_BLOBS: u64 = 8;
 /// Maximum number of damaged digests queued for [`BlobStore::take_damaged`].
 const MAX_REPORTS: usize = 16_384;
@@ -43,8 +44,9 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Rebuilds a complete blob's outboard from its data and returns the piece hashes. If the data does not match the
-    /// digest, quarantines the blob and returns `None`. The caller must hold the blob's stripe lock.
+    /// Rebuilds a complete blob's outboard (its file of piece hashes) from the data, and returns the hashes. If the
+    /// data does not match the digest, quarantines the blob and returns `None`. The caller must hold the blob's stripe
+    /// lock.
     pub(in crate::blob) fn rebuild_outboard(
         &self,
         digest: &Digest,
@@ -66,7 +68,8 @@ impl Inner {
         Ok(Some(hashed))
     }
 
-    /// Replaces a complete blob's outboard, and only logs a failure. The caller must hold the blob's stripe lock.
+    /// Replaces a complete blob's outboard (its file of piece hashes). A failure is only logged. The caller must hold
+    /// the blob's stripe lock.
     pub(in crate::blob) fn write_outboard(&self, digest: &Digest, content: &[u8]) {
         match write_file(&*self.host.disk, &self.layout.complete(digest).pieces, content) {
             Ok(()) => tracing::info!(%digest, "rebuilt the outboard of a blob"),
@@ -124,7 +127,8 @@ impl Inner {
     /// Quarantines an open, complete blob that failed verification. Repeated calls for the same blob do nothing.
     pub(in crate::blob) fn quarantine(&self, blob: &Arc<OpenBlob>, cause: &str) {
         let _stripe = self.lock_stripe(&blob.digest);
-        // Move the file only if this is still the table's entry. A new, intact copy may have replaced it on disk.
+        // Move the file only if `blob` was still the current entry in the table of open blobs. Otherwise a new, intact
+        // copy may have replaced the file.
         let current = self.table().remove_if_current(blob);
         if blob.fail(StorageError::Quarantined { digest: blob.digest }) && current {
             // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
@@ -174,7 +178,8 @@ impl Inner {
             return Err(io_error("quarantine", &from.data)(error));
         }
         let was_reported = self.table().damaged.remove(digest).is_some();
-        // Use the indexed length, because the file may have been truncated or extended since it was counted.
+        // Subtract the length from the index, which is the one that was added to the used space. The file may have been
+        // truncated or extended since.
         let counted_len = self.lru().entry(digest).map_or(len, |indexed| indexed.len);
         self.lru().remove(digest);
         if found.is_some() {

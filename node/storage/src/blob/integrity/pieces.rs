@@ -112,8 +112,8 @@ pub(in crate::blob) fn root(hashes: &[Hash]) -> Hash {
     }
 }
 
-/// Returns the piece hashes that a journal contains so far. Returns `None` if `content` is not the journal of a blob of
-/// `len` bytes.
+/// Parses the file of piece hashes of a partial blob (its journal), and returns the hashes written so far. Returns
+/// `None` if `content` is not such a file for a blob of `len` bytes.
 pub(in crate::blob) fn parse_journal(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     let (head, rest) = content.split_at_checked(HEADER_BYTES)?;
     if head[..16] != header(len, None)[..16] {
@@ -123,14 +123,14 @@ pub(in crate::blob) fn parse_journal(content: &[u8], len: u64) -> Option<Vec<Has
     Some(hashes.iter().copied().take(usize::try_from(count(len)).ok()?).collect())
 }
 
-/// Returns the piece hashes in a complete blob's outboard, or `None` if the outboard is damaged.
+/// Parses the file of piece hashes of a complete blob (its outboard). Returns `None` if the file is damaged.
 pub(in crate::blob) fn parse_outboard(content: &[u8], len: u64) -> Option<Vec<Hash>> {
     let hashes = parse_journal(content, len)?;
     let has_all_hashes = hashes.len() as u64 == count(len);
     (has_all_hashes && content[..HEADER_BYTES] == header(len, Some(&root(&hashes)))).then_some(hashes)
 }
 
-/// Encodes the outboard of a complete blob.
+/// Encodes the file of piece hashes of a complete blob (its outboard).
 pub(in crate::blob) fn outboard(len: u64, hashes: &[Hash]) -> Vec<u8> {
     [header(len, Some(&root(hashes))).as_slice(), hashes.as_flattened()].concat()
 }

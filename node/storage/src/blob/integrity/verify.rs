@@ -22,8 +22,8 @@ const CHECK_BATCH_SIZE: usize = 1_024;
 const MIN_READ_BYTES: u64 = 128 << 10;
 
 impl BlobStore {
-    /// Reads an entire blob, and returns whether it is present and matches its digest. Does not count as a use. Cancel
-    /// safe.
+    /// Reads an entire blob, and returns whether it is present and matches its digest. Does not affect the eviction
+    /// order. Cancel safe.
     ///
     /// # Errors
     /// Fails on disk errors that do not indicate damage, such as too many open files.
@@ -74,12 +74,13 @@ impl BlobStore {
 
     async fn verify_with(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<bool, StorageError> {
         let was_open = self.0.table().get(digest).is_some();
-        // The reader's pin keeps the blob from being evicted meanwhile.
+        // Holding the reader keeps the blob from being evicted meanwhile.
         let BlobLookup::Complete(reader) = self.peek(digest).await? else { return Ok(false) };
         let blob = reader.blob().clone();
         let is_intact = self.read_through(&blob, throttle, was_open).await;
         drop(reader);
-        // Close a blob that was opened only for this check, so that a scrub does not push hot blobs out of the table.
+        // Close a blob that was opened only for this check. Otherwise checking all blobs would push frequently read
+        // ones out of the table of open blobs.
         let mut table = self.0.table();
         if !was_open && !blob.is_pinned() {
             table.remove_if_current(&blob);
@@ -151,7 +152,8 @@ impl Inner {
         }
     }
 
-    /// Rewrites the outboard if it is missing or damaged. Returns whether the blob is still stored.
+    /// Rewrites the blob's file of piece hashes (its outboard) if it is missing or damaged. Returns whether the blob is
+    /// still stored.
     fn repair_outboard(&self, blob: &Arc<OpenBlob>) -> Result<bool, StorageError> {
         let _stripe = self.lock_stripe(&blob.digest);
         let is_current = self.table().get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));

@@ -16,11 +16,11 @@ use bytes::Bytes;
 
 use crate::blob::integrity::pieces::PIECE_BYTES;
 
-/// Largest chunk that is not charged to the budget. Every reader can make progress with chunks of this size, even when
-/// the budget is exhausted.
+/// Largest chunk that is not charged to the shared memory budget. Every reader can make progress with chunks of this
+/// size, even when the budget is exhausted.
 pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
-/// Budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full speed.
-/// More clients than that share the network anyway, and lose little by getting small chunks.
+/// Memory budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full
+/// speed. With more clients the network is the bottleneck, so they lose little by getting small chunks.
 const BUDGET_BYTES: usize = 128 << 20;
 /// Budget for the most recent bytes of all partial blobs, which are cached for readers that follow the writer.
 const TAILS_BYTES: usize = 32 << 20;

@@ -22,7 +22,7 @@ use crate::blob::{
 };
 
 /// Maximum chunk size when reading a partial blob. Smaller chunks are forwarded sooner, and use less memory when many
-/// fills run at once.
+/// downloads run at once.
 const GROWING_CHUNK_BYTES: u64 = 256 << 10;
 /// Maximum size of a read that is tried on the async thread. Up to this size, reading from the page cache is cheaper
 /// than a thread switch.
@@ -47,9 +47,9 @@ pub struct BlobReader {
     live_chunks: ChunkCounter,
     /// Whether a chunk has been returned yet.
     has_returned_chunk: bool,
-    /// Whether a read of the partial file found damage, so that the reader waits for the blob to complete. Repeating
-    /// the read then quarantines the blob. By that time the piece hashes are known, which the caller needs to continue
-    /// from another node's copy.
+    /// Whether this reader found damage in the partial file, and now waits for the blob to be complete. It then repeats
+    /// the read, which quarantines the blob. It waits because the caller needs the finished blob's piece hashes to
+    /// continue from another node's copy.
     awaits_completion: bool,
 }
 
@@ -324,7 +324,8 @@ fn small_end(from: u64) -> u64 {
     (from / SMALL_BYTES + 1) * SMALL_BYTES
 }
 
-/// Returns the block checksums for a read of a complete blob, or `None` if the piece has to be verified with BLAKE3.
+/// Returns the CRC-32 checksums with which to verify a read of a complete blob. Returns `None` if they are unknown or
+/// too old, so that the piece has to be verified with BLAKE3.
 fn expected(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64) -> Option<ExpectedBlocks> {
     let hashed_since_s = inner.now_s().saturating_sub(inner.verify_interval_s()).saturating_add(1);
     blob.sums().expected(from, upto, hashed_since_s)

@@ -1,5 +1,6 @@
-//! Caches the most recently written bytes of a partial blob, so that readers close behind the writer need not read the
-//! disk. All tails share one memory budget, which bounds their total size however many fills are running.
+//! Caches the most recently written bytes of a partial blob (its *tail*), so that readers close behind the writer need
+//! not read the disk. All tails share one memory budget, which bounds their total size however many downloads are
+//! running.
 
 use std::{
     collections::VecDeque,
@@ -10,8 +11,8 @@ use bytes::Bytes;
 
 use super::buffers::{BufferPool, Reservation, SMALL_BYTES};
 
-/// Maximum cached bytes per blob. It equals the size of the writer's queue, which is as far as a reader that keeps up
-/// can lag.
+/// Maximum cached bytes per blob. It equals the size of the writer's queue, because a fast reader falls behind by at
+/// most that much.
 const MAX_TAIL_BYTES: usize = 2 << 20;
 
 #[derive(Default)]

@@ -60,7 +60,7 @@ impl Inner {
     }
 
     fn try_reserve(&self, len: u64) -> Result<bool, UploadError> {
-        // Pushed data has no other copy yet, so it may displace even protected cached blobs.
+        // Pushed data has no other copy yet, so it may displace even cached blobs that were used repeatedly.
         let room = self.make_room(None, len, true)?;
         let mut space = self.space();
         space.free_bytes = room.usage.free_bytes;

@@ -32,8 +32,8 @@ pub(super) struct UploadWorkers {
     hash: HashWorker,
 }
 
-/// The worker that writes the file and computes the piece hashes. Both together take no longer than the other worker's
-/// SHA-256.
+/// The worker that writes the file and computes the BLAKE3 hash of each piece. One worker does both, because together
+/// they take no longer than the other worker's SHA-256.
 #[derive(Clone)]
 pub(super) struct UploadDiskWorker {
     host: Host,
@@ -45,8 +45,8 @@ pub(super) struct UploadDiskWorker {
     synced: u64,
     hashes: Vec<Hash>,
     pub(super) sums: BlockSums,
-    /// The hasher of the current piece. It is finalised late, because BLAKE3 finalises a blob's only piece differently
-    /// from one of several.
+    /// The hasher of the current piece. A full piece is finalised only when more bytes arrive or the upload ends,
+    /// because BLAKE3 finalises it differently if it is the blob's only piece.
     piece: Hasher,
     piece_bytes: u64,
 }
@@ -167,7 +167,7 @@ impl UploadWorkers {
 }
 
 impl UploadDiskWorker {
-    /// Syncs all written bytes to the disk. Blocks.
+    /// Syncs all written bytes to the disk. Does blocking I/O.
     ///
     /// # Errors
     /// Fails if this sync or an earlier background sync failed.

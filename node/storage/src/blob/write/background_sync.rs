@@ -11,8 +11,8 @@ use std::sync::{
 
 use crate::blob::StorageError;
 
-/// Bytes written between two background syncs. It is small because an image's layers arrive in parallel and finish
-/// together, possibly on two nodes that share a disk, so their unsynced bytes add up.
+/// Bytes written between two background syncs. It is small because the unsynced bytes of several files add up: an
+/// image's layers arrive in parallel and finish together, possibly on two nodes that share a disk.
 pub(in crate::blob) const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 #[derive(Default)]
@@ -29,7 +29,7 @@ impl BackgroundSync {
         !self.is_scheduled.swap(true, Ordering::AcqRel)
     }
 
-    /// Runs `sync` after any sync in progress has finished. Blocks.
+    /// Runs `sync` after any sync in progress has finished. Does blocking I/O.
     ///
     /// # Errors
     /// Fails if this sync or an earlier one failed.

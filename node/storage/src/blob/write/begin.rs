@@ -49,7 +49,8 @@ impl Inner {
                 space.reserved_bytes = space.reserved_bytes.saturating_sub(len);
                 space.unwritten_bytes = space.unwritten_bytes.saturating_sub(len);
                 match earlier_partial {
-                    // The earlier partial file stays idle, so that it can be resumed or evicted later.
+                    // Register the earlier partial file again as having no writer, so that it can be resumed or evicted
+                    // later.
                     Some(existing_bytes) => drop(space.idle_partials.insert(digest, existing_bytes)),
                     None => {
                         drop(space);

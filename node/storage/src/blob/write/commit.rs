@@ -24,7 +24,8 @@ impl PartialWriter {
             return Err(StorageError::Incomplete { digest, have: ByteLen(disk.offset()), len });
         }
         let is_valid = match self.root {
-            // The digest is not computed in this mode, so the hash queue is ignored.
+            // The expected BLAKE3 hash is known, so it is checked instead of the digest, and the hash queue is not
+            // used.
             Some(root) => pieces::root(&disk.hashes) == root,
             None => self.hash.finish().await?.matches(&digest),
         };
@@ -67,8 +68,8 @@ impl WriteGuard {
 }
 
 impl Inner {
-    /// Renames a blob's outboard and data file into place, and syncs their folder. Both files must already be synced,
-    /// and the caller must hold the blob's stripe lock.
+    /// Renames a blob's data file and its file of piece hashes into place, and syncs their folder. Both files must
+    /// already be synced, and the caller must hold the blob's stripe lock.
     ///
     /// # Errors
     /// Fails on a disk error, after removing any file that was already renamed.
@@ -82,7 +83,8 @@ impl Inner {
             disk.sync_dir(&shard).map_err(io_error("sync", &shard))
         })();
         if placed.is_err() {
-            // The blob was never reported as complete, so it is safe to remove its files. The next fill starts over.
+            // The blob was never reported as complete, so it is safe to remove its files. The next download starts
+            // over.
             for path in [&to.data, &to.pieces] {
                 if let Err(error) = layout::remove(disk, path) {
                     tracing::warn!(path = %path.display(), %error, "failed to delete a blob that could not be committed");

@@ -1,4 +1,5 @@
-//! Resumes a partial file left by an earlier writer. Only bytes that are hashed again and match the journal are kept.
+//! Resumes a partial file left by an earlier writer. Its pieces are hashed again, and kept only as far as they match
+//! the hashes that the writer saved in the *journal* file.
 
 use flotilla_oci::Digest;
 use flotilla_runtime::{Disk, File, read_file};
@@ -23,7 +24,7 @@ pub(in crate::blob) struct Prefix {
     pub(in crate::blob) sums: BlockSums,
 }
 
-/// Maximum size of an outboard or journal that is read. It corresponds to a blob of 16 TiB.
+/// Maximum size of a file of piece hashes that is read. It corresponds to a blob of 16 TiB.
 const JOURNAL_LIMIT_BYTES: u64 = 512 << 20;
 
 /// Reads from `offset` until `into` is full or the file ends, and returns the number of bytes read.
@@ -68,8 +69,8 @@ pub(in crate::blob) fn hash_prefix(
     Ok(prefix)
 }
 
-/// Reads an outboard or a journal. Returns `None` if the file is missing or unreadable because of damage, in which case
-/// the caller recreates it.
+/// Reads a blob's file of piece hashes. Returns `None` if the file is missing or unreadable because of damage, in which
+/// case the caller recreates it.
 ///
 /// # Errors
 /// Fails on any other disk error.
@@ -83,7 +84,8 @@ pub(in crate::blob) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Opt
     }
 }
 
-/// Verifies the partial file `data` against the journal `content`, and truncates both files to the prefix that matches.
+/// Verifies the partial file `data` against the piece hashes in `content`, which was read from `journal`. Truncates
+/// both files to the prefix that matches.
 ///
 /// # Errors
 /// Fails on a disk error.

@@ -13,9 +13,9 @@ use tokio::sync::Notify;
 
 use crate::blob::{StorageError, integrity::pieces::BlobChunk};
 
-/// Maximum bytes in a queue. A writer's two queues share their bytes, so this also bounds the writer's memory: 64 MiB
-/// for 32 concurrent fills. The writer is woken when the queue is half empty, so it can sleep while one piece is
-/// hashed.
+/// Maximum bytes in a queue. A writer's two queues share their buffers, so this also bounds the writer's memory: 64 MiB
+/// for 32 concurrent downloads. A waiting writer is woken when the queue is half empty, which is about once per 1 MiB
+/// piece.
 const MAX_QUEUED_BYTES: usize = 2 << 20;
 /// Maximum number of chunks in a queue. Even a tiny chunk may keep a large network buffer alive.
 const MAX_QUEUED_CHUNKS: usize = 256;
@@ -37,7 +37,7 @@ pub(in crate::blob) struct WorkQueue<W> {
 
 struct Shared<W> {
     state: Mutex<State<W>>,
-    /// Wakes the writer. It is the only waiter, so a stored permit is never lost.
+    /// Wakes the writer. No other task waits on this, so the writer cannot miss a notification.
     progress: Notify,
     panic_error: StorageError,
 }

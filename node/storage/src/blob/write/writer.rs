@@ -43,14 +43,16 @@ pub(in crate::blob) struct WriteGuard {
     pub(in crate::blob) blob: Arc<OpenBlob>,
     pub(in crate::blob) paths: Paths,
     pub(in crate::blob) journal: Arc<dyn File>,
-    /// Whether the blob had already been requested before the request that started this fill.
+    /// Whether the blob had already been requested on an earlier occasion. If so, it counts as used twice, and is
+    /// evicted later than new blobs.
     pub(in crate::blob) is_repeat_request: bool,
     background_sync: BackgroundSync,
     pub(in crate::blob) progress: Mutex<WriteProgress>,
     _release_sender: watch::Sender<()>,
 }
 
-/// The state that a write guard needs to update the space accounting when it is dropped.
+/// How far the writer has got. When the [`WriteGuard`] is dropped, this tells it how much of the reserved space is
+/// still occupied by a partial file.
 #[derive(Default)]
 pub(in crate::blob) struct WriteProgress {
     pub(in crate::blob) written: u64,
@@ -58,7 +60,7 @@ pub(in crate::blob) struct WriteProgress {
     pub(in crate::blob) files_released: bool,
 }
 
-/// The worker that writes chunks to the data file, and piece hashes to the journal.
+/// The worker that writes chunks to the data file, and the hash of each piece to the journal file beside it.
 pub(in crate::blob) struct DiskWorker {
     write_guard: Arc<WriteGuard>,
     hasher: PieceHasher,
@@ -218,7 +220,7 @@ impl WriteGuard {
         space.unwritten_bytes = space.unwritten_bytes.saturating_sub(new);
     }
 
-    /// Syncs the data file, then the journal.
+    /// Syncs the data file, then the file of piece hashes.
     ///
     /// # Errors
     /// Fails if this sync or an earlier background sync failed.
@@ -230,7 +232,7 @@ impl WriteGuard {
     }
 
     /// Fails the readers with `error` and deletes the partial files. Returns the error, with a full disk converted to
-    /// [`StorageError::Full`]. Blocks.
+    /// [`StorageError::Full`]. Does blocking I/O.
     pub(in crate::blob) fn fail_and_discard(&self, error: StorageError) -> StorageError {
         let full = error.is_disk_full();
         let error = if full { StorageError::Full { digest: self.blob.digest } } else { error };
@@ -287,7 +289,7 @@ impl PartialWriter {
         }
     }
 
-    /// Returns the offset of the first missing byte, where an interrupted fill resumes.
+    /// Returns the offset of the first missing byte, where an interrupted download resumes.
     pub fn resume_at(&self) -> u64 {
         self.accepted_bytes
     }
@@ -302,12 +304,13 @@ impl PartialWriter {
     }
 
     pub fn reader(&self) -> BlobReader {
-        // Pinning without the table's lock is safe, because the entry stays in the table while the write guard exists.
+        // A new pin normally requires locking the table of open blobs. Here that is unnecessary, because the blob stays
+        // in the table while the write guard exists.
         BlobReader::new(self.write_guard.inner.clone(), Pin::new(&self.write_guard.blob))
     }
 
-    /// Verifies the blob against the BLAKE3 hash `root` instead of computing its digest. The node that recorded `root`
-    /// must have checked the same bytes against the digest.
+    /// Makes the writer verify the blob against the BLAKE3 hash `root` instead of computing its digest. This is only
+    /// safe if `root` was computed from bytes that matched the digest.
     pub fn verify_by_root(&mut self, root: [u8; 32]) {
         self.root = Some(root);
     }

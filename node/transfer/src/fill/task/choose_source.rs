@@ -1,4 +1,4 @@
-//! Chooses the source of a fill's next bytes.
+//! Chooses where a download gets its next bytes.
 
 use std::{cmp::Ordering, pin::Pin};
 
@@ -30,8 +30,10 @@ impl FillTask<'_> {
             fill.set_lease_status(FillLeaseStatus::Follower);
             peer(node, mode)
         };
-        // Fetch the blob here if another node relies on this fill, or if it already has bytes from an untrusted origin.
-        // Another node may not copy those bytes and would start over.
+        // Fetch the blob on this node in two cases:
+        // - Another node relies on this download.
+        // - The download already has bytes from an untrusted upstream. Another node may not copy those, and would start
+        //   over.
         if fill.taken_over() || (fill.bound_origin.is_some() && resume_at > 0) {
             self.role = FillRole::Fetcher;
         }
@@ -46,12 +48,13 @@ impl FillTask<'_> {
             FillRole::Requester | FillRole::Fetcher => {}
         }
         if self.role == FillRole::Requester {
-            // A cached origin failure does not mean that no node has the blob, so only give up after a region head has
-            // answered.
+            // Even if every upstream has failed recently, some node may have the blob. So give up only after the node
+            // that fetches for this region has reported failure too.
             if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
                 return Err(FillError::Exhausted);
             }
-            // Prefer a node that is known to have the complete blob. The region head would first have to look for one.
+            // Prefer a node that is known to have the complete blob. The node that fetches for this region would first
+            // have to search for one.
             if fill.bound_origin.is_none()
                 && let Some(holder) =
                     core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
@@ -86,7 +89,8 @@ impl FillTask<'_> {
             // from the upstream a second time.
             let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
             let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.corrupt_peers.contains(node));
-            // For an untrusted origin, the previous lease holder can help only if it got the bytes from that origin.
+            // If the bytes must come from one untrusted upstream, the previous lease holder can help only if it got
+            // them from there.
             if let Some(node) = last.filter(|node| fill.bound_origin.is_some() && !self.avoid.contains(node))
                 && let Some(step) = self.relay(node)
             {
@@ -103,7 +107,8 @@ impl FillTask<'_> {
             if fill.bound_origin.is_some() || std::mem::replace(&mut self.lookup_repeated, true) {
                 break;
             }
-            // Repeat the lookup, because a holder may have been too busy to answer the first time (invariant 13).
+            // Search the other nodes once more before reporting the blob as missing. A node that has it may have been
+            // too busy to answer the first time.
             self.holders = tokio::select! {
                 biased;
                 stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
@@ -115,8 +120,8 @@ impl FillTask<'_> {
         Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
     }
 
-    /// Returns the request for an untrusted origin's bytes from `node`, or `None` if this fill may not make such a
-    /// request.
+    /// Returns a source that asks `node` to relay the bytes of this download's untrusted upstream. Returns `None` if
+    /// the cluster does not support that yet, the attempts are used up, or `node` has sent corrupt bytes.
     fn relay(&mut self, node: NodeId) -> Option<NextSource> {
         let is_supported = self.core.cluster.view.load().meta.has_strict_proofs();
         self.relays += 1;
@@ -124,8 +129,9 @@ impl FillTask<'_> {
         is_allowed.then_some(NextSource { source: Source::Peer(node), mode: WantMode::FromOrigin })
     }
 
-    /// Claims the lease and looks up the blob's holders concurrently. Returns the node to copy from if a node has the
-    /// complete blob or holds the lease. Returns `None` if this node got the lease.
+    /// Claims the lease (the right to ask the upstream) and, at the same time, searches for nodes that have the blob.
+    /// Returns the node to copy from if one has the complete blob or holds the lease. Returns `None` if this node got
+    /// the lease.
     async fn claim_or_find_holder(
         &mut self,
         has_writer: bool,

@@ -67,7 +67,8 @@ impl FillTask<'_> {
             Err(failure) => {
                 self.source_failed(step, failure);
                 if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
-                    // The lease holder may not have started its fill yet, so pause before retrying.
+                    // The other node may hold the lease without having started its download yet, so pause before
+                    // retrying.
                     tokio::time::sleep(LEASE_RETRY_DELAY).await;
                 }
                 return Ok(ReadOutcome::Incomplete);
@@ -97,8 +98,8 @@ impl FillTask<'_> {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download)
                         }
-                        // The other node sends that origin's own bytes, so they also prove that the origin has the
-                        // blob.
+                        // The other node is relaying bytes from the required upstream, so they prove just as well that
+                        // this upstream has the blob.
                         (_, SourceDownload::Peer(remote), Some(only)) => {
                             self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
                         }
@@ -114,7 +115,7 @@ impl FillTask<'_> {
             self.notify_owners(len);
         }
         if partial.resume_at() != from {
-            // An earlier fill left a partial file. Request only the rest from the same source.
+            // An earlier download left a partial file. Request only the rest from the same source.
             return Ok(if partial.resume_at() == partial.len().0 {
                 ReadOutcome::Finished
             } else {
@@ -124,8 +125,8 @@ impl FillTask<'_> {
         if !self.suppliers.contains(source) {
             self.suppliers.push(source.clone());
         }
-        // An edge copy is verified against the recorded BLAKE3 root alone. An owner checks the digest, because other
-        // nodes trust its copy.
+        // If this node is not required to keep the blob, checking the recorded BLAKE3 hash is enough. Otherwise it
+        // computes the digest, because other nodes trust its copy.
         if let Some(root) = supply.root()
             && !self.core.cluster.is_owner(&self.fill.digest)
         {
@@ -229,8 +230,8 @@ impl FillTask<'_> {
                 let Source::Peer(node) = step.source else { return };
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
-                    // This attempt does not count towards the limit. Giving up would abort the readers, and a dead
-                    // node's lease expires soon.
+                    // Do not count a lost node towards `MAX_RELAYS`. Giving up would abort the clients that are already
+                    // reading. Retrying is better, because a dead node's lease expires soon.
                     if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
                     {
                         self.relays = self.relays.saturating_sub(1);
@@ -278,7 +279,8 @@ async fn open(
         Source::Peer(node) => {
             let mut origins = fill.origins(MAX_ORIGINS);
             if step.mode.is_lead() {
-                // Do not retry a recently failed origin through another node. That node may still have the blob itself.
+                // Do not make the other node retry an upstream that failed recently. The request is still useful,
+                // because that node may have the blob itself.
                 origins.retain(|origin| core.failures.get(&fill.digest, origin).is_none());
             }
             let mode = match fill.rate() {

@@ -50,15 +50,16 @@ impl Handle for BatchGetImage {
         let covered = call.services().pull.target(&name);
         let actions = ["ecr:BatchGetImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"].map(Action);
         if covered.origin.is_none() && input.image_ids.iter().all(|id| parse(id).is_err()) {
-            // No lookup below would notice that the repository is missing.
+            // No id is valid, so the loop below looks nothing up. Check here that the repository exists, so that a
+            // missing one still fails the call.
             call.services().repositories.get(call.permit, &name).await?;
         }
         let mut output = BatchGetImageOutput::default();
         let mut left_bytes = MAX_REPLY_BYTES;
         for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
             let id = match parse(&requested) {
-                // Once the reply is full, fetch nothing more. Otherwise a small manifest would be served while larger
-                // ones before it were not.
+                // Once a manifest has not fitted, skip all later ones without fetching them. Otherwise a small manifest
+                // could be returned although an earlier, larger one was not.
                 Ok(_) if left_bytes == 0 => {
                     output.failures.push(failed(requested, REPLY_FULL));
                     continue;

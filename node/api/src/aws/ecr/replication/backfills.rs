@@ -82,7 +82,7 @@ pub(super) async fn list(
     Ok(ListReplicationBackfillsOutput { registry_id, backfills, next_token })
 }
 
-/// Formats a backfill number as a UUID, which clients expect.
+/// Formats a backfill's number as a UUID, because AWS clients expect the id to be one.
 fn id(number: u64) -> String {
     RequestId(number.into()).to_string()
 }

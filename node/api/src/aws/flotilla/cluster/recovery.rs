@@ -103,8 +103,9 @@ impl Handle for PutRecoverySettings {
     }
 }
 
-/// Rejects the call unless it arrived on the node's Unix socket. Promotions and layer adoption need access to the
-/// machine, because the policies on one side of a partition may be outdated and must not authorize them.
+/// Rejects the call unless it arrived on the node's Unix socket, which proves access to the machine. Disaster recovery
+/// operations require this. During a network partition, this node's policies may be outdated, so they cannot be trusted
+/// to authorize such a call.
 pub(in crate::aws::flotilla) fn require_socket(call: Call<'_>) -> Result<(), Failure> {
     if call.context.listener_kind == ListenerKind::Socket {
         return Ok(());

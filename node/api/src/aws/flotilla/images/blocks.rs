@@ -65,7 +65,7 @@ impl Handle for ListBlockedImages {
     }
 }
 
-/// Returns the repository and the name under which a block of this image is stored.
+/// Returns the repository, and the key of the record that blocks this image.
 fn block_target(repository_name: &str, tag: Option<String>, digest: Option<String>) -> Result<(Name, String), Failure> {
     let name = repository("repositoryName", repository_name)?;
     let tag = tag.map(|tag| tag.parse().map(Reference::Tag)).transpose();

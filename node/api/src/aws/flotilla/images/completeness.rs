@@ -17,7 +17,8 @@ impl Handle for CheckImages {
         repository_resource(&input.repository_name)
     }
 
-    /// The permission to list the repository's images is enough, so that existing policies cover `flotilla image list`.
+    /// Requires `ecr:DescribeImages` instead of a permission of its own. `flotilla image list` calls this operation,
+    /// and must work for anyone who may list the repository's images.
     async fn handle(call: Call<'_>, input: CheckImagesInput) -> Result<CheckImagesOutput, Failure> {
         let name = repository("repositoryName", &input.repository_name)?;
         let on = Resource::Repository(name.clone());

@@ -92,7 +92,7 @@ pub(in crate::aws) fn resolve_principal(account_id: &str, named: Option<&str>, c
         None => caller.clone(),
         Some("root") => PrincipalArn::root(account_id),
         Some("anonymous") => PrincipalArn::anonymous(),
-        // A role makes requests through a session, so simulate one.
+        // Real requests never come from a role itself, but from a session of it. Use the ARN of a made-up session.
         Some(role) if role.contains(":role/") || role.starts_with("role/") => {
             let name = role.rsplit('/').next().unwrap_or_default();
             PrincipalArn(format!("arn:aws:sts::{account_id}:assumed-role/{name}/simulated"))

@@ -1,4 +1,4 @@
-//! Finding and adopting layers that are on a node's disk but in no repository.
+//! Finding layers that are on a node's disk but in no repository, and adding them to a repository ("adopting" them).
 //!
 //! Adopting a layer lets the caller read it without any proof of ownership. These operations are therefore only served
 //! on the node's Unix socket, whose users could read the disk anyway.

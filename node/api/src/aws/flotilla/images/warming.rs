@@ -106,13 +106,15 @@ impl Handle for CancelWarming {
     }
 }
 
-/// Maps an image reference to its repository, through the mirror rule if it names another registry.
+/// Maps an image reference to its repository. A reference to another registry, such as `docker.io/library/nginx`, is
+/// mapped by the cache rule that mirrors that registry.
 async fn image(call: Call<'_>, text: &str) -> Result<(Name, Reference), Failure> {
     let (image, reference) = (ImageName::parse(call, "image", text)?, reference(text)?);
     match call.services().pull.map(image.namespace(), &image.name) {
         Ok(target) => Ok((target.repository, reference)),
         Err(ServiceError::Unmapped(unmapped)) => {
-            // The error can name rules, so callers without the permission get a denial instead.
+            // The mapping error can reveal cache rules, so check the permission first. A caller without it gets only a
+            // denial.
             allow_warming(call, &image.name).await?;
             let hint = "`flotilla rule set PREFIX --mirror` makes a rule a mirror";
             Err(InvalidParameter::new("image", format!("{text}: {unmapped} ({hint})")).into())
