@@ -8,6 +8,7 @@ use http::HeaderMap;
 use prometheus_client::registry::Registry;
 
 use crate::{
+    aws,
     http::{ListenersConfig, RequestContext, observe::Observer, request_body::MemoryBudget},
     metrics::{ApiMetrics, CertificateLabels},
 };
@@ -43,6 +44,8 @@ pub struct AppState {
     pub(crate) services: Arc<Services>,
     pub(crate) admin: Admin,
     pub(crate) host: Host,
+    /// The operations of the AWS API.
+    pub(crate) operations: &'static [aws::Row],
     /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
@@ -64,6 +67,8 @@ pub struct AppState {
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
+    // Inlined, so that the handlers in `aws::TABLE` are compiled in the calling crate.
+    #[inline]
     pub fn new(
         services: Arc<Services>,
         admin: Admin,
@@ -78,6 +83,7 @@ impl AppState {
             services,
             admin,
             host,
+            operations: aws::TABLE,
             registry,
             allow_plaintext: config.http.allow_plaintext,
             mirror_upstream: upstream::parse_host(&config.mirror.upstream).unwrap_or(config.mirror.upstream),

@@ -25,8 +25,8 @@ use flotilla_registry::access::PrincipalArn;
 use http::{Request, Response, header, request};
 use hyper::body::Incoming;
 
+pub(crate) use self::{dispatch::Row, table::TABLE};
 use self::{
-    dispatch::Row,
     error::AwsError,
     handle::{Call, Failure, Handle, OpenTo, calls, repository, repository_resource},
     payload::Payload,
@@ -60,7 +60,7 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
 #[cfg(test)]
 pub(crate) fn operations()
 -> impl Iterator<Item = (flotilla_aws::Service, &'static str, flotilla_registry::access::Action)> {
-    table::TABLE.iter().map(|row| (row.service, row.name, row.action))
+    TABLE.iter().map(|row| (row.service, row.name, row.action))
 }
 
 async fn dispatch(
@@ -92,10 +92,10 @@ async fn dispatch(
     };
     // The body limit depends on the operation named in a header that is not verified yet. If the caller signed for a
     // different operation, the signature check below rejects the request.
-    let limit_bytes = protocol.body_limit_bytes(&head.headers);
+    let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
-    let (row, payload) = protocol.read(&head, &body)?;
+    let (row, payload) = protocol.read(app.operations, &head, &body)?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
     let caller = signer.verify(app, context, &head, &body, row);
     let caller = caller.inspect_err(|error| audit_wrong_key(app, context, &head, error))?;
@@ -121,7 +121,8 @@ async fn serve_unsigned(
     body: Incoming,
 ) -> Result<Vec<u8>, AwsError> {
     let body = collect(body, UNSIGNED_LIMIT_BYTES, &app.form_budget).await.map_err(|error| body_error(&error))?;
-    let read = Protocol::Query.read(head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
+    let read =
+        Protocol::Query.read(app.operations, head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
     let Some((row, payload)) = read else {
         let missing = sigv4::SignatureError::Missing;
         return Err(AwsError::new(missing.code(), missing.to_string()));
@@ -142,10 +143,10 @@ async fn serve_socket(
     head: &request::Parts,
     body: Incoming,
 ) -> Result<Vec<u8>, AwsError> {
-    let limit_bytes = protocol.body_limit_bytes(&head.headers);
+    let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;
-    let (row, payload) = protocol.read(head, &body)?;
+    let (row, payload) = protocol.read(app.operations, head, &body)?;
     let caller = context.caller(PrincipalArn::root(&app.account_id()));
     context.log.update(|fields| {
         fields.operation = Some(row.action.0);

@@ -20,7 +20,7 @@ use crate::{
 type Reply<'a> = BoxFuture<'a, Result<Vec<u8>, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
-pub(super) struct Row {
+pub(crate) struct Row {
     pub(super) service: Service,
     pub(super) name: &'static str,
     pub(super) action: Action,

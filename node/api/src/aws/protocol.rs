@@ -47,12 +47,17 @@ impl Protocol {
     ///
     /// # Errors
     /// Fails if the form is malformed, or with `UnknownOperationException` and a hint if the operation is not served.
-    pub(super) fn read(self, head: &request::Parts, body: &Bytes) -> Result<(&'static Row, Payload), AwsError> {
+    pub(super) fn read(
+        self,
+        table: &'static [Row],
+        head: &request::Parts,
+        body: &Bytes,
+    ) -> Result<(&'static Row, Payload), AwsError> {
         match self {
             Self::Json => {
                 let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok());
                 let target = target.ok_or_else(|| unknown("the request has no X-Amz-Target"))?;
-                let row = Service::of_target(target).and_then(|(service, name)| Row::find(service, name));
+                let row = Service::of_target(target).and_then(|(service, name)| Row::find(table, service, name));
                 let row = row.ok_or_else(|| {
                     let (prefix, name) = target.split_once('.').unwrap_or((target, target));
                     not_served(prefix, name)
@@ -63,7 +68,7 @@ impl Protocol {
                 let form =
                     query::parse(body).map_err(|error| AwsError::new(ErrorCode::SERIALIZATION, error.to_string()))?;
                 let service = query::service_of_version(&form.version);
-                let row = service.and_then(|service| Row::find(service, &form.action));
+                let row = service.and_then(|service| Row::find(table, service, &form.action));
                 let row = row.ok_or_else(|| not_served(&form.version, &form.action))?;
                 Ok((row, Payload::Query(form)))
             }
@@ -71,9 +76,9 @@ impl Protocol {
     }
 
     /// Returns the body size limit of the operation named in `X-Amz-Target`.
-    pub(super) fn body_limit_bytes(self, headers: &HeaderMap) -> usize {
+    pub(super) fn body_limit_bytes(self, table: &'static [Row], headers: &HeaderMap) -> usize {
         let target = headers.get("x-amz-target").and_then(|target| target.to_str().ok());
-        let row = target.and_then(Service::of_target).and_then(|(service, name)| Row::find(service, name));
+        let row = target.and_then(Service::of_target).and_then(|(service, name)| Row::find(table, service, name));
         row.map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
     }
 
@@ -138,7 +143,7 @@ mod tests {
         }
         let (head, ()) = request.body(()).unwrap().into_parts();
         let protocol = Protocol::of(&head.headers);
-        let row = protocol.read(&head, &Bytes::from_static(body.as_bytes()));
+        let row = protocol.read(crate::aws::TABLE, &head, &Bytes::from_static(body.as_bytes()));
         row.map(|(row, _)| row.name).map_err(|error| error.message().to_owned())
     }
 

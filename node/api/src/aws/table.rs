@@ -20,7 +20,10 @@ use flotilla_aws::{
 use super::dispatch::{Row, row};
 
 /// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
-pub(super) static TABLE: &[Row] = &[
+///
+/// This is a `const` that only [`crate::AppState::new`] uses, so the handlers are compiled in the crate that calls that
+/// function. The binary is optimised for size, while this crate is optimised for the speed of pulls.
+pub(crate) const TABLE: &[Row] = &[
     row::<CreatePullThroughCacheRule>(),
     row::<DescribePullThroughCacheRules>(),
     row::<UpdatePullThroughCacheRule>(),
@@ -235,8 +238,8 @@ pub(super) static TABLE: &[Row] = &[
 ];
 
 impl Row {
-    pub(super) fn find(service: Service, name: &str) -> Option<&'static Self> {
-        TABLE.iter().find(|row| row.service == service && row.name == name)
+    pub(super) fn find(table: &'static [Self], service: Service, name: &str) -> Option<&'static Self> {
+        table.iter().find(|row| row.service == service && row.name == name)
     }
 }
 
@@ -278,9 +281,9 @@ mod tests {
     #[test]
     fn every_required_operation_is_in_the_table() {
         for (service, name) in REQUIRED_OPERATIONS {
-            assert!(Row::find(service, name).is_some(), "{name}");
+            assert!(Row::find(TABLE, service, name).is_some(), "{name}");
         }
-        assert!(Row::find(Service::Sts, "ListImages").is_none());
+        assert!(Row::find(TABLE, Service::Sts, "ListImages").is_none());
     }
 
     /// [`run`] itself denies every other operation if the caller lacks its action. The operations listed here check

@@ -19,10 +19,9 @@ use flotilla_registry::{
 use flotilla_service::{Caller, SimulatedDecision};
 
 use crate::aws::{
-    Call, Failure, Handle,
+    Call, Failure, Handle, Row,
     flotilla::images::explain::{parse_source_ip, resolve_principal},
     repository, repository_resource,
-    table::TABLE,
 };
 
 impl Handle for SetRepositoryPolicy {
@@ -124,7 +123,7 @@ impl Handle for SimulatePolicy {
 
     async fn handle(call: Call<'_>, input: SimulatePolicyInput) -> Result<SimulatePolicyOutput, Failure> {
         let caller = call.permit.caller();
-        let action = action(&input.action)?;
+        let action = action(call.app.operations, &input.action)?;
         let resource = input.resource.unwrap_or_else(|| "*".to_owned());
         let on = resource_of(action, &resource)?;
         let simulated_caller = Caller {
@@ -161,8 +160,8 @@ const IMPLICIT_ACTIONS: [&str; 2] = ["ecr:BatchImportUpstreamImage", "ecr:Replic
 ///
 /// # Errors
 /// Fails if this server never checks that action.
-fn action(name: &str) -> Result<Action, InvalidParameter> {
-    let known = TABLE.iter().map(|row| row.action).chain(IMPLICIT_ACTIONS.map(Action));
+fn action(operations: &[Row], name: &str) -> Result<Action, InvalidParameter> {
+    let known = operations.iter().map(|row| row.action).chain(IMPLICIT_ACTIONS.map(Action));
     let found = known.into_iter().find(|action| action.0.eq_ignore_ascii_case(name));
     found.ok_or_else(|| InvalidParameter::new("action", "is not a known action, such as ecr:BatchGetImage"))
 }
@@ -203,12 +202,13 @@ pub(in crate::aws) fn check_repository_policy(text: &str) -> Result<(), InvalidP
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::aws::TABLE;
 
     #[test]
     fn simulated_actions_and_resources_are_parsed() {
-        assert_eq!(action("ECR:putimage").unwrap(), Action("ecr:PutImage"));
-        assert_eq!(action("flotilla:GetStatus").unwrap(), Action("flotilla:GetStatus"));
-        assert!(action("s3:GetObject").is_err() && action("ecr:*").is_err());
+        assert_eq!(action(TABLE, "ECR:putimage").unwrap(), Action("ecr:PutImage"));
+        assert_eq!(action(TABLE, "flotilla:GetStatus").unwrap(), Action("flotilla:GetStatus"));
+        assert!(action(TABLE, "s3:GetObject").is_err() && action(TABLE, "ecr:*").is_err());
         let of = |text| resource_of(Action("ecr:PutImage"), text);
         let app = Resource::Repository("team/app".parse().unwrap());
         assert_eq!(of("team/app"), Ok(app.clone()));
