@@ -41,8 +41,8 @@ pub struct NodeCredentials {
 }
 
 impl Authorities {
-    /// Creates the service. It does not need the node's other services, because a node needs a certificate before it
-    /// can connect to its peers and start them.
+    /// Creates the service. It must not depend on the node's other services: they start only after the node has
+    /// connected to its peers, and connecting needs a certificate from this one.
     pub fn new(host: &Host, consensus: &Arc<Consensus>, keyring: &Arc<Keyring>) -> Self {
         Self {
             host: host.clone(),
@@ -52,12 +52,11 @@ impl Authorities {
         }
     }
 
-    /// Creates the cluster's first authority, either when the cluster is founded or when a standalone node gets a peer
-    /// port. Does nothing if an authority exists.
+    /// Creates the cluster's first certificate authority, unless one exists. This is needed when the cluster is
+    /// founded, and when a standalone node is first configured to accept other nodes.
     ///
     /// # Errors
-    /// Fails if the authority cannot be generated or committed. The cluster's state format must be at level 3 or
-    /// higher.
+    /// Fails if the authority cannot be generated or committed, or if the cluster version is below 3.
     pub async fn create_first(&self) -> Result<(), ServiceError> {
         // Catch up with the leader first, because another node may have created the authority already.
         self.proposer.barrier().await?;
@@ -96,11 +95,12 @@ impl Authorities {
         Ok(id)
     }
 
-    /// Issues a certificate to a member for the key that signed `request` (PKCS #10, DER). Also stores the key's hash
-    /// in the member's record, so that peers accept the key.
+    /// Issues a certificate to a member. `request` is its certificate signing request (PKCS #10, DER). Also stores the
+    /// hash of the request's key in the member's record, so that peers accept that key.
     ///
     /// # Errors
-    /// `Authority` for an invalid request; `Refused(NoNode | NodeGone | NodeExists)`.
+    /// Fails if the request is invalid, or if another node already uses the key. Also fails if the node is unknown,
+    /// removed or lost.
     pub async fn certify(&self, node: NodeId, request: &[u8]) -> Result<NodeCredentials, ServiceError> {
         let (authority, issued) = self.issue(node, request)?;
         let IssuedCertificate { certificate, spki, serial, not_after } = issued;
@@ -151,9 +151,9 @@ impl Authorities {
 
     /// Exports the cluster's encryption keys for `node`, if it is still a member.
     ///
-    /// The keys are deliberately read before membership is checked. Removing a compromised node creates a new key,
-    /// which this node receives only after it has applied the removal. So if `keys` contains that key, the check
-    /// already sees the node as removed and refuses.
+    /// The order matters: read the keys first, then check membership. When a compromised node is removed, the cluster
+    /// creates a new key, which that node must never get. The new key arrives here only after the removal has been
+    /// applied here. So if the exported keys include it, the check is certain to see the removal.
     pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
         let keys = self.keyring.export();
         match self.view.load().cluster.get(node) {

@@ -51,7 +51,8 @@ const DEFAULT_SETTINGS: [(&str, &str); 5] = [
     ("BASIC_SCAN_TYPE_VERSION", "AWS_NATIVE"),
     ("REGISTRY_POLICY_SCOPE", "V2"),
     ("BLOB_MOUNTING", "DISABLED"),
-    // This setting is specific to Flotilla. AWS always checks the caller's own import permission.
+    // This setting exists only in Flotilla. `CALLER` behaves like AWS: importing an image requires the caller's own
+    // permission.
     ("PULL_THROUGH_IMPORT_PERMISSION", "CALLER"),
     (Settings::OFFLINE, "DISABLED"),
 ];

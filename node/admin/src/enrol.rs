@@ -116,9 +116,10 @@ impl Enrolment {
         }
     }
 
-    /// Handles the notice that another node was promoted for disaster recovery and continues the cluster without this
-    /// one. The notice must be signed by a trusted authority, and its sender must hold the key pair of a known node. A
-    /// stolen authority key alone is therefore not enough to stop a cluster with a forged notice.
+    /// Handles a notice that another node has taken over the cluster for disaster recovery, leaving this node out.
+    ///
+    /// The notice must be signed by a trusted certificate authority. Its sender must also hold the key pair of a known
+    /// node, so that a stolen authority key alone cannot stop a cluster.
     async fn handle_promotion_notice(&self, proven: &[u8; 32], promotion: &Promotion) -> EnrolAnswer {
         let view = self.view();
         let is_newer = promotion.epoch > view.meta.cluster_epoch;
@@ -142,9 +143,11 @@ impl Enrolment {
         if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
-        // Check expiry against the local clock too. The state machine checks it only against the time in the Raft log,
-        // which stops while the voters' clocks are unknown or disagree. Tokens that need approval are exempt, because
-        // the approval may come after they expire.
+        // Also check expiry against this node's clock. The state machine uses only the time recorded in the Raft log,
+        // and that time stands still while the voters' clocks are unknown or disagree.
+        //
+        // Skip this check for a token that needs an operator's approval, because the approval may come after it
+        // expires.
         if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
             return Err(Refusal::JoinTokenExpired.into());
         }
@@ -280,18 +283,18 @@ impl Enrolment {
     }
 }
 
-/// Approves a pending join request. The node gets its credentials with its next attempt.
+/// Approves a pending join request. The node gets its credentials the next time it tries to join.
 ///
 /// # Errors
-/// `Refused(NoJoinRequest | NodeNameTaken | Limit)`.
+/// `Refused` if the request no longer exists, the node's name is taken, or the cluster has the maximum number of nodes.
 pub(crate) async fn approve(
     authorities: &Authorities,
     permit: Permit<'_>,
     request: JoinRequest,
 ) -> Result<ClusterNode, ServiceError> {
     let node = NodeId(authorities.host.entropy.u64());
-    // This certificate is never handed out. Issuing it validates the request and provides the values for the member
-    // record. The node gets its real certificate with its next attempt, when it proves that it holds the key.
+    // Issue a certificate only to validate the request and to get the values for the member record. It is then
+    // discarded. The joining node gets its real certificate when it asks again and proves that it holds the key.
     let (authority, issued) = authorities.issue(node, &request.certificate_request)?;
     let record = NodeRecord {
         id: node,

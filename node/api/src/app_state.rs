@@ -23,8 +23,8 @@ const MAX_HOP_BYTES: usize = 64;
 /// Memory limit for the bodies of all AWS calls that are being received at one time. Normal use needs only a small
 /// fraction of it.
 const CALL_BUDGET_BYTES: usize = 32 << 20;
-/// Total memory for login forms that are being received. A separate budget, because any client can send them and they
-/// must not starve AWS calls.
+/// Memory limit for all login forms that are being received at one time. Anyone can send such forms, so they have their
+/// own limit and cannot use up the memory for AWS calls.
 const FORM_BUDGET_BYTES: usize = 8 << 20;
 
 /// Memory limit for all pushed manifests that are being received at one time. It fits sixteen manifests of the maximum
@@ -49,8 +49,8 @@ pub struct AppState {
     /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
-    /// The upstream registry, such as `docker.io`, that this node stands in for when a client uses it as a registry
-    /// mirror and names no registry.
+    /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
+    /// a registry.
     pub(crate) mirror_upstream: String,
     /// Whether `mirror.listen` is set, so that the node acts as a registry mirror on separate addresses.
     pub(crate) has_mirror_listener: bool,
@@ -67,7 +67,8 @@ pub struct AppState {
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
-    // Inlined, so that the handlers in `aws::TABLE` are compiled in the calling crate.
+    // `#[inline]` makes the calling crate compile this function, and with it the many handlers in `aws::TABLE`. That
+    // crate is optimised for size, while this one is optimised for speed.
     #[inline]
     pub fn new(
         services: Arc<Services>,
@@ -122,7 +123,8 @@ impl AppState {
             self.observer.metrics.count_refused("loop");
             return None;
         }
-        // Malformed ids count towards the limit, but are not forwarded to upstreams.
+        // Drop malformed cluster ids, so that they are not forwarded to upstreams. They still counted towards
+        // `MAX_HOPS` above.
         let valid_hops = hops.into_iter().filter(|hop| is_valid_hop(hop));
         Some(Trail::new(valid_hops.map(|hop| String::from_utf8_lossy(hop).into_owned()).collect()))
     }

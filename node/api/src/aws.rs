@@ -112,8 +112,8 @@ fn audit_wrong_key(app: &AppState, context: &RequestContext, head: &request::Par
     }
 }
 
-/// Serves an unsigned form. Only `AssumeRoleWithWebIdentity` accepts one, because a token in the form authenticates the
-/// caller.
+/// Serves a form request that has no AWS signature. Only `AssumeRoleWithWebIdentity` may be called this way, because
+/// its form contains a token that authenticates the caller.
 async fn serve_unsigned(
     app: &AppState,
     context: &RequestContext,

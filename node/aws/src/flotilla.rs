@@ -115,8 +115,8 @@ operation!(
 pub struct CheckImageReferenceInput {
     /// The image name as a client would pull it. Any host, tag and digest are ignored.
     pub name: String,
-    /// The registry host that the client wants to reach when it uses this one as a mirror, as in containerd's `?ns=`
-    /// parameter.
+    /// The registry that the image comes from, if the client uses this cluster as a mirror. containerd sends the same
+    /// value as `?ns=`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ns: Option<String>,
 }

@@ -26,8 +26,8 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     serde_json::from_value(object(body)?).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation. The second result says whether a required member is missing, which the decoded
-/// input cannot show if the member has a valid default.
+/// Decodes the input of an operation. Also returns a check that fails if the JSON lacks a required member. This cannot
+/// be checked after decoding, because a missing member then looks like its default value.
 ///
 /// # Errors
 /// Fails like [`decode`].

@@ -85,7 +85,8 @@ pub(crate) fn assert_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) 
     }
 }
 
-/// Asserts that an empty request is rejected for one of the model's required members, or accepted if there are none.
+/// Checks what happens to an empty request. If AWS's model has required members, the request must be rejected for one
+/// of them. Otherwise it must be accepted.
 pub(crate) fn assert_required<O: Operation>(model: &Model) {
     let required = &model.shapes[&model.operations[O::NAME].input].required;
     match refusal::<O>("{}") {
@@ -94,8 +95,8 @@ pub(crate) fn assert_required<O: Operation>(model: &Model) {
     }
 }
 
-/// Asserts that an operation's shapes and required members agree with the model, and adds its name to `checked`. The
-/// shapes may omit members.
+/// Asserts that an operation's input, output and required members match AWS's API model. The input and output may leave
+/// out members that the model has. Adds the operation's name to `checked`.
 pub(crate) fn assert_operation<O: Operation>(service: Service, model: &Model, checked: &mut Vec<&'static str>) {
     assert_eq!(O::SERVICE, service);
     let operation = &model.operations[O::NAME];
@@ -105,7 +106,7 @@ pub(crate) fn assert_operation<O: Operation>(service: Service, model: &Model, ch
     checked.push(O::NAME);
 }
 
-/// Returns the member for which `check` rejects the request `body`, if any.
+/// Runs the operation's `check` on the request `body`. Returns the name of the member that it rejects, if any.
 pub(crate) fn refusal<O: Operation>(body: &str) -> Option<String> {
     let input: O::Input = json::decode(body.as_bytes()).unwrap();
     O::check(&input).err().map(|refused| refused.member)

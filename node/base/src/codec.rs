@@ -49,7 +49,7 @@ pub fn encode<T: Serialize + ?Sized>(version: u8, value: &T) -> Result<Vec<u8>, 
 /// Allocation is bounded by the length of the input.
 ///
 /// # Errors
-/// Any [`CodecError`] except `Encode` and `Version`.
+/// Fails if `bytes` is empty, longer than `limit` or malformed, or if bytes remain after the record.
 pub fn decode<T: DeserializeOwned>(limit: ByteLen, bytes: &[u8]) -> Result<(u8, T), CodecError> {
     let (&version, body) = bytes.split_first().ok_or(CodecError::Empty)?;
     let len = ByteLen(bytes.len() as u64);

@@ -34,11 +34,12 @@ pub trait Rows: Send + Sync {
     /// [`StoreError`] if the disk fails or the row is damaged.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
-    /// Returns rows of `table` with `key >= from`, in key order.
+    /// Returns one page of the rows of `table` with `key >= from`, in key order.
     ///
-    /// The page ends after `limit` rows, after [`PAGE_ROWS`] rows, or with the row that brings it to [`PAGE_BYTES`].
-    /// Only an empty page therefore means that there are no more rows. Each page is a consistent read, but writes may
-    /// happen between two pages.
+    /// A page has at most `limit` rows, and at most [`PAGE_ROWS`]. It also ends as soon as its size reaches
+    /// [`PAGE_BYTES`]. So a short page may not be the last: only an empty page means that there are no more rows.
+    ///
+    /// Each page is a consistent read, but writes may happen between two pages.
     ///
     /// # Errors
     /// Same as [`Rows::get`].

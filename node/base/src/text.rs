@@ -17,7 +17,7 @@ use self::encoding::Encoding;
 use crate::ByteLen;
 
 pub const BYTE_ORDER_MARK: char = '\u{feff}';
-/// The `copy` command of Windows appends this character to the files that it joins.
+/// Ctrl-Z, which the Windows `copy` command appends when it joins files. It is stripped from the end of a text.
 const END_OF_FILE: char = '\u{1a}';
 
 /// Reads and decodes at most `limit` bytes.

@@ -3,10 +3,9 @@
 //!
 //! Invariants:
 //! - Nothing is changed unless everything in the templates can be applied.
-//! - `--prune` deletes a resource only if an earlier apply of the same stack created it, and no template marked it as
-//!   retained.
-//! - Without `--prune`, only policies of users and roles are deleted. Such a policy is deleted when the template
-//!   resource that declared it no longer does.
+//! - `--prune` deletes only resources that an earlier apply of the same stack created.
+//! - `--prune` never deletes a resource that a template marked as retained.
+//! - Without `--prune`, the only deletion is of a policy that was removed from a user or role in the template.
 
 mod error;
 mod evaluate;

@@ -57,7 +57,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Quota(QuotaCommand),
 
-    /// Replication to other regions: show pending images, and copy images that existed before their replication rule
+    /// Replication to other regions: show pending images, or copy existing images after adding a rule
     #[command(subcommand)]
     Replication(ReplicationCommand),
 

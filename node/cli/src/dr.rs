@@ -95,10 +95,10 @@ pub struct PromoteOptions {
     /// two clusters
     #[arg(long)]
     pub force: bool,
-    /// Confirm that the lost nodes are off, without being asked
+    /// Skip the prompt, and confirm that the lost nodes are switched off
     #[arg(long)]
     pub yes: bool,
-    /// Data folder of the node (node.data_dir); default: as for `flotilla admin`
+    /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Milliseconds between polls while the node restarts
@@ -187,10 +187,11 @@ fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
     format!("{} of {} blobs are on no reachable node, in {of}", status.missing_blobs, status.blobs)
 }
 
-/// Makes the node the only voter of the cluster (a promotion), after confirmation.
+/// Promotes the node, which makes it the only voter of the cluster.
 ///
-/// `confirm` receives a description of what is lost, and whether the question can be skipped. It is skipped with
-/// `--yes`, and if the cluster uses a recovery lease, whose expiry stops the lost nodes from acknowledging changes.
+/// First calls `confirm` with a description of what will be lost, and a flag that says whether to skip asking the
+/// operator. The flag is set with `--yes`. It is also set if the cluster uses a recovery lease, because the lost nodes
+/// then stop acknowledging changes on their own once it expires.
 async fn promote(
     options: &PromoteOptions,
     session: &Session,
@@ -268,9 +269,9 @@ fn confirm(losses: &str, is_confirmed: bool) -> Result<bool, CliError> {
     Ok(answer.trim() == "yes")
 }
 
-/// Waits until the node has restarted as the cluster's only voter and is ready, which may take a minute or two. The
-/// node must report at least `epoch`, the cluster epoch that the promotion began; an older epoch means that it has not
-/// restarted yet.
+/// Waits until the promoted node has restarted as the cluster's only voter and is ready. This may take a minute or two.
+///
+/// A promotion raises the cluster's epoch to `epoch`. A node that reports a lower one has not restarted yet.
 async fn wait(epoch: u64, every: Duration, session: &Session) -> Result<(), CliError> {
     let mut progress = Progress::new();
     progress.show(&ProgressUpdate {

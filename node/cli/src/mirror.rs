@@ -74,16 +74,16 @@ pub enum MirrorCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct MirrorOptions {
-    /// Mirror only this registry; may be repeated. For podman and CRI-O, HOST=PREFIX also gives the prefix of its cache
-    /// rule
+    /// Mirror only this registry; may be repeated. For podman and CRI-O, write HOST=PREFIX to also name the prefix of
+    /// the registry's cache rule
     #[arg(long, value_name = "HOST")]
     pub registry: Vec<String>,
-    /// Amazon ECR host names that the nodes serve in place of AWS (http.ecr_hosts); their pulls go only to the nodes.
-    /// Separated by commas, or repeated
+    /// Send pulls for these Amazon ECR host names only to the nodes, never to AWS; the nodes must list the names in
+    /// http.ecr_hosts. Separated by commas, or repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub ecr_hosts: Vec<String>,
-    /// List the nodes of this region after the endpoints, as fallbacks; their addresses are fetched from a node. May be
-    /// repeated
+    /// Fall back to the nodes of this region if no endpoint answers; their addresses are looked up in the cluster. May
+    /// be repeated
     #[arg(long, value_name = "REGION")]
     pub fallback_region: Vec<String>,
     /// If no node answers, fail the pull instead of falling back to the upstream registry

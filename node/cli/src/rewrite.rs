@@ -43,7 +43,8 @@ use crate::{
     settings::Environment,
 };
 
-/// Maximum size of an input file. A bundle of custom resource definitions has a few MiB.
+/// Maximum size of an input file. Even a large file, such as a bundle of Kubernetes custom resource definitions, has
+/// only a few MiB.
 const FILE_LIMIT: ByteLen = ByteLen::mib(64);
 const FOLDER_DEPTH_MAX: usize = 64;
 const MODE: u32 = 0o644;
@@ -59,7 +60,7 @@ pub struct RewriteOptions {
     /// Change nothing; print the changes as a diff
     #[arg(long)]
     pub diff: bool,
-    /// Point references to the cache back at the upstream registries
+    /// Undo the rewrite: make image references name the upstream registries again
     #[arg(long)]
     pub reverse: bool,
     /// Host under which your machines reach the cache; default: that of the endpoint
@@ -151,8 +152,8 @@ pub(crate) async fn run(
     Ok(report)
 }
 
-/// Converts the output to the text of a report, which must be UTF-8. If the output has another encoding, writes it
-/// directly to standard output and returns an empty string.
+/// Returns `output` as text for the report. Output that is not valid UTF-8 cannot go into a report. It is written
+/// straight to standard output instead, and the result is an empty string.
 fn report_text(output: Vec<u8>) -> Result<String, CliError> {
     String::from_utf8(output).or_else(|other| {
         let mut stdout = io::stdout().lock();
@@ -259,8 +260,8 @@ fn find_below(
         let entry = entry.map_err(failed)?;
         let name = entry.file_name();
         let name = name.to_string_lossy();
-        // `file_type` does not follow symbolic links, so links are skipped. A link's target is rewritten only if it is
-        // found under its own path.
+        // Symbolic links are skipped, because `file_type` does not follow them. The file that a link points to is still
+        // rewritten if the search reaches it directly.
         let kind = entry.file_type().map_err(failed)?;
         let path = folder.join(entry.file_name());
         if kind.is_dir() && !name.starts_with('.') && name != "node_modules" && depth < FOLDER_DEPTH_MAX {

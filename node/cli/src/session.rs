@@ -11,8 +11,8 @@ use crate::{
     settings::{self, CredentialsSource, Environment},
 };
 
-/// Maximum number of pages in one listing. Even at the smallest page size, this is enough for a hundred times as many
-/// repositories as AWS allows.
+/// Maximum number of pages in one listing. With 100 entries per page this covers ten million repositories, a hundred
+/// times the AWS limit.
 const MAX_PAGES: usize = 10_000_000 / 100;
 
 /// A note that begins with this is printed as a warning.

@@ -28,10 +28,11 @@ impl Consensus {
         self.caught_up.clone()
     }
 
-    /// Returns whether the node has caught up since its start, or has found that there is no leader to catch up with.
+    /// Returns whether the node is ready to serve. It is ready once it has caught up with a leader, or has found that
+    /// there is no leader.
     ///
-    /// Once `true`, it stays `true`. Otherwise the return of a leader would make all waiting nodes unready, and a load
-    /// balancer would drop all of them at once.
+    /// A ready node stays ready. Otherwise, when a leader came back, all nodes that started without one would become
+    /// unready until they had caught up. A load balancer would then drop them all at once.
     pub fn is_ready(&self) -> bool {
         if !*self.caught_up.load() && self.is_isolated() {
             let _ = self.was_isolated.set(());

@@ -28,8 +28,10 @@ pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<
     (age <= MAX_SAMPLE_AGE && peer.last_heard.since(now) <= MAX_SAMPLE_AGE).then(|| peer.sample.clock.plus(age))
 }
 
-/// Compares this node's clock with the median of the voters' clocks. Of two middle values, the earlier one is used.
-/// That is the safe choice, because a time that runs late never makes data expire too early.
+/// Compares this node's clock with the median of the voters' clocks.
+///
+/// With an even number of clocks, the earlier of the two middle ones is the median. That is the safe choice, because a
+/// clock that is behind never makes data expire too early.
 pub(crate) fn check_clock(own: NodeId, now: Timestamp, voters: &BTreeSet<NodeId>, health: &Health) -> ClockStatus {
     let others = voters.iter().filter(|voter| **voter != own).filter_map(|voter| clock_of(health, *voter, now));
     let own_vote = voters.contains(&own).then_some(now);

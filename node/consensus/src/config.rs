@@ -32,8 +32,10 @@ impl Default for ConsensusConfig {
     }
 }
 
-/// A set of Raft timers. The heartbeat interval must leave time for two round trips, the largest append and an fsync.
-/// Otherwise a distant member never catches up.
+/// A preset of Raft timers for one kind of network.
+///
+/// One heartbeat interval must be long enough for two round trips, plus sending the largest batch of log entries, plus
+/// an fsync. Otherwise a distant member never catches up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Profile {

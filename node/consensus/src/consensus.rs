@@ -45,7 +45,8 @@ pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for the first command of a new cluster to commit. It is generous because the disk may be busy with
 /// other work, and there is no other node that could take over.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a stopping node waits for in-flight proposals, and then for the leadership hand-over.
+/// How long a stopping node waits for its unanswered proposals. It then waits up to the same time again to hand over
+/// leadership.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The dependencies and settings of a [`Consensus`].
@@ -83,7 +84,8 @@ pub struct Consensus {
     pub(crate) leader_client: LeaderClient,
     pub(crate) leader_contact: LastContact,
     pub(crate) caught_up: Published<bool>,
-    /// Set if the node found no leader to catch up with after its start. The node then counts as ready.
+    /// Set if the node found no leader after it started, and so could not catch up. It then reports itself ready
+    /// anyway, so that it can serve what it has stored.
     pub(crate) was_isolated: OnceLock<()>,
     pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
@@ -114,7 +116,8 @@ impl Consensus {
     /// has applied every change that it ever acknowledged.
     ///
     /// # Errors
-    /// [`StartError`].
+    /// Fails if the data folder is in use, unreadable or incomplete, or needs a newer release. Also fails if Raft
+    /// cannot start, or if replaying the log times out. See [`StartError`].
     pub fn start(parts: ConsensusParts, registry: &mut Registry) -> BoxFuture<'_, Result<Arc<Self>, StartError>> {
         // Boxed, so that openraft is compiled in this crate and not again in each crate that awaits the future.
         Box::pin(async move {
@@ -151,7 +154,8 @@ impl Consensus {
         }
         let members = std::collections::BTreeMap::from([(self.node, EmptyNode {})]);
         match self.raft.initialize(members).await {
-            // `NotAllowed` means that an earlier call initialized the group and was interrupted before its command.
+            // `NotAllowed` means that the Raft group exists already. An earlier call created it, but was interrupted
+            // before it could found the cluster.
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(RaftError::APIError(error)) => {
                 tracing::error!(error = causes(&error), "failed to initialize the Raft group");
@@ -283,8 +287,9 @@ impl Consensus {
         {
             tracing::warn!(waited = ?DRAIN_TIMEOUT, "proposals were still unanswered when the node stopped");
         }
-        // Hand over leadership, so that the other nodes need not wait for an election timeout. Skip this if a forced
-        // promotion has split the cluster, because there is then no node to hand over to.
+        // Hand over leadership, so that the other nodes need not wait for an election timeout. Skip this when
+        // restarting because of a disaster recovery promotion: the old Raft group is abandoned, so no node could take
+        // over.
         if self.fence.restart_reason().is_none() {
             let _ = timeout(DRAIN_TIMEOUT, self.hand_over()).await;
         }

@@ -77,8 +77,8 @@ pub struct Unavailable {
 /// (`dr.fence` or `dr.sync`) is not met.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DisasterRecoveryError {
-    /// The disaster recovery nodes have not renewed this node's lease (its permission to acknowledge changes) in time.
-    /// One of them may therefore have taken over the cluster. Usually nothing was written.
+    /// This node may not acknowledge changes, because the disaster recovery nodes have not renewed its lease in time.
+    /// One of them may have taken over the cluster. The change has usually not been written.
     #[error("the disaster recovery regions are unreachable: no change is acknowledged until they answer; retry")]
     Unheard,
     /// The change is committed, but the disaster recovery regions did not apply it in time.

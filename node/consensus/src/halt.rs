@@ -13,8 +13,8 @@ pub enum ConsensusHealth {
     Stopped(String),
 }
 
-/// The reason why consensus has halted on this node. Only the first reason is kept. openraft stops on any storage
-/// error, and this preserves the full message for the operator.
+/// Remembers why consensus has halted on this node, so that the operator can see the full error message. For example,
+/// openraft stops on any storage error. Only the first reason is kept.
 #[derive(Clone, Default)]
 pub(crate) struct Halt(Arc<HaltInner>);
 

@@ -38,13 +38,13 @@ use crate::{
 };
 
 const FORMAT: u8 = 1;
-/// Maximum size of a log record: a command batch plus its header. A membership entry for a hundred nodes is far
-/// smaller.
+/// Maximum size of a log record. It fits the largest batch of commands plus its header. Records of Raft membership are
+/// far smaller, even with a hundred nodes.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
 /// Maximum number of bytes in one append to a follower. It is small because heartbeats queue behind appends.
 const MAX_APPEND_BYTES: u64 = 128 << 10;
-/// The committed index is saved once per this many entries, because saving it each time would cost a second sync per
-/// proposal. Progress between two saves is recorded in the cheaper `applied_mark` file.
+/// Number of log entries between two saves of the committed index. Saving it for every entry would cost an extra disk
+/// sync per proposal. In between, progress is recorded in the `applied_mark` file, which is cheaper to write.
 const SAVE_COMMITTED_INTERVAL: u64 = 256;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
@@ -129,8 +129,8 @@ impl LogStore {
         })))
     }
 
-    /// Creates a log without entries in an empty folder, and marks it as purged up to `end`. A snapshot must cover
-    /// everything up to `end`. Does blocking I/O.
+    /// Creates an empty log that continues after the entry `end`, as if all entries up to `end` had been purged. A
+    /// snapshot must cover those entries. The folder `dir` must be empty. Does blocking I/O.
     pub(crate) fn create_purged(disk: Arc<dyn Disk>, dir: &Path, end: LogId, vote: &Vote) -> Result<(), StartError> {
         let mut log = SegmentLog::open(disk, dir, SegmentLogConfig::default())?;
         log.save(Slot::Vote, &encode(vote).map_err(StartError::LogRecord)?)?;
@@ -163,11 +163,11 @@ impl LogStore {
         }
     }
 
-    /// Writes a vote and appends entries directly, bypassing Raft. Call this only before Raft starts. Blocks until they
-    /// are synced.
+    /// Writes a vote and appends entries directly, bypassing Raft, and blocks until they are synced. Call this only
+    /// before Raft starts.
     ///
-    /// If `applied` is beyond the end of the log, the log is first purged up to `applied`. That happens if a snapshot
-    /// was installed and the purge that follows it was not done yet.
+    /// `applied` can be beyond the end of the log, if the node stopped right after installing a snapshot. The log is
+    /// then purged up to `applied` first.
     pub(crate) fn force_append(
         &self,
         applied: Option<LogId>,
@@ -382,8 +382,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        // openraft requests the purge while it is still installing the snapshot. Wait until the snapshot is on disk,
-        // because the log is the only copy if the installation fails.
+        // openraft asks to purge these entries while it is still installing the snapshot that replaces them. Wait until
+        // the snapshot is on disk. If the installation fails, the entries are still needed.
         let mut snapshot_end = self.0.snapshot_end.clone();
         tokio::select! {
             biased;

@@ -52,7 +52,8 @@ impl Maintenance {
     pub(crate) async fn run(self) {
         let mut stopping = self.stopping.clone();
         let mut raft = self.leader_client.writer.raft.metrics();
-        // Keep the result receiver alive, because the batcher drops operations that have no waiting caller.
+        // Holds the result receiver of the last proposed tick. The result is never read, but a queued operation is
+        // dropped if its receiver is gone.
         let mut _last = None;
         let mut ticks = interval(TIME_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -99,7 +100,8 @@ impl Maintenance {
         if leads {
             self.leader_contact.record();
             for (node, matched) in now.replication.iter().flatten() {
-                // Only entries that this node has applied are known to be committed.
+                // Record only committed entries. Cap the position at the last applied entry, because later ones may not
+                // be committed yet.
                 if let Some(log) = (*matched).min(now.last_applied) {
                     self.rollback_checker.record_acknowledged(*node, log);
                 }
@@ -111,13 +113,14 @@ impl Maintenance {
         let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
         if self.log.compaction_due(self.compact_bytes) {
-            // openraft purges the log after the snapshot. This fails only if Raft has shut down.
+            // Take a snapshot, after which openraft purges the log. Ignore the error, which only means that Raft has
+            // shut down.
             let _ = self.leader_client.writer.raft.trigger().snapshot().await;
         }
     }
 
-    /// Compares this node's clock with the other voters' clocks. A leader with a wrong clock may not advance the time
-    /// in the replicated state, so it hands over leadership.
+    /// Compares this node's clock with the other voters' clocks, and warns if it is wrong. If this node is the leader,
+    /// it then hands over leadership, because only a correct clock may advance the time in the replicated state.
     async fn check_clock(&self, failed_checks: &mut u32) {
         let writer = &self.leader_client.writer;
         let clock_status = writer.clock_status(writer.clock.now());
@@ -144,13 +147,14 @@ impl Maintenance {
             return None;
         }
         let (tick, answer) = PendingOp::new(PrincipalArn::system(), None, Op::Tick).ok()?;
-        // If the queue is full the tick is unnecessary, because the queued operations also get a current timestamp.
+        // A tick only serves to record the current time. If the queue is full it can be dropped, because the queued
+        // operations record the time too.
         self.queue.try_send(tick).ok().map(|()| answer)
     }
 }
 
-/// Returns how many entries before a snapshot stay in the log, so that a briefly absent member does not need the whole
-/// snapshot. Even at their maximum size, these entries take no more than `compact_after`.
+/// Returns how many log entries to keep although a snapshot already covers them. A member that was briefly away can
+/// then catch up without the whole snapshot. The kept entries never take more than `compact_after` bytes.
 pub(crate) fn kept_entries(compact_after: ByteLen) -> u64 {
     compact_after.0 / COMMAND_LIMIT.0
 }

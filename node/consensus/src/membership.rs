@@ -33,10 +33,11 @@ use crate::{
     ticker::Ticker,
 };
 
-/// How long to wait for one step. The change continues after a timeout, and the next check sees how far it got.
+/// How long to wait for one step of a membership change. A timeout does not cancel the step; the next check sees how
+/// far it got.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// The minimum time between two hand-over attempts by a leader that is about to lose its vote. During this time the
-/// voters are changed without a hand-over.
+/// A leader that is about to be removed from the voters first tries to hand over leadership. This is the minimum time
+/// between two such attempts. If an attempt fails, the voters are changed without a hand-over during this time.
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How often the leader checks the membership. This is quick enough for an operator who waits for a change, and still
 /// rare compared with heartbeats.
@@ -89,8 +90,8 @@ impl LeaderState {
         }
     }
 
-    /// Updates the silence durations from whether each member is alive. Logs once when a member stops answering and
-    /// once when it answers again.
+    /// Tracks how long each member has not been answering. `members` says which ones answer now. Logs once when a
+    /// member stops answering, and once when it answers again.
     fn update_silence(&mut self, members: &BTreeMap<NodeId, bool>) {
         let passed = self.last_check.elapsed().min(CHECK_INTERVAL * 4);
         self.last_check = Instant::now();
@@ -125,13 +126,14 @@ impl MembershipManager {
         }
     }
 
-    /// Takes the next step towards the desired membership. Steps that it makes possible follow immediately, so that a
+    /// Moves the Raft membership towards the desired one. Takes several steps in a row where possible, so that a
     /// joining node does not wait one check interval per step.
     async fn reconcile(&self, leader_state: &mut Option<LeaderState>) {
         let mut last: Option<MembershipStep> = None;
         while let Some(step) = self.next_step(leader_state).filter(|step| last.as_ref() != Some(step)) {
-            // Continue at once only after a step that changes the replicated state, because its effect is visible as
-            // soon as it returns. A change of Raft's membership may take a moment to show in Raft's metrics.
+            // These two steps change the replicated state, so their effect is visible at once and the next step can
+            // follow. After any other step, wait for the next check, because Raft's metrics may not show the change
+            // yet.
             let can_continue = matches!(step, MembershipStep::Activate(_) | MembershipStep::SetDesiredVoters { .. });
             tracing::info!(?step, "changing the Raft membership");
             last = Some(step.clone());
@@ -148,8 +150,8 @@ impl MembershipManager {
     fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
         let metrics = self.leader_client.writer.raft.metrics().borrow().clone();
         if self.leader_client.writer.check_leadership(&metrics).is_err() {
-            // Discard `leader_state` when leadership is lost. Each leader measures durations from the start of its own
-            // leadership, on its own clock.
+            // Discard `leader_state` when leadership is lost. Its timers, such as how long a node has been silent, must
+            // start from zero if this node becomes the leader again.
             if metrics.current_leader != Some(self.leader_client.writer.node) {
                 *leader_state = None;
             }
@@ -167,7 +169,7 @@ impl MembershipManager {
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
             MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
-            // Restart the candidates' waiting period, so that a failed hand-over is not retried immediately.
+            // Make all nodes qualify as the next leader anew, so that a failed hand-over is not retried at once.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
             MembershipStep::Activate(_) | MembershipStep::MarkLost(_) => leader_state.recovery_quorum.reset(),
             _ => {}
@@ -205,12 +207,13 @@ impl MembershipManager {
             ClockStatus::InSync(_) => now.max(view.meta.time),
             ClockStatus::Skewed(_) | ClockStatus::Unknown => view.meta.time,
         };
-        // Track the set of disaster recovery nodes. If acknowledging a change depends on these nodes, they may only be
-        // added or removed one at a time.
+        // Track which nodes are disaster recovery nodes. Some settings require their confirmation before a write is
+        // acknowledged. With those settings, these nodes may only be added or removed one at a time.
         let recovery = view.recovery();
         let recovery_quorum = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
         let applied = view.applied.0.saturating_add(1);
-        // Use the larger count, because Raft's metrics may lag behind the applied state.
+        // `last` and `applied` both count log entries. Use the larger, because `last` comes from Raft's metrics, which
+        // may lag behind.
         leader_state.recovery_quorum.observe(recovery_quorum.collect(), last.max(applied));
         let entries_on = |node: NodeId| match alive.get(&node) {
             Some(true) if node == own => last,
@@ -236,7 +239,7 @@ impl MembershipManager {
                 is_home: node.record.region == view.settings.home_region,
                 dr: member.is_some_and(|member| member.dr),
                 must_wait: is_frozen,
-                // A node that is not in the Raft group cannot have answered.
+                // `alive` lists only members of the Raft group. Any other node counts as not alive.
                 is_alive: alive.get(&id).copied().unwrap_or(false),
                 is_lost: !in_maintenance && !is_kept && silent >= self.lost_after && group.contains(&id),
                 in_maintenance,
@@ -258,8 +261,8 @@ impl MembershipManager {
             leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
             nodes,
             desired: view.cluster.voters.clone(),
-            // Allow only a limited number of ring changes whose blobs are still being moved. The count also includes
-            // the last completed ring, hence `>` and not `>=`.
+            // Each change of the hash ring moves blobs, so limit how many changes can be unfinished at once. `epochs()`
+            // lists the unfinished ones plus the last finished one, hence `>` and not `>=`.
             is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }

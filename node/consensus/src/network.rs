@@ -91,7 +91,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
         let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
         match &answer {
-            // Recording the vote is safe, because the other node wrote it to disk before it answered.
+            // Remember the vote, to detect later whether the other node's disk was rolled back. That node wrote the
+            // vote to disk before it answered, so a mere crash cannot lose it.
             Ok(answer) => self.network.rollback_checker.record_vote(self.target, answer.head.vote),
             Err(error) => self.network.fence.check_error(self.target, error),
         }
@@ -153,8 +154,9 @@ async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
         let bound = if progress.borrow_and_update().is_complete { INSTALL_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
-            // The request has dropped the body, so no more progress will be reported. If it was fully sent, allow time
-            // for the installation. Otherwise the request reports its own error.
+            // Sending has ended, so no more progress will be reported. If the whole snapshot was sent, the receiver now
+            // needs time to install it. If sending failed, the request fails with its own error, and this wait does not
+            // matter.
             Ok(Err(_)) => return sleep(INSTALL_TIMEOUT).await,
             Err(_) => return,
         }

@@ -42,8 +42,8 @@ pub struct PromotionConsent {
     pub last_term_and_leader: (u64, NodeId),
     /// The nodes that promised to support the promotion, including this node.
     pub promised_by: BTreeSet<NodeId>,
-    /// How long the lost nodes may still acknowledge changes, until their leases expire. `None` if no lease limits that
-    /// time, so that an operator must confirm that they are off.
+    /// The time until the recovery leases of the lost nodes expire. Until then, those nodes may still acknowledge
+    /// changes. `None` if no lease will stop them; an operator must then confirm that they are off.
     pub fenced_in: Option<Duration>,
 }
 
@@ -74,14 +74,14 @@ pub enum PromotionError {
 }
 
 impl Consensus {
-    /// Prepares this node to take over the cluster without a majority, by asking all reachable nodes to promise their
-    /// support. More than half of the nodes in `among` must do so. The call can be repeated, even after a restart.
+    /// Prepares this node to take over a cluster that has lost its majority. Asks all reachable nodes to promise their
+    /// support. More than half of the nodes in `among` must promise. The call can be repeated, even after a restart.
     ///
     /// With `by_force`, fewer promises are enough, and earlier promises to another node are overridden.
     ///
     /// # Errors
-    /// [`PromotionError`]. The reachable nodes are then released from their promises, and this node takes part in Raft
-    /// as before.
+    /// Fails if the takeover is unnecessary or unsafe, for example because a leader still exists or too few nodes
+    /// promise. The reachable nodes are then released from their promises, and this node takes part in Raft as before.
     pub async fn prepare_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -93,7 +93,8 @@ impl Consensus {
     /// Repeats [`Consensus::prepare_promotion`] after a wait, to check that the promotion can still go ahead.
     ///
     /// # Errors
-    /// The same errors, and `NotPrepared` if the promotion was withdrawn on this node meanwhile.
+    /// Fails like `prepare_promotion`. Also fails with `NotPrepared` if the promotion was withdrawn on this node during
+    /// the wait.
     pub async fn reconfirm_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -114,8 +115,8 @@ impl Consensus {
         let answering = match self.check_majority_lost(&others).await {
             Ok(answering) => answering,
             Err(error) => {
-                // An earlier attempt may have collected the other nodes' promises, which keep them out of Raft. Release
-                // them.
+                // An earlier attempt may have made the other nodes promise to support this node. They take no part in
+                // Raft while that promise stands, so release them from it.
                 if has_own_promise() {
                     self.release_promises(epoch, &others).await?;
                 }
@@ -128,8 +129,8 @@ impl Consensus {
                 return Err(PromotionError::Promised { node: own, to });
             }
         }
-        // Skip a node only if it did not answer and the failure detector also suspects it. A single missed answer is
-        // not enough, because the node may have the longest log.
+        // Ask every node that may still be up, because any of them could have the longest log. One missed answer is not
+        // enough to skip a node: the failure detector must also suspect that it is down.
         let health = self.peers_health.load();
         let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
         let reachable: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
@@ -146,10 +147,12 @@ impl Consensus {
         consent.and(Err(PromotionError::NotPrepared))
     }
 
-    /// Makes the promotion final. The process then has to restart, which [`Consensus::restart_required`] signals.
+    /// Makes the promotion final by writing it to disk. The process then has to restart, which
+    /// [`Consensus::restart_required`] signals.
     ///
     /// # Errors
-    /// `NotPrepared` without a [`PromotionConsent`] for that epoch, or `Disk`.
+    /// - `NotPrepared` if this node has not obtained a [`PromotionConsent`] for the promotion's epoch.
+    /// - `Disk` if the decision cannot be written.
     pub async fn commit_promotion(&self, promotion: Promotion) -> Result<(), PromotionError> {
         let promises = self.promises.clone();
         if !self.blocking.run(move || promises.decide(promotion)).await? {
@@ -179,22 +182,23 @@ impl Consensus {
         Ok(Some(promise.to))
     }
 
-    /// Returns the node whose forced promotion this node has promised to support, if any. While the promise stands,
-    /// this node takes no part in Raft.
+    /// Returns the node that this one has agreed to let take over the cluster in a disaster recovery, if any. While
+    /// that promise stands, this node takes no part in Raft.
     pub fn promised_to(&self) -> Option<NodeId> {
         self.promises.current().map(|promise| promise.to)
     }
 
-    /// Stops this node from acknowledging changes, because another node was promoted and the cluster continued without
-    /// this one. The caller must have verified the promotion's signature.
+    /// Stops this node from acknowledging changes, because another node has taken over the cluster without it. The
+    /// caller must have verified the promotion's signature.
     ///
     /// # Errors
-    /// `Disk` if this cannot be saved. The node is then stopped only until its next start.
+    /// `Disk` if the stop cannot be recorded on disk. The stop then lasts only until the node restarts.
     pub async fn left_behind(&self, promotion: &Promotion) -> Result<(), PromotionError> {
         let (epoch, by) = (promotion.epoch, promotion.node);
-        // A node that is still joining is not affected. It may just have a lost node's address, and must be able to
-        // replay the log from before the promotion. Any other node stores a promise, which keeps it out of Raft even
-        // after a restart.
+        // Ignore the notice if this node is still joining. It may just have inherited a lost node's address, and it
+        // must be able to replay the log from before the promotion.
+        //
+        // Any other node saves a promise to support the promoted node. That keeps it out of Raft even after a restart.
         if !self.fence.left_behind(by) {
             return Ok(());
         }
@@ -203,8 +207,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Stops this node from acknowledging changes, like [`Consensus::left_behind`], because the member `by` considers
-    /// this node lost.
+    /// Stops this node from acknowledging changes, because the member `by` has declared it lost. Unlike
+    /// [`Consensus::left_behind`], this saves nothing to disk.
     pub fn reported_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
     }
@@ -234,8 +238,10 @@ impl Consensus {
         }
     }
 
-    /// Checks that a promotion is needed: no node follows a leader that may have a majority, and too few voters answer
-    /// to elect one. Returns the nodes that answered.
+    /// Checks that the cluster has really lost its majority, so that a promotion is needed. Returns the nodes that
+    /// answered.
+    ///
+    /// Fails if any node still follows a leader that may be working, or if enough voters answer to elect a new one.
     async fn check_majority_lost(&self, others: &[NodeId]) -> Result<BTreeSet<NodeId>, PromotionError> {
         let mut follows = BTreeMap::from([(self.node, self.followed_leader())]);
         for (node, answer) in self.call_all::<FollowedLeader>(others, ()).await {
@@ -245,8 +251,8 @@ impl Consensus {
                 Err(_) => {}
             }
         }
-        // Ignore a leader that does not name itself as leader. It has lost its majority, but the remaining nodes still
-        // name it because it keeps sending them heartbeats.
+        // A leader that has lost its majority keeps sending heartbeats, so its followers still report it as their
+        // leader. But it no longer reports itself. Ignore such a leader.
         let counts = |leader: NodeId| follows.get(&leader).is_none_or(|own| *own == Some(leader));
         if let Some(node) =
             follows.iter().find_map(|(node, leader)| leader.filter(|leader| counts(*leader)).map(|_| *node))
@@ -312,8 +318,10 @@ impl Consensus {
         })
     }
 
-    /// Returns how long the lost nodes may still acknowledge changes, which is the longest remaining lease time in
-    /// `reported`. Returns `None` unless more than half of the disaster recovery nodes reported a time.
+    /// Returns how long the unreachable nodes may still acknowledge changes. They may do so until their leases expire.
+    ///
+    /// In `reported`, each node gives the time left on the leases that it granted. The result is the longest time that
+    /// a disaster recovery node gave. It is `None` unless more than half of those nodes gave one.
     fn fenced_in(&self, reported: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -322,8 +330,8 @@ impl Consensus {
     }
 
     async fn release_promises(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
-        // Release this node's own promise first, because without it the promotion cannot be made final. If the
-        // promotion is final already, the other nodes must keep their promises.
+        // Withdraw this node's own promise to support its promotion first. From then on the promotion cannot become
+        // final. If it is already final, the promise stays, and the other nodes must keep theirs too.
         let (promises, own) = (self.promises.clone(), self.node);
         self.blocking.run(move || promises.release_if(|promise| promise.to == own)).await?;
         if self.promises.current().is_some_and(|promise| promise.decided.is_some()) {

@@ -62,8 +62,9 @@ pub(crate) fn recover(
     let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
     let number = read_current_generation(host, &pointer)?;
-    // The state must include all purged entries, because they cannot be replayed. If the snapshot is ahead of the log,
-    // the state must include the snapshot too, because openraft considers it installed.
+    // Find the entry that the stored state must have reached to be usable. It must include all purged entries, because
+    // they cannot be replayed. If the snapshot is ahead of the log, the state must include it too, because openraft
+    // treats that snapshot as installed.
     let min_applied = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
     let mark_error =
         |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
@@ -82,8 +83,8 @@ pub(crate) fn recover(
         )?,
     };
     markers.remove(Marker::Damaged).map_err(mark_error)?;
-    // Detect a lost log. The state can only be ahead of an intact log if a snapshot was installed. In that case the
-    // snapshot covers the state, and a vote is stored.
+    // A state that is ahead of the log means that the log was lost. The only exception is a state that was installed
+    // from a snapshot. In that case the snapshot covers the whole state, and the log has a stored vote.
     if let Some(applied) = record.applied
         && record.applied > log.last()
         && (snapshot_end < record.applied || !log.has_vote())
@@ -97,7 +98,8 @@ pub(crate) fn recover(
         path: log_dir,
         source,
     })?;
-    // Restore the committed index. openraft applies all committed entries before it starts.
+    // Mark the entries that are in the snapshot, or were applied before the restart, as committed. openraft then
+    // applies them during its startup.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
         log.raise_committed(committed);
     }
@@ -138,8 +140,9 @@ fn read_current_generation(host: &Host, pointer: &Path) -> Result<u64, StartErro
 
 type OpenedState = (Arc<Generation>, View, AppliedRecord);
 
-/// Opens the state. Returns `None` if it must be rebuilt: it is damaged, or it ends before `min_applied` and is too old
-/// for the log to bring it up to date.
+/// Opens the state. Returns `None` if it must be rebuilt, which happens in two cases:
+/// - It is damaged.
+/// - It ends before `min_applied`, so the log no longer has the entries to bring it up to date.
 fn open_state(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,

@@ -32,20 +32,23 @@ use crate::{
     types::{LogId, StoredMembers, Vote},
 };
 
-/// The number of the store that receives the restored state. Until the file `state/current` names it, a start would use
-/// the empty store 0.
+/// The number of the store that the restored state is written to. A node opens the store named in the file
+/// `state/current`, or store 0 by default. That file is written last, so a half-restored store is never opened.
 const GENERATION: u64 = 1;
 /// The term assigned to the restored entries. The first start elects a leader in the next term.
 const TERM: u64 = 1;
 
-/// Creates a new cluster in the folder `dir` (see [`crate::ConsensusParts::dir`]) from the exported state `from`.
-/// `refounding` adapts the rows, and names the node that becomes the only member. The log continues at the exported
-/// index. Any existing state in `dir` may be overwritten.
+/// Creates a new cluster in the folder `dir` (see [`crate::ConsensusParts::dir`]) from the exported state in `from`.
+/// Any existing state in `dir` may be overwritten.
+///
+/// `refounding` names the cluster's only member, and adapts the exported rows to the new cluster. The Raft log
+/// continues at the index at which the state was exported.
 ///
 /// Does blocking I/O: it writes the whole state twice and reads it once.
 ///
 /// # Errors
-/// [`RefoundError`]. The folder cannot be started after an error.
+/// Fails if the exported state is unreadable or too new for this program, or if `dir` cannot be written. No node can
+/// start on the folder after an error.
 pub fn refound(host: &Host, dir: &Path, from: &dyn File, refounding: &Refounding) -> Result<(), RefoundError> {
     let store_factory: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.join("state"))?);
     refound_in(host, dir, &store_factory, from, refounding)

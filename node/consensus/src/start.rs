@@ -34,15 +34,15 @@ use crate::{
     types::Raft,
 };
 
-/// How long a single node may take to replay its log. A full log takes seconds. After a timeout, the replayed entries
-/// stay applied.
+/// How long the cluster's only voter may take to replay its log at startup. Even a full log takes only seconds. On a
+/// timeout the start fails, but the entries that were replayed so far stay applied.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Maximum number of batches forwarded by other nodes that wait at once. Each node sends at most four, so reaching this
 /// means that the leader is overloaded.
 const MAX_FORWARDED_BATCHES: usize = 256;
 
-/// Implements [`Consensus::start`] for any store factory.
+/// Does the work of [`Consensus::start`], but lets the caller choose how the state is stored.
 pub(crate) async fn start(
     parts: ConsensusParts,
     store_factory: Arc<dyn StoreFactory>,
@@ -58,8 +58,8 @@ pub(crate) async fn start(
         let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
         let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
-        // If the previous process was preparing this node's forced promotion but did not make it final, abandon the
-        // attempt. The other nodes notice that in `promotion::promise_cleanup`.
+        // Abandon this node's own forced promotion (a takeover of the cluster) if it was not final before the restart.
+        // The nodes that promised to support it find that out in `promotion::promise_cleanup`.
         let released = promises.release_if(|promise| promise.to == node);
         released.map_err(|source| StartError::Io {
             operation: "remove a promise from",
@@ -105,8 +105,9 @@ pub(crate) async fn start(
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
-        // Write a snapshot for the other nodes, which will all rejoin with an empty log. Installing it is much faster
-        // than replaying the log. openraft purges the log afterwards. This fails only if Raft has shut down.
+        // After disaster recovery, all other nodes rejoin with an empty log. Write a snapshot for them, because
+        // installing it is much faster than replaying the log. openraft then purges the log. The call fails only if
+        // Raft has shut down.
         let _ = raft.trigger().snapshot().await;
     }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
@@ -146,7 +147,7 @@ pub(crate) async fn start(
     let batcher = ProposalBatcher::new(leader_client.clone(), op_ids, proposals);
     host.tasks.spawn("propose", async move {
         batcher.run().await;
-        // The receiver is only awaited when the node stops.
+        // Tell the shutdown code that the batcher has finished. It does not matter if nobody is waiting.
         let _ = done.send(());
     });
     host.tasks.spawn("barrier", read_barrier::run(leader_client.clone(), view.clone(), waiting, stopped.clone()));
@@ -212,9 +213,9 @@ pub(crate) async fn start(
         drained: Some(drained).into(),
     });
     if is_alone && consensus.view.load().is_founded() {
-        // The time in the replicated state stood still while the node was off, so advance it before anything uses it.
-        // Only a sole voter does this here. Any other node would have to wait for a majority before it could serve
-        // stored content.
+        // The clock in the replicated state stood still while the node was off, so advance it before anything reads it.
+        // This is done only if the node is the sole voter. With more voters it would need a majority, and waiting for
+        // one would delay serving stored content.
         if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
             tracing::warn!(%error, "failed to advance the state's time at startup");
         }
@@ -222,8 +223,10 @@ pub(crate) async fn start(
     Ok(consensus)
 }
 
-/// Returns whether this node is the only voter. If so, it first becomes leader and applies its entire log, all of which
-/// counts as committed. Other nodes catch up from a leader later.
+/// If this node is the only voter, makes it the leader, applies its entire log and returns `true`. With a single voter,
+/// every log entry counts as committed.
+///
+/// Otherwise returns `false`, and the node catches up from a leader later.
 async fn replay_if_sole_voter(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
     let stopped = || StartError::Raft(halt.reason().unwrap_or("Raft stopped").to_owned());
     // Ask Raft's core, because the metrics contain no members until its first report.

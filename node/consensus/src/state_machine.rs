@@ -90,8 +90,8 @@ pub(crate) enum ApplyFailure {
 }
 
 impl StateMachineInner {
-    // Ignoring poisoning is safe: only a panic in the store can leave this inconsistent, and the next batch then starts
-    // from the store's own record.
+    // It is safe to ignore a poisoned lock. Only a panic in the store can leave the guarded value inconsistent. The
+    // next batch of log entries then starts from what the store itself has recorded.
     pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,8 +109,8 @@ impl StateMachineInner {
     /// Records the last of `entries` as applied, before any client can see their effect.
     fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last() else { return Ok(()) };
-        // Syncing this record for every entry would double the cost of a change. Sync it only for entries that revoke
-        // something, such as blocking an image or moving a tag. A single node never needs to, because it replays its
+        // Syncing to disk every time would double the cost of a change. So sync only for entries that revoke something,
+        // such as blocking an image or moving a tag. A cluster of one node never syncs here, because it replays its
         // whole log at startup.
         let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
         let sync = !is_alone && entries.iter().any(is_obeyed_at_once);
@@ -127,8 +127,8 @@ impl StateMachineInner {
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });
         }
-        // Store the snapshot before making the new state current. At the next start, a state that is ahead of the log
-        // and has no snapshot would be mistaken for a lost log.
+        // Store the snapshot before making the new state current. Otherwise a crash in between would leave a state that
+        // is ahead of the log, with no snapshot to explain it. The next start would conclude that the log was lost.
         self.snapshots.store_copy(meta, &*file.0)?;
         set_current_generation(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
@@ -283,8 +283,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         let inner = self.0.clone();
-        // Freeze the state here, not when the snapshot is built, because openraft relies on the order of applies and
-        // snapshots.
+        // Take the read-only view of the state now. openraft expects the snapshot to hold exactly the entries applied
+        // before this call, and it may apply more before the snapshot is built.
         let frozen = self.0.blocking.run(move || inner.applied().generation.freeze()).await;
         SnapshotBuilder::new(self.0.clone(), frozen)
     }

@@ -22,8 +22,10 @@ pub struct ConsensusStatus {
     pub state_hash: Option<(LogIndex, [u8; 32])>,
     pub health: ConsensusHealth,
     pub log_bytes: u64,
-    /// Whether the node is cut off. That is the case after 10 s without a leader that has a majority, or right after a
-    /// start if a majority of the voters is unreachable.
+    /// Whether this node is cut off from the cluster. A node that is not a working leader is cut off if:
+    /// - it has not heard from a leader for 10 s, or
+    /// - its leader has lost its majority, or
+    /// - it has just started, hears no leader, and cannot reach a majority of the voters.
     pub is_isolated: bool,
     /// The time since this node last heard from its leader, or was the leader.
     pub leader_heard: Duration,
@@ -61,8 +63,10 @@ impl Consensus {
             && (self.leader_contact.elapsed() >= ISOLATED_AFTER || leader_lost_majority() || starts_alone())
     }
 
-    /// Returns whether this node hears no leader and at least half of the voters are unreachable. A node that starts in
-    /// this situation counts as isolated at once, so it starts serving without waiting for [`ISOLATED_AFTER`].
+    /// Returns whether this node hears no leader and at least half of the voters are unreachable.
+    ///
+    /// A node that starts in this situation counts as isolated at once. It then serves what it has, instead of waiting
+    /// [`ISOLATED_AFTER`] for a leader.
     fn lacks_voter_majority(&self, raft: &RaftMetricsSnapshot) -> bool {
         let (health, membership) = (self.peers_health.load(), raft.membership_config.membership());
         let silent = membership.voter_ids().filter(|voter| *voter != self.node && health.is_suspect(*voter)).count();

@@ -25,7 +25,8 @@ pub(super) const MAX_NODES: usize = 16;
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
-/// The region used without `--regions`, and for a folder that was created by a single-node `flotilla dev`.
+/// The region to use if `--regions` is not given. A data folder that was first used by a single-node `flotilla dev`
+/// also keeps this region.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The plan for one node's process.
@@ -68,8 +69,8 @@ pub(super) fn nodes_found(data: &Path) -> usize {
 
 /// Returns whether the first node creates, or has created, the cluster.
 ///
-/// Normally it does. But if its folder was deleted while other nodes kept theirs, it must join them instead of creating
-/// a second cluster. It then gets a join token file, by which later runs recognize this case.
+/// The exception is a first node whose folder was deleted while other nodes kept theirs. It must join those nodes, or
+/// there would be two clusters. Later runs recognize such a node by its join token file.
 fn first_is_founder(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {

@@ -39,10 +39,11 @@ pub enum Next {
     },
 }
 
-/// Runs a cluster of child processes until it is stopped, or decides which node this process has to run.
+/// Runs `flotilla dev`. With several nodes, it runs them as child processes until it is stopped. If this process has to
+/// run a node itself, the result tells the caller so.
 ///
 /// # Errors
-/// [`DevError`].
+/// Fails if the arguments do not fit each other or the data folder, or if the nodes cannot be set up or run.
 pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
     if let Some(name) = &arguments.restart {
         return restart(&arguments.data, name);

@@ -35,7 +35,7 @@ pub struct LocalNode<'a> {
 /// back.
 ///
 /// # Errors
-/// [`DevError::DefaultRules`]. The next start creates the missing rules.
+/// [`DevError::DefaultRules`] if a rule cannot be created. The next start then creates the missing rules.
 pub async fn create_defaults(node: &LocalNode<'_>) -> Result<(), DevError> {
     let mark = node.folder.join("default-rules");
     if mark.exists() {
@@ -50,11 +50,11 @@ pub async fn create_defaults(node: &LocalNode<'_>) -> Result<(), DevError> {
     Ok(write_private(node.host, &mark, "made\n")?)
 }
 
-/// Lets every caller who may pull also import from the upstream, because a new user has not written policies yet. This
-/// is set once per data folder, so that the user can change it.
+/// Lets everyone who may pull also import images from the upstream. This helps new users, who have not written any
+/// policies yet. It is done only once per data folder, so that a user's later change is kept.
 ///
 /// # Errors
-/// [`DevError::DefaultRules`].
+/// [`DevError::DefaultRules`] if the setting cannot be changed.
 pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
     let mark = node.folder.join("import-by-rule");
     if mark.exists() {

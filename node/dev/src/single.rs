@@ -1,4 +1,5 @@
-//! The steps of `flotilla dev` before and after the binary starts a single node in this process.
+//! Helpers for running `flotilla dev` as a single node in this process. The binary calls them before and after it
+//! starts the node.
 
 use std::{
     fs,
@@ -16,7 +17,7 @@ use crate::{DevArguments, DevError, LocalNode};
 /// Creates the folder that `--data` names.
 ///
 /// # Errors
-/// [`DevError::Usage`].
+/// [`DevError::Usage`] if the folder cannot be created.
 pub(super) fn create_folder(arguments: &DevArguments) -> Result<(), DevError> {
     RealDisk
         .create_dir(&arguments.data)
@@ -32,7 +33,7 @@ pub fn remove_endpoint(data: &Path) {
 /// Creates the default rules, writes the `endpoint` file and prints the banner.
 ///
 /// # Errors
-/// [`DevError`].
+/// Fails if the rules cannot be set up or the file cannot be written.
 pub async fn announce(
     arguments: &DevArguments,
     node: &LocalNode<'_>,

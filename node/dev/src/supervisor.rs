@@ -314,7 +314,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Requests a join token from a ready node for each node that needs one, once per node.
+    /// Gets a join token for each node that has not joined yet, unless one was already requested. The tokens come from
+    /// the first node that is ready.
     fn join_the_rest(&mut self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         for (index, member) in self.members.iter().enumerate() {

@@ -36,8 +36,8 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
 }
 
 async fn request_token(client: &Client, node: &str, is_new: bool) -> Result<String, CliError> {
-    // A member with this name is left over from a node whose folder was deleted. It can never return, so remove it to
-    // free the name.
+    // This node is new, so any member with its name is an earlier node whose folder was deleted. That member can never
+    // return, so remove it to free the name.
     if is_new {
         let nodes = client.call::<ListNodes>(&ListNodesInput::default()).await?.nodes;
         if nodes.iter().any(|former| former.node_name == node) {

@@ -43,8 +43,8 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a ready-to-use registry on 127.0.0.1: data in ./flotilla-data, rules for the public registries, anonymous
-    /// pull
+    /// Run a ready-to-use registry on 127.0.0.1 that caches the public registries, allows anonymous pulls, and keeps
+    /// its data in ./flotilla-data
     Dev(DevArguments),
     /// Run a node from a configuration file
     Serve(ServeArguments),

@@ -62,7 +62,7 @@ pub struct ProcessContext {
     pub max_level: u16,
 }
 
-/// How the node starts: its credentials as a cluster member, and the options for creating a cluster if there is none.
+/// The options for starting a node: its cluster membership, and how to create a cluster if there is none yet.
 pub struct StartOptions<'a> {
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a Path,
@@ -238,8 +238,10 @@ pub async fn assemble(
     Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
-/// Spawns a task that tells eviction to look at all blobs again once the node has caught up with the log. Until then,
-/// eviction keeps blobs that the state does not know, because they may have just been pushed.
+/// Spawns a task that waits until this node has caught up with the Raft log, and then makes eviction reconsider the
+/// blobs that it skipped.
+///
+/// Before that, eviction skips every blob that has no record, because the blob may have just been pushed.
 fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
     host.tasks.spawn("caught up", async move {
@@ -337,9 +339,10 @@ pub(crate) async fn found_cluster(
     }
 }
 
-/// Upgrades a single-node state that an older release wrote. It first records the cluster version that this program
-/// supports in the node's record, then raises the cluster to that version. This must happen before any newer operation
-/// is proposed.
+/// Upgrades the state of a single node to the newest cluster version that this program supports. Call it before
+/// proposing any operation that needs that version.
+///
+/// The node's own record is updated first, because the version can rise only if every node supports it.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, max_level) = (consensus.view().load(), consensus.max_level());
     if view.meta.cluster_version >= max_level {

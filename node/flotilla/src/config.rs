@@ -149,8 +149,8 @@ pub struct StorageConfig {
     /// Seconds after which a read checks a piece of a blob against its BLAKE3 hash again. In between, reads only check
     /// a cheaper checksum.
     pub verify_interval_seconds: u64,
-    /// Pulls of a blob within this many seconds count as one use. This matters for eviction, which never removes a blob
-    /// that was used twice to make room for blobs that were used once.
+    /// Pulls of a blob within this many seconds count as one use. Eviction favours blobs with two or more uses: it
+    /// never removes them to make room for blobs with only one.
     pub reuse_after_seconds: u64,
     /// Usage, in percent of the capacity, above which cached blobs are evicted in the background. 100 disables
     /// background eviction.

@@ -38,8 +38,8 @@ pub fn run(arguments: &DevArguments, max_level: u16) -> Result<(), NodeError> {
 
 fn run_single(arguments: &DevArguments, max_level: u16) -> Result<(), NodeError> {
     let config = config(arguments)?;
-    // Remove the endpoint file of an earlier run, so that clients do not use it before this node serves and rewrites
-    // it.
+    // Remove the file with the URL of an earlier run, so that clients do not use an outdated URL. The node writes a new
+    // file once it is serving.
     single::remove_endpoint(&arguments.data);
     let plan =
         RunOptions { credentials: arguments.data.join("credentials"), init: true, ..RunOptions::of(config, max_level) };

@@ -40,7 +40,7 @@ pub(crate) use upkeep::MembershipUpkeep;
 
 use crate::{Config, StartError, assemble};
 
-/// How often a waiting start repeats its log message.
+/// How often a starting node repeats the log message that says what it is waiting for.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]

@@ -186,8 +186,8 @@ async fn run_process(
     }
     let max_level = run_options.max_level;
     let mut run_options = run_options;
-    // Under a supervisor, wait for the data folder. If the previous supervisor was killed, its node may still be
-    // stopping and holding the folder and the ports.
+    // `until_stdin_ends` means that a supervisor process started this node. If an earlier supervisor was killed, its
+    // node may still be shutting down, and still hold the data folder and the ports. So wait for the folder.
     let locked_folder = match run_options.until_stdin_ends {
         true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,

@@ -28,8 +28,10 @@ pub enum PassphraseError {
     InvalidLength,
 }
 
-/// Returns the passphrase for the keyring of `folder`, or `None` if none is configured. An existing keyring may need a
-/// legacy form of it, such as one with a byte order mark, so this returns the form that opens the keyring.
+/// Returns the passphrase for the keyring of `folder`, or `None` if none is configured.
+///
+/// An older keyring may have been encrypted with extra bytes from the passphrase file, such as a byte order mark. This
+/// tries the passphrase with and without those bytes, and returns the one that opens the keyring.
 ///
 /// # Errors
 /// A [`PassphraseError`] if the passphrase cannot be read. A wrong passphrase is reported later, when the keyring is

@@ -108,7 +108,8 @@ fn describe_error(error: &CheckError) -> String {
     format!("{error}: {hint}")
 }
 
-/// Checks without a certificate, which can only show whether a node responds.
+/// Checks the peer at `address` without presenting a cluster certificate. This only shows whether a node responds
+/// there.
 async fn check_anonymously(host: &Host, address: &str) -> Finding {
     let probe = match NodeKey::generate() {
         Ok(key) => enrol::join(host, &[address.to_owned()], [0; 32], &key, Bytes::new()).await,

@@ -20,15 +20,15 @@ pub struct ServeArguments {
     /// Create a cluster if the data folder is empty; without this flag, a node with an empty folder must join a cluster
     #[arg(long)]
     pub init: bool,
-    /// Peer address (host:port) of a node of the cluster to join if the folder is empty (repeatable); adds to those in
-    /// the configuration file
+    /// Join the cluster of the node at this peer address (host:port) if the data folder is empty; may be repeated, and
+    /// adds to the addresses in the configuration file
     #[arg(long, value_name = "ADDR")]
     pub join: Vec<String>,
     /// File with the join token, instead of the one that the configuration names
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// File for root's keys when a cluster is created: they are read from it if it exists, otherwise written to it;
-    /// default: `credentials` in the data folder
+    /// File for root's keys when a cluster is created. If the file exists, the keys are read from it; otherwise new
+    /// keys are written to it. Default: `credentials` in the data folder
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,
     /// Create the same default rules as `flotilla dev`
@@ -74,10 +74,10 @@ pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> 
     })
 }
 
-/// Runs `flotilla cluster init`: creates a cluster in the configured data folder, and returns.
+/// Runs `flotilla cluster init`: creates a cluster in the configured data folder, without serving it.
 ///
 /// # Errors
-/// Any [`NodeError`], also if the folder already belongs to a cluster.
+/// Fails if the node cannot start, or if the folder already belongs to a cluster.
 pub fn init_cluster(file: &Path, credentials: Option<PathBuf>, max_level: u16) -> Result<(), NodeError> {
     let config = Config::read(file)?;
     let credentials = credentials.unwrap_or_else(|| config.node.data_dir.join("credentials"));

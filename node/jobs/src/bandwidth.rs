@@ -9,8 +9,8 @@ use crate::ReplicationConfig;
 /// The first cluster version in which all nodes can send a blob at a limited rate.
 const MIN_LEVEL: u16 = 5;
 
-/// Keeps a region's replication and repair copies from other regions within the configured bandwidth. The nodes do not
-/// coordinate: each uses a fixed, equal share, even while the others are idle.
+/// Limits the bandwidth that a region uses to copy blobs from other regions, for replication and repair. Each node gets
+/// a fixed, equal share of the limit. The nodes do not coordinate, so an idle node's share goes unused.
 pub struct CrossRegionLimiter {
     node: NodeId,
     view: Published<View>,
@@ -44,8 +44,10 @@ impl CrossRegionLimiter {
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }
 
-    /// Returns the number of nodes in this region, which share the limit. Returns `None` if the limit does not apply:
-    /// one of `holders` is in this region, or the cluster version is too old for rate-limited copies.
+    /// Returns the number of nodes that share this region's bandwidth limit, or `None` if the copy is not limited.
+    ///
+    /// It is not limited if one of `holders` (the nodes that have the blob) is in this region. It is also not limited
+    /// if the cluster version is too old for that.
     fn sharing_nodes(&self, holders: &[NodeId]) -> Option<u64> {
         let view = self.view.load();
         let map = &view.cluster.map;

@@ -82,8 +82,8 @@ pub struct EventsConfig {
     pub file_bytes: ByteLen,
     /// Maximum total size of the event files. The oldest are deleted first. Default: 128 MiB.
     pub all_files_bytes: ByteLen,
-    /// Seconds after an event during which failed deliveries are retried. The event then becomes a dead letter.
-    /// Default: 3600.
+    /// For how many seconds after an event its delivery is retried. After that, the event is written to the dead letter
+    /// file. Default: 3600.
     pub retry_seconds: u64,
 }
 

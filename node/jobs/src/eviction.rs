@@ -12,7 +12,8 @@ use flotilla_state::View;
 use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
-/// How often the watermark is checked. At 1 GiB/s, a node fills about 1 % of a 500 GB disk in this time.
+/// How often disk usage is compared with the level at which eviction starts. In this time, even downloads at 1 GiB/s
+/// fill only about 1 % of a 500 GB disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The longer pause after nothing more could be evicted, or after a disk error.
 const BACKOFF: Duration = Duration::from_secs(60);
@@ -64,8 +65,8 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         evicted_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);
         replica_bytes = replica_bytes.saturating_add(replicas.bytes);
-        // Continue only while there is progress. If nothing was evicted, the remaining blobs are too new, so try again
-        // later.
+        // If time ran out, go on, but only if this round evicted something. Otherwise the remaining blobs are too new
+        // to evict, and are left for a later run.
         if end == EvictionEnd::OutOfTime && evicted.blobs() > 0 && !drain.is_begun() {
             continue;
         }

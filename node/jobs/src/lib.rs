@@ -1,15 +1,16 @@
 //! A node's background jobs: replica repair, scrubbing, cross-region replication, eviction, garbage collection,
-//! lifecycle policies, cache warming and event delivery. Start at [`Replicas`], the repair job. Most jobs read a page
-//! of records, plan with pure functions and then execute the plan. A job can be interrupted anywhere, because the next
-//! run finds the remaining work.
+//! lifecycle policies, cache warming and event delivery. Start reading at [`Replicas`], the repair job.
+//!
+//! Most jobs read a page of records, plan with pure functions and then execute the plan. A job can be interrupted
+//! anywhere, because the next run finds the remaining work.
 //!
 //! Invariants (numbered as in `docs/invariants.md`):
-//! - A change of the hash ring is complete only after each node has the permanent blobs that the new ring assigns to
-//!   it. Each node must also have verified its copies of a leaving node's blobs (invariants 7 and 17).
+//! - A change of the hash ring completes only when every node has the permanent blobs assigned to it (invariant 17).
+//! - Before a node leaves, the nodes that take over its blobs verify their copies (invariant 7).
 //! - A copy comes from a node that has the blob, and is verified like any other download (invariant 2).
 //! - Nothing that is still referenced is deleted (invariant 8).
 //! - Only cache warming contacts an upstream.
-//! - Work is throttled so that pulls come first, and memory use is bounded by a page (invariant 12).
+//! - Work is throttled so that pulls come first. A job keeps only one page of records in memory (invariant 12).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

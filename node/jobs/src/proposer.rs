@@ -5,8 +5,8 @@ use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::BoxFuture;
 use flotilla_state::Op;
 
-/// If this node's clock differs from the voters' clocks by more than this, the node cannot reliably tell the age of a
-/// file.
+/// This node's clock counts as wrong if it differs from the voters' clocks by more than this. Jobs that depend on the
+/// time, such as deleting old files, then do not run.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// The ability to change the replicated state.

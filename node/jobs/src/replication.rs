@@ -1,13 +1,15 @@
-//! Copies images into this node's region, because a replication rule names it or because it is a disaster recovery
-//! region. Pending images are in a per-region queue in the replicated state, which survives restarts and leader
-//! changes. One node of the region is responsible for each image: the first live node that the hash ring gives for its
-//! manifest digest (see `copies`).
+//! Copies images into this node's region. A region gets images if a replication rule names it, or if it is a disaster
+//! recovery region.
+//!
+//! Pending images wait in one queue per region. The queues are in the replicated state, so they survive restarts and
+//! leader changes. Each image is handled by one node of the region: the first live node that the hash ring gives for
+//! its manifest digest (see `copies`).
 //!
 //! Invariants:
 //! - An image is complete only when each of its blobs is on the required number of nodes in the region.
 //! - Each blob crosses between two regions only once.
 //! - No upstream is contacted.
-//! - Memory use is bounded by one page and a few images.
+//! - Only one page of the queue and a few images are in memory at a time.
 
 mod backfill;
 mod backlog;
@@ -40,8 +42,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// How soon to scan the queue again after a failed attempt. The scan only retries the image if its record says that it
-/// is due.
+/// How soon to scan the queue again after an image failed to replicate. Each image has its own retry time, so that scan
+/// may not retry it yet.
 const RESCAN_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 pub struct ReplicationParts {

@@ -1,9 +1,9 @@
-//! Deletes unused cached metadata: untagged images that have not been pulled for a long time, and empty cached
-//! repositories. Garbage collection then deletes their blobs. A later pull recreates them.
+//! Deletes the records of cached images that are untagged and have not been pulled for a long time. Also deletes empty
+//! cached repositories. Garbage collection then deletes the images' blobs. A later pull fetches such an image again.
 //!
 //! Invariant: the following are never deleted.
 //! - An image that was pushed or archived, or that an index references.
-//! - An image that could not be fetched from its upstream again.
+//! - An image that its upstream could no longer supply.
 //! - A repository whose settings were customized.
 
 use std::{sync::Arc, time::Duration};
@@ -117,8 +117,8 @@ fn was_applied(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     }
 }
 
-/// Returns whether a cached image has been unused for `retention`. `now` is the time in the replicated state, which
-/// stands still while the cluster's clocks are unreliable.
+/// Returns whether a cached image has been unused for `retention`. `now` is the time in the replicated state. That time
+/// stands still while the cluster's clocks are unreliable, so a wrong clock cannot make an image look old.
 fn is_old(image: &ImageRecord, now: Timestamp, retention: Duration) -> bool {
     let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
     image.provenance == Provenance::Cached && now.since(used_at) >= retention

@@ -135,8 +135,8 @@ impl Manifest {
 }
 
 impl RawManifest {
-    /// Determines the media type, and fails if the body's `mediaType`, the `Content-Type` header and the members
-    /// contradict each other.
+    /// Determines the manifest's media type. Fails if the body's `mediaType` differs from the `Content-Type` header.
+    /// Also fails if the fields do not fit the type, as in an index that has `layers`.
     fn agreed_media_type(&self, content_type: Option<&str>) -> Result<MediaType, InvalidManifest> {
         let header = content_type.map(|text| text.split(';').next().unwrap_or_default().trim());
         let header = header.filter(|text| !text.is_empty());
@@ -193,8 +193,8 @@ fn parse_media_type(text: String) -> Result<MediaType, InvalidManifest> {
     if fits { Ok(MediaType(text)) } else { Err(syntax_error("a media type is too long or not text")) }
 }
 
-/// Builds a syntax error with a truncated reason. The JSON parser escapes the input that it quotes, but does not
-/// shorten it.
+/// Builds a syntax error. The reason is truncated, because the JSON parser may quote any amount of input in it. It
+/// needs no escaping, because the parser has done that.
 fn syntax_error(reason: impl AsRef<str>) -> InvalidManifest {
     InvalidManifest::Syntax(reason.as_ref().chars().take(MAX_QUOTED_CHARS).collect())
 }

@@ -190,8 +190,8 @@ async fn next_lost(lost: &mut Option<mpsc::Receiver<NodeId>>) -> Option<NodeId> 
     }
 }
 
-/// Returns the smoothed round-trip time. It falls quickly and rises slowly, to correct the first measurement soon. That
-/// one is too high because it includes the time to connect.
+/// Returns the smoothed round-trip time. It falls quickly and rises slowly. The first measurement is too high, because
+/// it includes the time to connect, and falling quickly corrects that soon.
 fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
     match before {
         None => took,

@@ -28,11 +28,12 @@ const FAULT: u8 = 1;
 const FAULT_FORMAT: u8 = 1;
 const MESSAGE_LIMIT: usize = 4 << 10;
 
-/// The client's identity, as proven by the handshake.
+/// The id of the node that owns the client's key, or `None` if the client is a new node. The owner is either a current
+/// member or a node that was declared lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProvenIdentity {
-    /// The id under which the cluster has recorded the client's key. That node is a member, or was declared lost.
-    /// `None` for a new node.
+    /// The node to which the client's key belongs, or `None` if the client is new to the cluster. The node is either a
+    /// current member or one that was declared lost.
     pub node: Option<NodeId>,
     pub spki: [u8; 32],
 }

@@ -20,8 +20,8 @@ pub struct HealthSample {
     pub leader_heard_ms: u64,
     /// The heartbeat interval of the node's `raft.profile`, or 0 if it is not reported.
     pub heartbeat_ms: u64,
-    /// The upstream registries' requests to back off (429) that this node has received, so that the other nodes can
-    /// obey them too. At most [`MAX_PAUSES`].
+    /// The pauses that upstream registries have asked this node for, with status 429. They are shared so that the other
+    /// nodes pause too. At most [`MAX_PAUSES`].
     pub pauses: Vec<UpstreamPause>,
 }
 

@@ -56,7 +56,7 @@ impl Peers {
         Ok(Answer { head, body })
     }
 
-    /// Returns the channel of [`PeerNetwork::disconnects`].
+    /// Returns a channel that reports each node whose connection closes. See [`PeerNetwork::disconnects`].
     pub fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
         self.network.disconnects()
     }

@@ -85,7 +85,8 @@ impl Quic {
     /// Binds the sockets, without sending or accepting anything yet. Must be called within a tokio runtime.
     ///
     /// # Errors
-    /// [`BindError`].
+    /// Fails if the configuration is invalid, an address cannot be bound, or the node's key or certificates are
+    /// unusable.
     pub fn bind(parts: QuicParts) -> Result<Self, BindError> {
         parts.config.validate().map_err(BindError::Config)?;
         let mut endpoints = Vec::new();

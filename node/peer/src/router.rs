@@ -15,8 +15,8 @@ pub(crate) const FORMAT: u8 = 1;
 /// head is a Raft append, with at most 128 KiB of entries plus framing.
 pub(crate) const HEAD_LIMIT: ByteLen = ByteLen::kib(512);
 
-/// How long a request waits for this node to apply as much of the log as the caller had. If this node is further
-/// behind, the caller should ask another one.
+/// How long an incoming request waits for this node to catch up with the caller's position in the log. If that takes
+/// longer, the caller should ask another node.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Handler = Box<dyn Fn(Peer, Bytes, ByteStream) -> BoxFuture<'static, Response> + Send + Sync>;
@@ -61,11 +61,11 @@ impl Router {
         };
         let view = self.view.load();
         let own = view.seen();
-        // Each forced promotion raises the cluster epoch. Reject a caller with an older epoch, because the cluster has
-        // continued without it. There are two exceptions:
-        // - Epoch 0 means that the caller has no state yet.
-        // - A current member joined after the promotion, and is still replaying the log. All earlier members were
-        //   marked as lost.
+        // Reject a caller that was left behind in a disaster recovery. Each recovery raises the cluster epoch, so such
+        // a caller has an older one. Two kinds of callers with an older epoch are allowed:
+        // - A new node that has no state yet. Its epoch is 0.
+        // - A current member that is still replaying the log. It must have joined after the recovery, which marked all
+        //   earlier members as lost.
         let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
         if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));

@@ -89,7 +89,8 @@ impl ClusterMap {
         self.current().map_or(0, |rings| rings.epoch)
     }
 
-    /// Returns the epochs (ring versions) according to which data may still be placed, newest first.
+    /// Returns the epochs (ring versions) that are still in use, newest first. An older ring stays in use until all
+    /// data has moved to its new owners.
     pub fn epochs(&self) -> impl Iterator<Item = u64> + '_ {
         self.epochs.iter().map(|rings| rings.epoch)
     }

@@ -7,8 +7,11 @@ use flotilla_base::NodeId;
 
 use crate::VoterCandidate;
 
-/// Returns the voters that are better placed to lead than `leader`. These are the ready voters in the region with the
-/// most voters, with ties going to the home region. The set is empty if the leader's own region is as good.
+/// Returns the voters that would be better leaders than `leader`: those in the best region that are alive and caught
+/// up.
+///
+/// The best region is the one with the most voters, and the home region wins a tie. The result is empty if the leader's
+/// region is just as good.
 pub fn better_leaders(nodes: &[VoterCandidate], voters: &BTreeSet<NodeId>, leader: NodeId) -> BTreeSet<NodeId> {
     let voting: Vec<&VoterCandidate> = nodes.iter().filter(|node| voters.contains(&node.node)).collect();
     // Regions are ranked by their number of voters, then by whether they are the home region.

@@ -9,8 +9,8 @@ use crate::{MAX_OWNERS, Owners, RingKey};
 
 /// Number of virtual nodes (points on the ring) per unit of weight. More points spread the keys more evenly.
 ///
-/// With 2,048 points, a node's share of the keys has a standard deviation of about 2.2 %, so it is very rarely off by
-/// 10 %. With 1,024 points, that would sometimes happen in small zones.
+/// The goal is that each node's share of the keys is within 10 % of its fair share. With 2,048 points, the standard
+/// deviation is about 2.2 %, so this almost always holds. With 1,024 points, small zones would sometimes miss the goal.
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
 /// The maximum weight of a node; higher weights count as this. It bounds a ring's size: 32 nodes with this weight have
@@ -25,8 +25,8 @@ pub struct RingNode {
     pub zone: String,
     /// The node's relative share of the keys, or 0 for none. Values above [`crate::MAX_WEIGHT`] are capped.
     pub weight: u32,
-    /// Whether the node is in a disaster recovery region. Such a node is left off the cluster-wide ring if there are
-    /// other nodes.
+    /// Whether the node is in a disaster recovery region. The ring that spans all regions leaves such nodes out, unless
+    /// the cluster has no other nodes.
     pub dr: bool,
 }
 
@@ -37,8 +37,8 @@ pub(crate) struct Ring {
     zones: Vec<u16>,
     /// The virtual nodes, each as a position and an index into `members`.
     points: Vec<(u64, u16)>,
-    /// Element `n` is the number of zones that have more than `n` members. A lookup picks one node per zone in each
-    /// round, so this is how many nodes it can pick in round `n`.
+    /// How many nodes a lookup can pick in each of its rounds. A round picks one more node from every zone that still
+    /// has one. So element `n` is the number of zones with more than `n` members.
     zones_above: [usize; MAX_OWNERS],
 }
 
@@ -75,8 +75,10 @@ impl Ring {
         &self.members
     }
 
-    /// Returns the first distinct nodes on the ring from `key` on: one from each zone, then a second from each, and so
-    /// on. Returns at most `limit` nodes, and never more than [`MAX_OWNERS`].
+    /// Picks distinct nodes for `key` by walking the ring from the key's position. The first pass takes one node from
+    /// each zone, the next pass takes a second one, and so on.
+    ///
+    /// Returns at most `limit` nodes, and never more than [`MAX_OWNERS`].
     pub(crate) fn candidates(&self, key: RingKey, limit: usize) -> Owners {
         let limit = limit.min(MAX_OWNERS).min(self.members.len());
         let start = self.points.partition_point(|(position, _)| *position < key.0);

@@ -94,9 +94,9 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
 
 /// Returns whether nodes in disaster recovery regions may vote.
 ///
-/// They become voters when they take over after a disaster. They remain voters until enough other nodes are ready to
-/// replace them. Otherwise the first node to return would replace three voters, and the cluster would tolerate no
-/// failure.
+/// Normally they may not, unless no other nodes are left. Once they are voters, they keep their votes until enough
+/// other nodes are ready to replace them. Without that wait, a single returning node could replace three voters, and
+/// the cluster would tolerate no failure.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);
@@ -111,8 +111,10 @@ fn round_down_to_odd(n: usize) -> usize {
     if n.is_multiple_of(2) { n.saturating_sub(1) } else { n }
 }
 
-/// Scores how unevenly a set of voters is spread. Lower is better. The score compares the concentration in regions
-/// first, then in zones, and then the number of voters outside the home region.
+/// Scores how unevenly a set of voters is spread. Lower is better. The three parts, most important first, are:
+/// 1. How crowded the voters are into few regions.
+/// 2. How crowded they are into few zones.
+/// 3. How many are outside the home region.
 fn spread_penalty<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usize, usize, usize) {
     let mut regions: BTreeMap<&str, usize> = BTreeMap::new();
     let mut zones: BTreeMap<(&str, &str), usize> = BTreeMap::new();
@@ -126,20 +128,21 @@ fn spread_penalty<'a>(set: impl Iterator<Item = &'a &'a VoterCandidate>) -> (usi
     (squares(&mut regions.values()), squares(&mut zones.values()), outside_home)
 }
 
-/// Returns the voter whose removal leaves the best spread. Ties go to a node that is down, then to the highest id.
+/// Returns the voter to remove, so that the others are spread best over regions and zones. Ties go to a node that is
+/// down, then to the highest id.
 fn worst(chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
     let without = |gone: NodeId| spread_penalty(chosen.values().filter(move |node| node.node != gone));
     let rank = |node: &VoterCandidate| (without(node.node), node.alive, std::cmp::Reverse(node.node));
     chosen.values().min_by_key(|node| rank(node)).map(|node| node.node)
 }
 
-/// Returns the new voter that gives the best spread. Ties go to the lowest id.
+/// Returns the newcomer that would spread the voters most evenly over regions and zones. Ties go to the lowest id.
 fn best(newcomers: &BTreeMap<NodeId, &VoterCandidate>, chosen: &BTreeMap<NodeId, &VoterCandidate>) -> Option<NodeId> {
     let with = |node: &VoterCandidate| spread_penalty(chosen.values().chain([&node]));
     newcomers.values().min_by_key(|node| (with(node), node.node)).map(|node| node.node)
 }
 
-/// Swaps one voter for one new node, if that improves the spread.
+/// Swaps one voter for one new node, if that spreads the voters better across regions and zones.
 fn improve_spread<'a>(
     chosen: &mut BTreeMap<NodeId, &'a VoterCandidate>,
     newcomers: &BTreeMap<NodeId, &'a VoterCandidate>,

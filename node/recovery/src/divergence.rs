@@ -1,8 +1,9 @@
-//! `flotilla dr divergence`: lists the *void* changes. A node accepted these while it was cut off, but they are lost,
-//! because another node was promoted and continued the cluster without them.
+//! `flotilla dr divergence`: lists the changes that were lost in disaster recovery, called *void* changes. A node
+//! accepted them while it was cut off. Meanwhile another node took over the cluster and continued without them.
 //!
-//! When the node rejoined, it set its old Raft log aside. The changes are read from such *former logs*, which needs no
-//! running node. A running node is needed only to replay (push again) an image, or to check whether that is possible.
+//! When the cut-off node rejoined, it kept its old Raft log as a *former log*. The changes are read from there, so
+//! listing them needs no running node. A running node is needed only to push a lost image again (*replay* it), or to
+//! check whether that is possible.
 
 mod error;
 mod manifests;
@@ -45,8 +46,8 @@ struct Divergence {
 struct FormerLogReport {
     folder: String,
     reason: SetAsideReason,
-    /// The disaster recovery promotion after which the cluster continued without this log. Set only if `reason` is
-    /// `PROMOTION`.
+    /// The disaster recovery in which another node took over the cluster and left this log behind. Set only if `reason`
+    /// is `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
     changes: Vec<VoidChange>,
@@ -55,11 +56,12 @@ struct FormerLogReport {
     replayable_until: Option<String>,
     #[serde(skip)]
     manifests: Manifests,
-    /// The index up to which the log was purged. Set only if the purged entries included lost changes, which can then
-    /// no longer be listed.
+    /// Set if some lost changes cannot be listed, because their entries were purged from the log. The value is the
+    /// index of the last purged entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     gone_up_to: Option<u64>,
-    /// The last listed log index, if more changes follow it.
+    /// The log index of the last listed change. Set only if there are more changes, which `--after` with this index
+    /// lists.
     #[serde(skip_serializing_if = "Option::is_none")]
     more_after: Option<u64>,
     /// The error that prevented reading the rest of the log.
@@ -112,7 +114,7 @@ enum ReplayStatus {
     Possible,
     /// The log does not contain the image's manifest.
     NoManifest,
-    /// Some of the image's layers are on no reachable node.
+    /// At least one of the image's layers was not found on any reachable node.
     NoLayers,
     /// The layers could not be checked, because the node is not running.
     Unknown,
@@ -177,8 +179,8 @@ fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, Dive
 }
 
 impl Divergence {
-    /// Asks the running node which layers are missing, and marks for each lost push whether its image can be pushed
-    /// again.
+    /// Marks which of the pushes that the cluster discarded can be repeated. That depends on which of their layers are
+    /// missing, so it asks the running node.
     async fn check_replayable(&mut self, node: &Client) {
         let layers: BTreeSet<Digest> = self.logs.iter().flat_map(FormerLogReport::layers).collect();
         let missing = replay::missing_layers(node, &layers).await.ok();
@@ -205,8 +207,8 @@ impl FormerLogReport {
             LogEnding::Unknown => (SetAsideReason::Unknown, None),
         };
         (log.reason, log.promotion) = (reason, promotion.as_ref().map(promotion_record));
-        // Changes can be listed only if it is known after which entry the log diverged from the cluster. If that was
-        // not recorded, the operator can supply the entry with `--after`.
+        // Listing the lost changes requires the last entry that this log shares with the cluster. The promotion's
+        // record names that entry. Without such a record, the operator can give it with `--after`.
         let can_list = promotion.is_some() || (after.is_some() && reason != SetAsideReason::Absence);
         if can_list && let Err(error) = log.read_changes(disk, folder, promotion.as_ref(), after) {
             log.trouble = Some(causes(&error));
@@ -372,14 +374,14 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
     changes
 }
 
-/// Returns whether a command is shown in the list of lost changes. Commands that the system issued are omitted, because
-/// the surviving cluster repeats them by itself. Commands for the blobs and manifest parts of a push are omitted,
-/// because the image itself is listed.
+/// Returns whether a command is shown in the list of lost changes. Two kinds are left out:
+/// - Commands that the system issued. The surviving cluster repeats them by itself.
+/// - Commands for the blobs and manifest parts of a push. The pushed image is listed instead.
 fn is_listed(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
-        // A join is listed even if the system issued it, because the surviving cluster does not know a node that joined
-        // the cut-off nodes.
+        // List every join, even one that the system issued. The new node joined only the nodes that were cut off, so
+        // the surviving cluster does not know it.
         Op::Join(_) => true,
         _ => command.by != PrincipalArn::system(),
     }

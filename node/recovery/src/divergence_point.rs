@@ -1,10 +1,10 @@
-//! A node that rejoins the cluster under a new id sets its old Raft log aside; this is called a *former log*. This
-//! module records where such a log diverged from the cluster's log, so that `flotilla dr divergence` can find the
-//! entries that were lost.
+//! Records where an old Raft log diverged from the cluster's log, so that `flotilla dr divergence` can list the lost
+//! entries. A node sets its old log aside when it rejoins the cluster under a new id. Such a log is called a *former
+//! log*.
 //!
-//! The record is a file beside the log. When the log is set aside, the record gets the cluster epoch in which the log
-//! was written. Once the node has rejoined and received the cluster's state, the record also gets the cluster's current
-//! epoch and latest promotion.
+//! The record is a file beside the log, written in two steps:
+//! 1. When the log is set aside: the log's cluster epoch, a number that rises with each disaster recovery promotion.
+//! 2. When the node has rejoined and received the state: the cluster's current epoch and latest promotion.
 
 use std::path::{Path, PathBuf};
 
@@ -36,8 +36,9 @@ pub(crate) struct DivergencePoint {
     rejoined: Option<RejoinedCluster>,
 }
 
-/// What the node learned when it rejoined: the cluster's epoch, and the disaster recovery promotion that began that
-/// epoch. Comparing this epoch with the old log's shows whether the cluster continued without that log.
+/// The cluster's epoch and latest promotion at the time this node rejoined. The epoch rises whenever a node is promoted
+/// to take over after a disaster. So if it is higher than the epoch of this node's old Raft log, the cluster continued
+/// without that log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RejoinedCluster {
     pub epoch: Epoch,
@@ -54,8 +55,8 @@ pub(crate) enum LogEnding {
     Absence,
     /// The node has not rejoined yet, so the reason is not known.
     NotRejoined,
-    /// The reason cannot be determined: the log's record is missing, or there have been several disaster recovery
-    /// promotions since.
+    /// The reason cannot be determined. Either the old log has no [`DivergencePoint`] file, or the cluster went through
+    /// several disaster recoveries before this node rejoined.
     Unknown,
 }
 
@@ -73,8 +74,10 @@ impl DivergencePoint {
     }
 }
 
-/// Writes the cluster epoch into a file beside the current Raft log. Call this just before the log is set aside for
-/// rejoining. A failure is only logged, because it must not prevent rejoining. Does blocking I/O.
+/// Records the cluster epoch in which the current Raft log was written, in a file beside the log. Call this just before
+/// the node sets the log aside to rejoin the cluster.
+///
+/// A failure is only logged, because it must not prevent rejoining. Does blocking I/O.
 pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     if let Err(error) = write(host, &folder.join("raft"), &DivergencePoint { epoch, rejoined: None }) {
         tracing::warn!(
@@ -84,13 +87,15 @@ pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     }
 }
 
-/// Stores the cluster's current epoch and latest promotion beside the Raft logs that this node has set aside. That
-/// determines which of their entries were lost. Call this once the node has rejoined and received the cluster's state,
-/// `view`.
+/// Records which cluster this node has rejoined: its epoch and its latest disaster recovery promotion. The record is
+/// saved beside each old Raft log that the node has set aside. It later shows which entries of that log the cluster
+/// discarded.
+///
+/// Call this once the node has rejoined and `view` holds the cluster's state.
 pub async fn end(host: &Host, folder: &Path, view: &View) {
     let promotion = match view.tables().promotion() {
         Ok(promotion) => promotion,
-        // A warning is enough: other readers of the state report a broken store as an error.
+        // A warning is enough. If the state store is broken, other code that reads it will report an error.
         Err(error) => {
             tracing::warn!(%error, "failed to read the promotion that began this epoch");
             return;
@@ -106,11 +111,11 @@ pub async fn end(host: &Host, folder: &Path, view: &View) {
     }
 }
 
-/// Stores `rejoined`, what the node learned when it rejoined the cluster, in the [`DivergencePoint`] file of each old
-/// Raft log in `folder`. Files that already have such a value are left unchanged. Does blocking I/O.
+/// Adds `rejoined` to the [`DivergencePoint`] file of each old Raft log in `folder`, unless the file already has such a
+/// value. `rejoined` is the cluster's epoch and latest promotion at the time this node rejoined. Does blocking I/O.
 ///
 /// # Errors
-/// Fails if the folder cannot be listed, or a record cannot be read or written.
+/// Fails if the folder cannot be listed, or a file cannot be read or written.
 pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -> Result<(), DivergencePointError> {
     for log in former_logs(folder)? {
         if let Some(DivergencePoint { epoch, rejoined: None }) = read(&*host.disk, &log)? {

@@ -56,12 +56,13 @@ impl RootKeys {
     }
 }
 
-/// Loads root's keys from `file`. An operator may have written that file, or an earlier, interrupted attempt to found
-/// the cluster. If the file does not exist, generates keys and writes them to it. They are written before the cluster
-/// is founded, so that a crash cannot leave a cluster whose root keys nobody knows.
+/// Loads root's keys from `file`, or generates them and writes them there if the file does not exist. An existing file
+/// is never overwritten. It may come from an operator, or from an interrupted attempt to create the cluster.
+///
+/// Call this before creating the cluster, so that a crash cannot leave a cluster whose root keys nobody knows.
 ///
 /// # Errors
-/// Any [`RootKeysError`]. An existing file is never overwritten.
+/// Fails if the file cannot be read or written, or has no valid keys in its `default` profile.
 pub fn load_or_generate(host: &Host, file: &Path) -> Result<RootKeys, RootKeysError> {
     match read_credentials(file, "default") {
         Ok(Some(given)) => {
@@ -81,7 +82,7 @@ pub fn load_or_generate(host: &Host, file: &Path) -> Result<RootKeys, RootKeysEr
 /// Returns one of root's enabled access keys from the state, decrypted with `keyring`.
 ///
 /// # Errors
-/// Any [`RootKeysError`].
+/// Fails if root has no enabled key, or if the key cannot be read or decrypted.
 pub(crate) fn from_state(tables: Tables<'_>, keyring: &Keyring) -> Result<RootKeys, RootKeysError> {
     let root = PrincipalArn::root(&tables.settings()?.account_id);
     let mut after: Option<String> = None;

@@ -48,8 +48,8 @@ impl PrincipalArn {
         self.0.strip_prefix("arn:aws:iam::")?.strip_prefix(account_id)?.strip_prefix(':')
     }
 
-    /// Returns the principal of anonymous callers. It is not a valid IAM ARN, so `*` in a policy does not grant it
-    /// anything.
+    /// Returns the principal of anonymous callers. It is deliberately not an IAM ARN. A policy that allows the
+    /// principal `*` does not cover it.
     pub fn anonymous() -> Self {
         Self("anonymous".into())
     }

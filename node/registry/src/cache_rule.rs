@@ -19,7 +19,7 @@ pub struct CacheRule {
     pub upstream_host: String,
     /// The prefix added to names at the upstream, from the URL's path or from `upstreamRepositoryPrefix`.
     pub upstream_prefix: Option<Name>,
-    /// `upstreamRepositoryPrefix` as sent. Replies include it only if it was sent.
+    /// The `upstreamRepositoryPrefix` exactly as the rule's creator gave it, if at all. API replies show this value.
     pub upstream_prefix_sent: Option<String>,
     /// `upstreamRegistry` as sent, or inferred from the host if AWS has a name for that registry.
     pub upstream_registry: Option<String>,
@@ -62,8 +62,10 @@ impl CacheRuleOptions {
 static DEFAULT_OPTIONS: CacheRuleOptions =
     CacheRuleOptions { mirror: false, anonymous_allowed: false, allow: Vec::new(), deny: Vec::new() };
 
-/// The source of a repository's content: a rule and the name at its upstream, never an address. A node can therefore
-/// ask a peer to fetch something, but cannot choose the host that the peer connects to.
+/// The source of a repository's content: a cache rule, and the repository's name at that rule's upstream.
+///
+/// It deliberately holds no address. A node can ask a peer to fetch from an origin, but cannot make the peer connect to
+/// an arbitrary host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
     pub rule: Prefix,
@@ -147,8 +149,11 @@ impl CacheRules {
         self.covering(repository).map(|(rule, _)| rule)
     }
 
-    /// Maps a repository to its upstream. The longest matching prefix wins, and `ROOT` comes last. Single-segment
-    /// Docker Hub names get `library/` at the upstream; the repository keeps the requested name.
+    /// Maps a repository to its upstream. It uses the rule with the longest matching prefix, or the catch-all `ROOT`
+    /// rule if no prefix matches.
+    ///
+    /// For Docker Hub, a name such as `nginx` becomes `library/nginx` at the upstream. The local repository keeps the
+    /// requested name.
     pub fn resolve(&self, repository: &Name) -> Target {
         let (origin, filtered_by) = match self.origin_of(repository) {
             Some(origin) if !self.options(&origin.rule).admits(&origin.name) => (None, Some(origin.rule)),

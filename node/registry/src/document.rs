@@ -282,7 +282,7 @@ impl Family {
             | Self::LifecyclePreview
             | Self::SecretPolicy
             | Self::Block => 1000,
-            // One document per cache rule.
+            // Each cache rule can have one document of each of these kinds, so the limit is high.
             Self::CacheRuleContent | Self::CacheRulePrefetch => 10_000,
         }
     }

@@ -14,7 +14,7 @@ use crate::{
     upstream,
 };
 
-/// The registry that a client's name refers to.
+/// The registry in which a client expects to find the image name that it requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Namespace<'a> {
     /// This registry: the name is a repository name.
@@ -31,8 +31,8 @@ pub enum MappingError {
     /// Two rules match equally well.
     #[error("cache rules '{}' and '{}' both mirror '{name}' of '{host}'", .rules.0, .rules.1)]
     Ambiguous { host: String, name: String, rules: (Prefix, Prefix) },
-    /// The name maps to a repository that is covered by another rule with a longer prefix, so its content would come
-    /// from elsewhere.
+    /// `rule` maps the name to `repository`, but another rule with a longer prefix covers that repository. The content
+    /// would therefore come from the wrong source.
     #[error("'{name}' of '{host}' would be repository '{repository}', which does not belong to cache rule '{rule}'")]
     Shadowed { host: String, name: String, repository: String, rule: Prefix },
     /// A caller created a repository with that name, so its content did not come from `host`.
@@ -86,11 +86,11 @@ impl Mirrors {
 }
 
 impl CacheRules {
-    /// Maps a requested name to its repository. All name mapping goes through here. Permissions are checked afterwards,
-    /// on the repository.
+    /// Maps the name that a client requested to a local repository. All name mapping goes through here. Permissions are
+    /// checked afterwards, on the repository.
     ///
     /// # Errors
-    /// Fails if the name is of another registry and is not matched by exactly one rule. Never fails for
+    /// A name in another registry must match exactly one cache rule, or the call fails. Never fails for
     /// [`Namespace::Own`].
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, MappingError> {
         match namespace {
@@ -119,8 +119,8 @@ impl CacheRules {
         }
     }
 
-    /// Returns the rule for `host` with the longest prefix that `name` begins with. `ROOT` is skipped, because clients
-    /// do not send it.
+    /// Finds a rule for `host` whose prefix is at the start of `name`. The longest prefix wins. The `ROOT` rule never
+    /// matches, because it adds no prefix to names.
     fn rule_by_local_prefix(&self, host: &str, name: &Name) -> Option<&Prefix> {
         let text = name.as_str();
         let mut end = text.rfind('/');
@@ -155,7 +155,8 @@ impl CacheRules {
 }
 
 impl Target {
-    /// Returns the rule that covers the repository, even if it filters the name out.
+    /// Returns the prefix of the cache rule that covers the repository. The rule is returned even if its filters
+    /// exclude this name.
     pub fn rule(&self) -> Option<&Prefix> {
         let denied = self.import_denied.as_ref().map(|denied| &denied.rule);
         self.origin.as_ref().map(|origin| &origin.rule).or(self.filtered_by.as_ref()).or(denied)

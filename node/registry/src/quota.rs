@@ -10,7 +10,8 @@ pub enum Quota {
     LifecycleRules,
     CacheRules,
     Templates,
-    /// The number of pushed images per repository. Cached images are not counted, so that the cache keeps serving.
+    /// The number of pushed images per repository. Cached images are not counted, so that this limit never makes a pull
+    /// fail.
     PushedImages,
 }
 

@@ -51,8 +51,8 @@ pub enum Refusal {
     TimeStep,
     #[error("setting '{0}' is unknown, or its value is invalid")]
     BadSetting(String),
-    /// The operation can no longer be checked for being a duplicate. Either its node has restarted and proposed since,
-    /// or its stored result has been discarded.
+    /// The operation is too old to tell whether it was already applied. The record that would show this has been
+    /// discarded, for example because the proposing node has restarted.
     #[error("the operation comes from an earlier run of its node, or is too old")]
     StaleOperation,
     #[error("secret '{0}' does not exist")]

@@ -9,7 +9,8 @@ pub enum ReplicationFailure {
     CopyFailed,
     /// The region has no nodes. Derived from the current nodes, and never stored.
     NoNodes,
-    /// The rule names another account. Derived from the rule, and never stored.
+    /// The replication rule's destination is in another AWS account, which this cluster does not serve. This failure is
+    /// computed from the rule, and never stored.
     OtherRegistry,
 }
 

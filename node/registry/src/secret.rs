@@ -55,8 +55,8 @@ pub struct Secret {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SecretVersion {
     pub id: String,
-    /// The version's stage labels; each belongs to at most one version of a secret. A version without any is
-    /// deprecated, and is dropped first.
+    /// The version's stage labels, such as `AWSCURRENT`. No two versions of a secret have the same label. When a secret
+    /// has too many versions, those without labels are dropped first.
     pub stages: BTreeSet<String>,
     /// The value, encrypted under [`PURPOSE`].
     pub value: Encrypted,
@@ -69,8 +69,10 @@ pub struct Deletion {
     pub purge_at: Timestamp,
 }
 
-/// One way to read a secret's name or ARN. An ARN can be read in two ways, because a final `-abc123` may be the random
-/// suffix that AWS adds, or part of the name.
+/// One possible interpretation of a secret's name or ARN.
+///
+/// An ARN that ends in something like `-abc123` has two: the ending may be the random suffix that AWS adds, or part of
+/// the name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretId {
     pub name: String,

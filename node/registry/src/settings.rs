@@ -24,7 +24,7 @@ impl Settings {
     }
 }
 
-/// The behaviour of a first pull through a rule when no template covers the repository.
+/// What happens when a pull needs a new repository, and no creation template matches its name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepositoryCreation {
     /// Creates the repository as ECR does: mutable, AES256, no policies.

@@ -54,11 +54,11 @@ impl Templates {
         applied.filter(|template| template.prefix.rest(name).is_some()).max_by_key(|t| t.prefix.precedence())
     }
 
-    /// Returns the settings for an implicitly created repository.
+    /// Returns the settings for a repository that is created automatically, for example by a push or a pull.
     ///
     /// # Errors
-    /// Fails with [`Refusal::NoTemplate`] if no template covers it, and the scenario or the cluster's setting requires
-    /// one.
+    /// Fails with [`Refusal::NoTemplate`] if a template is required but none covers `name`. A push always requires one.
+    /// In the other scenarios, `creation` decides.
     pub fn settings_for(
         &self,
         name: &Name,

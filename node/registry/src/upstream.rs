@@ -132,8 +132,10 @@ pub fn known(host: &str) -> Option<KnownRegistry> {
     KNOWN.into_iter().find(|registry| registry.host.matches(host))
 }
 
-/// Returns whether `host` is allowed as an upstream without configuration. These well-known registries are also trusted
-/// when they answer a HEAD request by saying that a repository has a blob (`docs/protocols.md#fills`).
+/// Returns whether `host` is a well-known registry, which may be used as an upstream without configuration.
+///
+/// Such a registry is also trusted: if its answer to a HEAD request says that it has a blob, no further proof is needed
+/// (`docs/protocols.md#fills`).
 pub fn is_built_in(host: &str) -> bool {
     known(host).is_some() || ALSO_ALLOWED.contains(&host)
 }

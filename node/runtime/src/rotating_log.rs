@@ -1,8 +1,10 @@
-//! A line-oriented log file with rotation and a size limit. Lines are appended to `NAME`. When that is full it is
-//! renamed to `NAME.1`, the next time to `NAME.2`, and so on, so rotated files keep their numbers. The oldest files are
-//! deleted when the total size exceeds the limit.
+//! A line-oriented log file with rotation and a size limit.
 //!
-//! Only the owner can read the files. Appended lines survive a process crash, and survive a power loss after
+//! Lines are appended to `NAME`. When that file is full, it is renamed to the next number: first `NAME.1`, then
+//! `NAME.2`, and so on. A rotated file is never renumbered. The oldest files are deleted when the total size exceeds
+//! the limit.
+//!
+//! Only the owner can read the files. Appended lines survive a process crash. They survive a power loss only after
 //! [`RotatingLog::sync`]. [`RotatingLog::open`] removes an incomplete last line.
 
 use std::{
@@ -182,8 +184,8 @@ impl RotatingLogSnapshot {
         mut visit: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         if let Some((file, len)) = &self.active {
-            // The file may have been renamed by a rotation since the snapshot, so its path may be missing. It was then
-            // written recently, so use the latest possible time.
+            // The path is missing if the file was rotated after this snapshot was taken. Such a file was written
+            // recently, so treat it as having the latest possible time.
             let modified = self.disk.stat(&self.path).map_or(Timestamp(u64::MAX), |found| found.modified);
             if !wants(modified) {
                 return Ok(());

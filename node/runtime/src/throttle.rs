@@ -12,8 +12,7 @@ pub struct Throttle {
     free_at: Mutex<Instant>,
 }
 
-/// While the throttle is idle, it saves up at most this much time's worth of bytes, which can then be sent in one
-/// burst.
+/// The most idle time that the throttle saves up. After a pause, the bytes allowed for that time can be sent at once.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Throttle {

@@ -244,8 +244,11 @@ impl Access {
         signed_in
     }
 
-    /// Returns whether the user name of a login belongs to another registry. This happens when the cluster is used as a
-    /// registry mirror, because dockerd sends its Docker Hub login to every mirror. The password is not checked.
+    /// Returns whether a login is meant for another registry, which is assumed if this cluster does not know the user
+    /// name. The password is not checked.
+    ///
+    /// Such logins arrive when the cluster is used as a registry mirror, because dockerd sends its Docker Hub login to
+    /// every mirror.
     ///
     /// # Errors
     /// As [`Access::signing_key`].
@@ -257,8 +260,9 @@ impl Access {
         Ok(foreign)
     }
 
-    /// Counts a login that is meant for another registry in the sign-in metrics. Call it directly if the login's format
-    /// already shows this.
+    /// Counts a login that was meant for another registry, for the sign-in metrics.
+    ///
+    /// [`Access::is_foreign`] already calls this. Call it yourself only if you recognize such a login by its format.
     pub fn count_foreign(&self) {
         self.metrics.foreign.inc();
     }
@@ -272,8 +276,8 @@ impl Access {
         self.issue(Purpose::Login, signer, LOGIN_TOKEN_TTL, Body::Login)
     }
 
-    /// Returns the identity that signed the call. It includes the access key or session, so that a token issued for
-    /// this identity can be revoked together with them.
+    /// Returns who signed the call, including the access key or session used. Tokens record that key or session, so
+    /// that revoking it revokes them too.
     async fn signer(&self, caller: &Caller) -> Result<SignedIn, ServiceError> {
         if let Some(session) = &caller.session {
             return Ok(SignedIn::clone(session));
@@ -319,10 +323,11 @@ impl Access {
         }
     }
 
-    /// Authorizes an action that the caller requested directly, as opposed to one implied by a pull.
+    /// Authorizes an action that the caller requested directly. Do not use this for actions that a pull triggers, such
+    /// as an import.
     ///
     /// # Errors
-    /// [`ServiceError::Denied`].
+    /// [`ServiceError::Denied`] if the caller lacks the permission.
     pub async fn allow<'a>(
         &self,
         caller: &'a Caller,
@@ -332,10 +337,10 @@ impl Access {
         self.allow_tagged(caller, action, on, &NO_TAGS).await
     }
 
-    /// Like [`Access::allow`], for a call that carries resource tags, which policy conditions can test.
+    /// Like [`Access::allow`], for a call that carries resource tags. Policy conditions can test those tags.
     ///
     /// # Errors
-    /// [`ServiceError::Denied`].
+    /// [`ServiceError::Denied`] if the policies do not allow the action.
     pub async fn allow_tagged<'a>(
         &self,
         caller: &'a Caller,

@@ -1,10 +1,10 @@
-//! The audit log: records changes, denied requests and failed sign-ins as JSON lines in this node's data folder. Any
-//! node can search the logs of all nodes (`search`).
+//! The audit log. It records changes, denied requests and failed sign-ins as JSON lines in this node's data folder. Any
+//! node can search the logs of all nodes.
 //!
-//! Requests never wait for the disk. Records pass through a bounded queue; if it overflows, one line reports how many
-//! were dropped. Changes, imports and refusals go to separate files, so that a flood of one kind cannot push out the
-//! others (`logs`). A caller who is refused repeatedly gets a few lines per minute, and then one line with a count
-//! (`refusals`).
+//! The log stays usable under load:
+//! - Requests never wait for the disk. If the queue of records overflows, one line reports how many were dropped.
+//! - Changes, imports and refusals go to separate files, so that a flood of one kind cannot push out the others.
+//! - Only a few refusals per caller and minute are logged. One more line counts the rest.
 //!
 //! Invariant: a record contains no secret, no token and nothing from a request body except resource names.
 
@@ -47,7 +47,7 @@ use crate::{Caller, Parts, Permit};
 /// Maximum number of records waiting to be written, a few seconds' worth on a busy node.
 const MAX_QUEUED_RECORDS: usize = 8_192;
 
-/// The length of the window in which each caller's refused requests are limited to a fixed number of log lines.
+/// Each caller's refused requests get only a limited number of log lines in each period of this length.
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The `[audit]` section of the configuration.
@@ -168,7 +168,7 @@ impl Audit {
         self.queue().lost += unwritten.lines + unwritten.lost_earlier;
     }
 
-    /// Starts the record of a change that a caller proposes.
+    /// Starts the audit record for `op`, a change that a caller is about to propose.
     pub(crate) fn begin_change(&self, permit: Permit<'_>, op: &Op) -> PendingChange<'_> {
         let entry = self.logs.is_some().then(|| {
             let record = self.caller_record(permit.caller(), permit.action(), subject::of(op));

@@ -20,7 +20,7 @@ impl<K, V, const CAPACITY: usize> Default for Batch<K, V, CAPACITY> {
 }
 
 impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
-    /// Inserts the value, or replaces the one that the key has.
+    /// Sets the value for `key`. Does nothing if the key is new and the batch is full.
     pub(crate) fn put(&self, key: K, value: V) {
         let mut entries = self.lock();
         if entries.len() < CAPACITY || entries.contains_key(&key) {

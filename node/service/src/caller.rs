@@ -22,9 +22,9 @@ pub struct Caller {
     /// The region in the SigV4 credential scope. It is used only in responses and in policy conditions. `None` for
     /// requests to the OCI API (`/v2`).
     pub region: Option<String>,
-    /// The key that identifies this call across the client's retries.
+    /// The caller's temporary session, if the call was signed with temporary credentials.
     pub idempotency: Option<IdempotencyKey>,
-    /// The session itself, when the call was signed with its keys.
+    /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,
 }
 

@@ -72,11 +72,12 @@ impl Events {
         }
     }
 
-    /// Creates or replaces an event rule. If a secret was generated for it, that is returned too; it cannot be
-    /// retrieved later.
+    /// Creates or replaces an event rule. If the rule has no webhook secret, one is generated and returned. It cannot
+    /// be retrieved later.
     ///
     /// # Errors
-    /// `Invalid` if events may not be sent to the URL; `Refused(Limit)`.
+    /// - `Invalid` if events may not be sent to the URL.
+    /// - `Refused(Limit)` if the rule is new and there are already too many.
     pub async fn put_rule(
         &self,
         permit: Permit<'_>,
@@ -120,7 +121,7 @@ impl Events {
     /// Deletes an event rule, which stops the deliveries to its webhook.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused(NoDocument)` if there is no rule with this name.
     pub async fn delete_rule(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         for _ in 0..MAX_ATTEMPTS {
             let expect_revision = self.existing(name).await?.0.revision;
@@ -148,7 +149,7 @@ impl Events {
     /// delivered.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`, `Decrypt`.
+    /// `Refused(NoDocument)` if the rule does not exist, and `Decrypt` if its signing secret cannot be decrypted.
     pub async fn test_rule(&self, _: Permit<'_>, name: &str) -> Result<Result<(), String>, ServiceError> {
         let (_, rule) = self.existing(name).await?;
         let open = |encrypted| self.keyring.decrypt(WEBHOOK_PURPOSE, encrypted);

@@ -146,7 +146,8 @@ impl Explain {
         Ok(Explanation { repository: Some(target.repository), steps, is_complete, ..examined })
     }
 
-    /// Checks blocks and permissions as the registry API does, including the actions that the pull implies.
+    /// Checks that the image is not blocked and that the caller may pull it, just as a real pull would. This includes
+    /// the permissions to import the image and to create its repository, where those are needed.
     fn decision(&self, request: &ExplainRequest<'_>, target: &Target) -> Result<ExplainedStep, ServiceError> {
         match self.pull.check_stored_not_blocked(target, &request.reference) {
             Err(blocked @ ServiceError::Blocked { .. }) => {

@@ -29,8 +29,8 @@ pub(crate) use self::payer::Payer;
 use self::{bucket::Bucket, metrics::Metrics, table::Table};
 use crate::Caller;
 
-/// Maximum number of source networks with their own buckets, which takes less than 3 MiB. Further networks share
-/// buckets.
+/// Maximum number of source networks that get their own token buckets. Further networks share buckets. A full table
+/// takes less than 3 MiB.
 const MAX_NETWORKS: usize = 32_768;
 
 /// Maximum number of principals with their own buckets. They have a separate table, so that a flood of networks cannot
@@ -47,7 +47,8 @@ pub enum Limit {
     Misses,
     /// Pulls from repositories that do not exist yet.
     NewRepositories,
-    /// Checks of a cached tag against its upstream that the caller's pull triggers.
+    /// Requests that ask an upstream whether a cached tag has changed. They count against the caller whose pull causes
+    /// them.
     Revalidations,
     /// Bytes of blobs that upstreams send for this caller.
     UpstreamBytes,
@@ -109,8 +110,8 @@ impl Limits {
     /// bytes.
     pub(crate) fn charge_miss(&self, payer: &Payer, makes_repository: bool) -> Result<(), Limited> {
         let now = self.now();
-        // Charge a copy of the buckets, and keep it only if every limit allows the miss. A refused miss then costs
-        // nothing, and reports the longest wait among the limits.
+        // Charge a copy of the caller's token buckets, and keep the copy only if every limit allows the request. A
+        // refused request therefore costs nothing. If several limits refuse it, report the longest wait.
         let refused = self.with_buckets(payer, now, |buckets| {
             let mut paid = *buckets;
             let limits = [Limit::Misses, Limit::NewRepositories, Limit::UpstreamBytes].into_iter();
@@ -132,10 +133,10 @@ impl Limits {
         refused.map_or(Ok(()), |(what, wait)| Err(self.record_refusal(payer, what, wait)))
     }
 
-    /// Charges for revalidating a cached tag.
+    /// Counts one check of a cached tag against the payer's rate limit.
     ///
     /// # Errors
-    /// [`Limited`]. The cached image is then served without revalidation.
+    /// [`Limited`] if the limit is reached. The cached image is then served without asking the upstream.
     pub(crate) fn charge_revalidation(&self, payer: &Payer) -> Result<(), Limited> {
         self.take(payer, Limit::Revalidations)
     }
@@ -148,8 +149,8 @@ impl Limits {
         self.with_buckets(payer, now, |buckets| buckets[Limit::UpstreamBytes as usize].force_take(rate, bytes.0, now));
     }
 
-    /// Returns whether the payer's token buckets would still be at least half full after these misses and bytes.
-    /// Charges nothing.
+    /// Returns whether at least half of the payer's rate limits would be left after `misses` upstream requests and
+    /// `bytes` downloaded bytes. This only checks, and uses up nothing.
     pub(crate) fn leaves_half(&self, payer: &Payer, misses: u64, bytes: ByteLen) -> bool {
         let (now, costs) = (self.now(), [(Limit::Misses, misses), (Limit::UpstreamBytes, bytes.0)]);
         self.with_buckets(payer, now, |buckets| {

@@ -44,10 +44,10 @@ const MAX_FETCHES_PER_IMAGE: usize = 24;
 /// Maximum number of blobs that are prefetched at once, over all images. Each takes one of the node's download slots,
 /// which clients' pulls need too.
 const MAX_BLOBS: usize = 48;
-/// The pause before the second attempt. It doubles with each further one, for about eight minutes in all.
+/// The pause between attempts to prefetch an image. It doubles each time, so all pauses add up to about eight minutes.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
 const MAX_ATTEMPTS: u32 = 9;
-/// How long after the end of an image's prefetch the periodic scan ([`sweep`]) does not start another one.
+/// After an image's prefetch has ended, the periodic scan ([`sweep`]) skips that image for this long.
 const SWEEP_COOLDOWN: Duration = Duration::from_secs(3600);
 
 pub struct Prefetch {
@@ -198,8 +198,8 @@ impl Prefetch {
             let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
             self.pull.prefetch_manifest(caller, target, &child).await?;
             drop(admitted);
-            // A newly imported child starts its own prefetch, but one that was already stored does not. So start it
-            // here.
+            // Start prefetching the child manifest's blobs. An import does that by itself, but a child that was already
+            // stored is not imported again.
             self.begin(caller.clone(), repository.clone(), child);
             Ok(())
         });
@@ -213,7 +213,7 @@ impl Prefetch {
 
     async fn fetch_blob(&self, caller: &Caller, target: &Target, blob: Descriptor) -> Result<(), PrefetchError> {
         let Descriptor { digest, size, .. } = blob;
-        // The semaphore is never closed.
+        // `acquire` cannot fail, because the semaphore is never closed.
         let _slot = self.slots.acquire().await;
         if self.view.load().tables().link(&target.repository, &digest).map_err(ServiceError::from)?.is_some() {
             return Ok(());

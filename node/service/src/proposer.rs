@@ -92,11 +92,11 @@ impl Proposer {
         self.consensus.is_isolated()
     }
 
-    /// Checks that this node's clock is accurate enough to issue timestamps that other nodes compare with their clocks,
-    /// above all in tokens.
+    /// Checks that this node's clock is accurate enough to issue timestamps, such as those in tokens. Other nodes
+    /// compare these with their own clocks.
     ///
     /// # Errors
-    /// `Unavailable` while the clock is far from the voters'. The client can use another node.
+    /// `Unavailable` while this clock is far from the clocks of the Raft voters. The client can use another node.
     pub fn check_clock(&self) -> Result<(), ServiceError> {
         match self.consensus.status().clock_offset_ms {
             Some(offset) if is_far_off(offset) => {

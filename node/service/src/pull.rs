@@ -79,8 +79,8 @@ use crate::{
 /// another upstream request.
 const CACHE_CAPACITY: usize = 16_384;
 
-/// If pulls for a registry host cannot be mapped to a repository, a warning is logged at most once per interval and
-/// host. This is the maximum number of hosts that are remembered for that purpose.
+/// Maximum number of registry hosts remembered in order to avoid repeating a warning. The warning says that a pull for
+/// the host maps to no repository. It is logged once per host and `MISMAPPED_WARN_INTERVAL`.
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -133,19 +133,20 @@ impl Pull {
         self.blobs.is_unrecoverable(target, digest).await
     }
 
-    /// Waits until recently pulled blobs are recorded in the replicated state, so that the next start need not ask the
-    /// upstream about them again. That wait is limited to [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// Waits until recently pulled blobs are recorded in the replicated state, for at most
+    /// [`blob::SHUTDOWN_LINK_TIMEOUT`]. After a restart, the node then need not ask the upstream about them again. Also
+    /// saves the pull statistics and tag checks that are still in memory.
     ///
-    /// Call this at shutdown, after the tasks were asked to finish and before consensus stops.
+    /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
     pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
         self.manifests.flush().await;
     }
 
-    /// Waits until no other node depends on this one, either to read a blob or for the result of an upstream request.
+    /// Waits until no other node is reading a blob from this node, or waiting for one of its upstream requests.
     ///
-    /// Call it at shutdown, after the tasks were asked to finish. Otherwise those nodes would first have to detect that
-    /// this node is gone, and then fetch the rest of their blobs again.
+    /// Call it at shutdown, after the tasks were asked to finish. Without this wait, the other nodes would stall until
+    /// they notice that this node is gone. They would then have to fetch the rest of their blobs again.
     pub async fn until_free(&self) {
         self.context.transfer.wait_until_idle().await;
     }
@@ -185,8 +186,8 @@ impl Pull {
     /// never use the raw name afterwards.
     ///
     /// # Errors
-    /// `Unmapped`, without any network request. If the cause is a misconfiguration of the rules, a warning is logged
-    /// too.
+    /// `Unmapped` if the name maps to no repository or is ambiguous. No network request is made. If misconfigured rules
+    /// are the cause, a warning is logged too.
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, ServiceError> {
         let view = self.context.view.load();
         let mapped = view.rules.map(namespace, name);
@@ -236,9 +237,13 @@ impl Pull {
     /// Serves a manifest, from the cache or from the upstream.
     ///
     /// # Errors
-    /// `NoManifest` only if the up-to-date state lacks the manifest, and so does the repository's upstream, if it has
-    /// one. Upstream failures and `Limited` occur only for manifests that are not cached. These are invariants 13 and 4
-    /// in `docs/invariants.md`.
+    /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. This node catches up with
+    ///   the
+    ///
+    /// leader before it says so.
+    /// - An upstream failure or `Limited`, but never for a manifest that is cached.
+    ///
+    /// See invariants 13 and 4 in `docs/invariants.md`.
     pub async fn manifest(
         &self,
         permit: Permit<'_>,
@@ -274,8 +279,8 @@ impl Pull {
     /// pulls: a fetch that has started continues.
     ///
     /// # Errors
-    /// `NoBlob` only if the repository's own upstream confirmed it, or after this node has caught up with the leader
-    /// (invariant 13 in `docs/invariants.md`).
+    /// `NoBlob` if the repository does not have the blob. This is never a guess: either the repository's upstream said
+    /// so, or this node caught up with the leader first (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
@@ -308,9 +313,11 @@ impl Pull {
 
     /// Lists at most `limit` tags after `after`. Tags of archived images are left out, because they cannot be pulled.
     ///
+    /// If the upstream fails or the caller is rate-limited, the repository's stored tags are listed instead.
+    ///
     /// # Errors
-    /// `Refused(NoRepository)`. An upstream failure or `Limited` is returned only if the repository does not exist
-    /// here; otherwise its stored tags are listed.
+    /// Fails if the repository does not exist here and no upstream can list its tags. The error is
+    /// `Refused(NoRepository)`, the upstream's failure, or `Limited`.
     pub async fn tag_list(
         &self,
         permit: Permit<'_>,

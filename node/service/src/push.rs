@@ -87,11 +87,11 @@ impl Push {
         self.access.upload_token(permit.caller(), repository, UploadClaims { node: self.node, session, incarnation })
     }
 
-    /// Appends `body` at offset `from`, or at the end. Returns the length of the upload, all of which is synced to
-    /// disk.
+    /// Appends `body` to an upload and syncs it to disk. Returns the upload's new length.
     ///
     /// # Errors
-    /// [`PushError::OutOfOrder`], with the offset at which to continue.
+    /// [`PushError::OutOfOrder`] if `from` is given and is not the upload's current length. The error says where to
+    /// continue.
     pub async fn append(
         &self,
         permit: Permit<'_>,
@@ -121,13 +121,15 @@ impl Push {
     /// Returns the number of bytes uploaded so far.
     ///
     /// # Errors
-    /// [`PushError::UnknownUpload`].
+    /// [`PushError::UnknownUpload`] if the upload has ended or expired, or belongs to another caller.
     pub async fn status(&self, permit: Permit<'_>, repository: &Name, upload: &str) -> Result<ByteLen, ServiceError> {
         self.run_step(permit, repository, upload, UploadStep::Append { from: None }, ByteStream::empty()).await
     }
 
+    /// Cancels an upload.
+    ///
     /// # Errors
-    /// [`PushError::UnknownUpload`].
+    /// [`PushError::UnknownUpload`] if the upload has already ended, or belongs to another caller.
     pub async fn cancel(&self, permit: Permit<'_>, repository: &Name, upload: &str) -> Result<(), ServiceError> {
         self.run_step(permit, repository, upload, UploadStep::Cancel, ByteStream::empty()).await.map(|_| ())
     }
@@ -135,7 +137,8 @@ impl Push {
     /// Appends the last bytes, verifies the digest, and adds the blob to the repository. Returns the blob's length.
     ///
     /// # Errors
-    /// [`PushError`]. After [`PushError::Mismatch`] the upload is deleted.
+    /// A [`PushError`] if the upload is unknown or cannot be completed. If the bytes do not match the digest, the error
+    /// is [`PushError::Mismatch`] and the upload is deleted.
     pub async fn finish(
         &self,
         permit: Permit<'_>,
@@ -193,10 +196,10 @@ impl Push {
         }
     }
 
-    /// Removes a blob from a repository, unless one of its images references the blob.
+    /// Removes a blob from a repository.
     ///
     /// # Errors
-    /// `NoBlob`, [`PushError::BlobInUse`].
+    /// `NoBlob` if the repository does not have the blob. [`PushError::BlobInUse`] if an image references it.
     pub async fn delete_blob(
         &self,
         permit: Permit<'_>,

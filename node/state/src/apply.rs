@@ -156,7 +156,8 @@ impl Applier<'_, '_> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
-            // `advance_time` has already applied this operation, provided that it is the only command in its log entry.
+            // `AdvanceTime` is valid only as the single command of its log entry. In that case `advance_time` has
+            // already moved the clock, so nothing is left to do.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
             Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),

@@ -67,8 +67,8 @@ pub struct CommandBatch {
 pub struct Command {
     /// Identifies the operation, so that a retry gets the stored reply instead of being applied again.
     pub id: OpId,
-    /// The proposing process has received the replies to all its operations below this sequence number. The stored
-    /// copies of those replies can be deleted.
+    /// Says which stored replies can be deleted. The proposer has received the replies to all its operations with a
+    /// lower sequence number than this.
     pub acked_below: u64,
     pub by: PrincipalArn,
     pub idempotency: Option<IdempotencyKey>,
@@ -92,8 +92,10 @@ pub enum Op {
     Found(Box<Founding>),
     /// Advances the state's clock and deletes expired data. Proposed every minute.
     Tick,
-    /// Advances the state's clock by more than an hour. `clocks` must come from a majority of the nodes, and none of
-    /// them may be behind `to`.
+    /// Advances the state's clock to `to`. This is needed for a jump of more than an hour.
+    ///
+    /// A majority of the nodes must confirm the new time. `clocks` holds their clock readings, and none may be more
+    /// than a few seconds earlier than `to`.
     AdvanceTime {
         to: Timestamp,
         clocks: Vec<(NodeId, Timestamp)>,
@@ -261,13 +263,14 @@ pub enum Op {
     /// Marks up to [`MAX_BLOBS`] unreferenced blobs for deletion from every disk. A blob that does not qualify is
     /// skipped.
     Condemn(Vec<Digest>),
-    /// Deletes the records of up to [`MAX_BLOBS`] unreferenced blobs that are either marked for deletion or only
-    /// cached. A blob that does not qualify is skipped.
+    /// Deletes the records of up to [`MAX_BLOBS`] unreferenced blobs. A blob that had to be kept permanently, such as a
+    /// pushed one, must first have been marked by `Condemn`. A blob that does not qualify is skipped.
     ForgetCached(Vec<Digest>),
 
     // The following operations need cluster version 4.
-    /// Imports an image under a new tag. Refused if the tag's deletion counter ([`crate::Tables::deletions`]) is no
-    /// longer `expect_deletions`, so that a tag that was deleted in the meantime does not come back.
+    /// Imports an image under a new tag, unless that tag may have been deleted while the import was on its way. This
+    /// keeps a deleted tag from coming back. The operation is refused if the tag's deletion counter
+    /// ([`crate::Tables::deletions`]) no longer equals `expect_deletions`.
     ImportNewTag {
         import: Box<ImportImage>,
         expect_deletions: u64,
@@ -285,7 +288,8 @@ pub enum Op {
         id: DocumentId,
         expect_revision: u64,
     },
-    /// Sets a repository's policy. `None` removes it, and the outcome then shows the repository as it was before.
+    /// Sets a repository's policy, or removes it if `policy` is `None`. After a removal, the returned repository still
+    /// shows the old policy.
     PutRepositoryPolicy {
         name: Name,
         policy: Option<String>,
@@ -297,7 +301,7 @@ pub enum Op {
     },
     /// Expires or archives the images that a lifecycle policy selected, except those that have changed since.
     RunLifecycle(Box<LifecycleRun>),
-    /// Moves an image into the archive, where it cannot be pulled, or out of it.
+    /// Archives an image, or restores it from the archive. An archived image cannot be pulled.
     ArchiveImage {
         repository: Name,
         digest: Digest,
@@ -322,8 +326,8 @@ pub enum Op {
     /// Removes up to [`MAX_BLOBS`] blobs from their repositories, unless an image refers to them.
     UnlinkBlobs {
         links: Vec<(Name, Digest)>,
-        /// A blob that was linked to the repository more recently than this is kept, because its manifest may still
-        /// arrive.
+        /// Remove only blobs that have been in the repository for at least this long. A newer blob may belong to a push
+        /// whose manifest has not arrived yet.
         older_than: Duration,
     },
     /// Records a region's progress on up to [`crate::MAX_REPLICATIONS`] queued images. Each report is checked
@@ -346,12 +350,12 @@ pub enum Op {
         /// The tag to set instead of the image's old tags.
         tag: Option<Tag>,
     },
-    /// Queues further children of a manifest list that is waiting for replication to a region.
+    /// Adds more child images of a manifest list to a region's replication queue. The list itself is already queued.
     ReplicateListed(Box<ListedImages>),
 
     // The following operations need cluster version 6.
-    /// Deletes a tag like [`Op::DeleteImages`], with one difference. If an index refers to the image, even its last tag
-    /// can be deleted, and the image stays without tags.
+    /// Deletes a tag. If it is the image's last tag, the image is deleted too, unless an index refers to it. In that
+    /// case the image stays without tags, whereas [`Op::DeleteImages`] would keep both the tag and the image.
     DeleteTag {
         repository: Name,
         tag: Tag,

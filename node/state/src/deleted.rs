@@ -7,8 +7,8 @@ use flotilla_oci::Tag;
 use flotilla_registry::image::ImageRecord;
 use serde::{Deserialize, Serialize};
 
-/// How long a deleted image can be restored, by the state's clock. It is not configurable, because nodes with different
-/// values would end up with different states.
+/// How long a deleted image can be restored. This is measured with the leader's timestamps in the Raft log. It is not
+/// configurable, because nodes with different values would end up with different states.
 pub const UNDELETE_WINDOW: Duration = Duration::from_secs(7 * 24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

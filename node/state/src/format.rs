@@ -47,7 +47,7 @@ pub(crate) const STAGED_PARTS: Table = Table(11);
 pub(crate) const BLOBS: Table = Table(12);
 /// name, digest → `LinkRecord`
 pub(crate) const LINKS: Table = Table(13);
-/// name, child's digest, list's digest → nothing
+/// repository name, digest of a child manifest, digest of the index that lists it → nothing
 pub(crate) const CHILDREN: Table = Table(14);
 /// name, subject's digest, digest → nothing
 pub(crate) const REFERRERS: Table = Table(15);
@@ -57,7 +57,7 @@ pub(crate) const ACCESS_KEYS: Table = Table(16);
 pub(crate) const NODES: Table = Table(17);
 /// node → `ProposerSession`
 pub(crate) const PROCESSES: Table = Table(18);
-/// node, boot, sequence number → `Reply`
+/// proposing node, id of its process start, sequence number of the operation → `Reply`
 pub(crate) const REPLIES: Table = Table(19);
 /// BLAKE3 of principal and idempotency key → `StoredOutcome`
 pub(crate) const IDEMPOTENCY: Table = Table(20);
@@ -79,13 +79,14 @@ pub(crate) const JOIN_TOKENS: Table = Table(27);
 pub(crate) const JOIN_REQUESTS: Table = Table(28);
 /// node → `Member`
 pub(crate) const MEMBERS: Table = Table(29);
-/// ring epoch (a version of the hash ring) → the nodes with a share in that ring. Empty until the ring first changes.
+/// version of the hash ring → the nodes in that ring. The table is empty until the ring first changes.
 pub(crate) const RINGS: Table = Table(30);
-/// A single row under the key `voters`.
+/// The key `voters` → `DesiredVoters`, the nodes that should vote in Raft. This is the only row.
 pub(crate) const VOTERS: Table = Table(31);
-/// digest → BLAKE3 root
+/// blob's digest → BLAKE3 hash of the entire blob
 pub(crate) const BLOB_ROOTS: Table = Table(32);
-/// first two bytes of BLAKE3 of name and tag → number of deleted tags with that hash
+/// short hash of a tag → how often tags with that hash were deleted. The hash is the first two bytes of the BLAKE3 hash
+/// of the repository name and the tag.
 pub(crate) const DELETIONS: Table = Table(33);
 
 /// document's family (its kind, as a number), name → `DocumentRecord`
@@ -100,7 +101,7 @@ pub(crate) const KEY_USES: Table = Table(37);
 pub(crate) const ARCHIVED_IMAGES: Table = Table(38);
 /// name → when its lifecycle policy last ran
 pub(crate) const LIFECYCLE_RUNS: Table = Table(39);
-/// name → how many of its images were pushed; no row where there are none
+/// name → number of pushed images in the repository. The row is absent if that number is 0.
 pub(crate) const PUSHED_IMAGES: Table = Table(40);
 /// name, digest, region → `ReplicationRecord`
 pub(crate) const REPLICATIONS: Table = Table(41);
@@ -116,8 +117,8 @@ pub(crate) const DELETED_IMAGES: Table = Table(45);
 pub(crate) const DELETED_MANIFESTS: Table = Table(46);
 /// time, name, digest → nothing. Indexes [`DELETED_IMAGES`] by deletion time.
 pub(crate) const DELETED_BY_TIME: Table = Table(47);
-/// digest, host → nothing. A row means that this upstream host has sent the blob's bytes. Built-in hosts are not
-/// recorded.
+/// digest, host → nothing. A row means that this upstream host has sent the blob's bytes. The well-known registries get
+/// no rows, because they are trusted when they say that they have a blob.
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);

@@ -3,9 +3,10 @@ use std::collections::BTreeMap;
 use flotilla_base::store::Table;
 use serde::{Deserialize, Serialize};
 
-/// A hash of the state: per table, the sum modulo 2^256 of BLAKE3(key ‖ value) over its rows. It is updated
-/// incrementally on each write. An empty table has no entry, so that equal states have equal hashes regardless of their
-/// history.
+/// A hash of the state, with one entry per table. Each row's key and value are hashed with BLAKE3, and a table's row
+/// hashes are added up modulo 2^256. A write therefore only has to subtract the old row and add the new one.
+///
+/// An empty table has no entry, so that equal states have equal hashes regardless of their history.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StateHash(pub BTreeMap<u8, [u8; 32]>);
 

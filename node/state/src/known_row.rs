@@ -5,7 +5,8 @@ use flotilla_registry::Settings;
 
 use crate::{BlobRecord, Meta, format::*};
 
-/// A row decoded outside of any store. Covers only the kinds of rows that backup tools need to understand.
+/// A decoded row of the replicated state, for backup tools that read rows without opening a store. Only the kinds of
+/// rows that those tools need are decoded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BackupRow {
     Meta(Meta),

@@ -5,8 +5,10 @@ use serde::{Deserialize, Serialize};
 /// node.
 pub const CLUSTER_VERSION: u16 = 7;
 
-/// The state's own metadata. Versions come from counters instead of log indexes, because log indexes can repeat after a
-/// disaster recovery or a restore.
+/// Metadata about the replicated state as a whole.
+///
+/// The `last_*` counters number the repositories, tag versions and rule versions. Log indexes cannot be used for that,
+/// because they can repeat after a disaster recovery or a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// `None` until the cluster is founded.
@@ -27,13 +29,15 @@ impl Meta {
         self.cluster_version >= 4
     }
 
-    /// Whether all nodes use the strict check that an upstream has a blob: only a final 2xx response counts, not a
-    /// redirect. Nodes then also record which hosts have sent each blob, except for built-in hosts.
+    /// Whether all nodes check strictly that an upstream has a blob: it must answer with 2xx, and a redirect alone is
+    /// not enough. Nodes then also record which upstream hosts have sent each blob. Well-known public registries are
+    /// trusted, and need no such record.
     pub fn has_strict_proofs(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether all nodes know the prefetch options of a rule and the priority of background fetches.
+    /// Whether all nodes understand a cache rule's prefetch options and the `Background` request priority. Neither is
+    /// used until they do.
     pub fn knows_prefetch(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -58,12 +62,13 @@ impl Meta {
         self.cluster_version >= 5
     }
 
-    /// Whether a new tag on a stored image starts its replication, and replication events name the newest tag.
+    /// Whether adding a tag to a stored image starts its replication. If so, a replication event also names the image's
+    /// newest tag instead of its first one.
     pub(crate) fn replicates_new_tags(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether pushing an archived image again counts as a new push, with its event.
+    /// Whether pushing an archived image again counts as a new push, and so causes a push event.
     pub(crate) fn counts_restoring_pushes(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -73,8 +78,8 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether upload ids are bound to their repository's incarnation, which changes when the repository is deleted and
-    /// created again. Nodes below cluster version 6 cannot read such ids.
+    /// Whether an upload id names the exact repository that it was issued for, so that it stops working if that
+    /// repository is deleted and created again. Nodes below cluster version 6 cannot read such ids.
     pub fn binds_uploads(&self) -> bool {
         self.cluster_version >= 6
     }

@@ -17,10 +17,11 @@ pub struct OpProperties {
     /// after the call has returned (invariant 10 in `docs/invariants.md`). Additions need no wait, because a node asks
     /// the leader before it reports that something is missing.
     pub waits_for_all_nodes: bool,
-    /// Whether a client relies on the operation surviving the loss of a region. If so, the disaster recovery settings
-    /// decide when it may be acknowledged (`docs/protocols.md#losing-the-majority`).
+    /// Whether the operation must survive the loss of a region, because a client relies on it. If so, the disaster
+    /// recovery settings decide when the client is told that it succeeded (`docs/protocols.md#losing-the-majority`).
     ///
-    /// This is `false` for housekeeping that nodes would simply repeat, and for operations about unreachable nodes.
+    /// This is `false` for housekeeping, because nodes would simply repeat it if it were lost. It is also `false` for
+    /// operations that deal with unreachable nodes.
     pub must_survive_region_loss: bool,
 }
 
@@ -74,8 +75,8 @@ impl Op {
             Self::RetireAuthority { .. } => (3, true, true),
             Self::PutJoinToken(_) => (3, false, true),
             Self::RevokeJoinToken { .. } => (3, true, true),
-            // Joins must survive the loss of a region too, because they change how many nodes of a region must be
-            // reachable.
+            // Joins must also survive the loss of a region. They change a region's size, and so the number of its nodes
+            // that make a majority.
             Self::RequestJoin(_) => (3, false, true),
             Self::RefuseJoin { .. } => (3, false, true),
             Self::Join(_) => (3, false, true),
@@ -100,8 +101,8 @@ impl Op {
             Self::ArchiveImage { .. } => (5, true, true),
             Self::CreateRepositoryOnPush { .. } => (5, false, true),
             Self::PushBlob(_) => (5, false, true),
-            // Wait for all nodes whenever there is a tag. Only moving an existing tag needs the wait, but whether the
-            // tag exists is not known until the push is applied.
+            // A push that moves an existing tag must wait until all nodes have applied it. Whether the tag exists is
+            // not known yet, so every push with a tag waits.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
             Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
             Self::RecordEvents(_) => (5, false, false),

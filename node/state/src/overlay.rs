@@ -34,8 +34,8 @@ pub struct Changes {
     pub settings: bool,
     /// Whether nodes, rings, desired voters or authorities changed.
     pub cluster: bool,
-    /// Whether a document changed that is kept in memory for deciding requests, such as a policy (see
-    /// [`flotilla_registry::document::Family::is_watched`]).
+    /// Whether a policy, or another document that is needed to handle requests, has changed. Nodes keep these documents
+    /// in memory; see [`flotilla_registry::document::Family::is_watched`].
     pub documents: bool,
     /// Whether any repository record changed, which includes its policy.
     pub repositories: bool,
@@ -57,9 +57,10 @@ impl<'a> Overlay<'a> {
         Ok(Self { base, batch: Batch::default(), changes: Changes::default(), hash })
     }
 
-    /// Returns the batch to commit, the parts of the state that changed, and the new state hash. The batch also stores
-    /// the `applied` index and `extra`, in which the `consensus` crate keeps its Raft membership (see
-    /// [`crate::Tables::consensus_record`]).
+    /// Returns the batch to commit, the parts of the state that changed, and the new state hash.
+    ///
+    /// The batch also stores `applied` and `extra`. The `consensus` crate uses `extra` for its Raft membership, and
+    /// reads it back with [`crate::Tables::consensus_record`].
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
         let Self { mut batch, changes, hash, .. } = self;
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));
@@ -130,8 +131,8 @@ impl Rows for Overlay<'_> {
         let mut writes = self.batch.0.range((Bound::Included((table, from.to_vec())), end)).peekable();
         let mut out = Page::new(limit);
         let mut from = from.to_vec();
-        // Pending deletions can hide an entire page of the base, so keep reading until the result is full or the base
-        // ends.
+        // The batch's deletions may remove every row of a page read from the base store. So keep reading pages until
+        // the result is full or the base has no more rows.
         while !out.is_full() {
             let page = self.base.page(table, &from, limit)?;
             let Some((last, _)) = page.last() else {

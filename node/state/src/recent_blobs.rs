@@ -13,7 +13,7 @@ const MAX_DIGESTS: usize = 16_384;
 
 #[derive(Clone)]
 pub struct RecentBlobs {
-    /// `batches` has the blobs of every log entry after this index. Those of earlier entries are unknown.
+    /// The log index after which `batches` is complete. The blobs of entries up to this index are unknown.
     complete_after: LogIndex,
     /// Each batch's last log index and its blobs, oldest first.
     batches: VecDeque<(LogIndex, Arc<[Digest]>)>,
@@ -37,12 +37,14 @@ impl RecentBlobs {
         next
     }
 
-    /// Returns whether [`RecentBlobs::after`] has anything to report.
+    /// Returns whether any log entry after `index` may have left blobs that need new copies. [`RecentBlobs::after`]
+    /// lists them.
     pub fn has_any_after(&self, index: LogIndex) -> bool {
         self.batches.back().map_or(self.complete_after, |(last, _)| *last) > index
     }
 
-    /// Returns the blobs of the entries after `index`, or `None` if some are unknown, as after installing a snapshot.
+    /// Returns the blobs that may need new copies because of the log entries after `index`. Returns `None` if some of
+    /// those entries are not remembered, for example after a snapshot was installed.
     pub fn after(&self, index: LogIndex) -> Option<Vec<Digest>> {
         let newer = self.batches.iter().filter(|(last, _)| *last > index);
         (index >= self.complete_after).then(|| newer.flat_map(|(_, blobs)| blobs.iter().copied()).collect())

@@ -26,19 +26,21 @@ pub struct ManifestRecord {
     pub references: u64,
 }
 
-/// How long a blob must have been unreferenced before `apply` lets it be garbage collected.
+/// Minimum time that a blob must be unreferenced before it may be deleted. It is checked when the deletion is applied.
 ///
-/// The proposing node waits for the longer, configured grace period. But a reference may be added and removed again
-/// between that node's read and the commit. This minimum catches that case, because no proposal takes this long.
+/// The node that proposes the deletion has already waited for the longer, configured grace period. But while its
+/// proposal is under way, the blob may briefly be referenced again. This check catches that, because no proposal takes
+/// this long.
 pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 
 /// A blob's metadata: size, reference counts and placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRecord {
-    /// The blob's size; `None` until the blob is linked to a repository. A size in a manifest is only a claim, and is
-    /// not recorded.
+    /// The blob's size, or `None` until a repository contains the blob. The size that a manifest states is not used,
+    /// because it is unverified.
     pub size: Option<ByteLen>,
-    /// Number of repositories linked to the blob, plus the restorable deleted images that need it.
+    /// Number of repositories that have the blob, plus the number of deleted images that need it in order to be
+    /// restored.
     pub links: u64,
     /// Number of cached images that refer to the blob. `pushed_references` counts the pushed ones.
     pub cached_references: u64,
@@ -54,8 +56,8 @@ pub struct BlobRecord {
 pub enum Placement {
     /// The blob is only cached, and may be evicted. Its locations are not recorded, so a reader asks the nodes instead.
     Cached,
-    /// The nodes that had the blob when it was acknowledged. They are tracked until the blob has reached the nodes that
-    /// must keep it (its owners).
+    /// The nodes that had a copy when the client was told that the blob is stored. The list is kept until the blob has
+    /// reached the nodes that must keep it.
     Copies(Vec<NodeId>),
     Placed,
 }
@@ -100,13 +102,13 @@ pub(crate) struct StagedPart {
     pub(crate) bytes: Bytes,
 }
 
-/// The state used to detect retried operations from one node. It covers only the latest run of the node's process that
-/// proposed anything.
+/// What the cluster remembers about one node in order to recognize its retried operations. It starts afresh with the
+/// node's first operation after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProposerSession {
     pub(crate) boot: BootId,
-    /// Operations with a lower sequence number are refused as stale. Their replies have been deleted, so a retry could
-    /// not be recognised.
+    /// The lowest sequence number that is still accepted. The replies to earlier operations have been deleted, so a
+    /// retry of one could not be recognised. Such operations are refused as stale.
     pub(crate) floor: u64,
     /// Number of stored replies.
     pub(crate) kept: u64,

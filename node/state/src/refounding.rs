@@ -1,8 +1,10 @@
 //! Turns the state in a backup into the initial state of a new cluster, row by row, during a restore.
 //!
-//! User data is kept. The old nodes are dropped with their credentials, rings and stored replies, so that the new
-//! cluster knows none of them and trusts nothing issued to them. Replication records and queues are dropped too; a
-//! backfill can replicate the images to the new cluster's regions.
+//! User data is kept. Everything about the old nodes is dropped: their records, credentials, hash rings and stored
+//! replies. The new cluster therefore trusts none of them.
+//!
+//! Replication records and queues are dropped too. A backfill job can copy the existing images to the new cluster's
+//! regions.
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -63,8 +65,8 @@ impl Refounding {
         })
     }
 
-    /// Updates a blob's record for the new cluster. The new node's region replaces the regions that had to keep the
-    /// blob, and the new node replaces the nodes that had temporary copies.
+    /// Rewrites a blob's record for the new cluster, which has only one node. Any list of regions in the record is
+    /// replaced by that node's region, and any list of nodes by that node.
     fn blob(&self, record: BlobRecord) -> BlobRecord {
         let homes = if record.homes.is_empty() { Vec::new() } else { vec![self.node.region.clone()] };
         let placement = match record.placement {
@@ -74,8 +76,10 @@ impl Refounding {
         BlobRecord { homes, placement, ..record }
     }
 
-    /// Writes the new node, the new root key and the bookkeeping rows. `record` is stored for the `consensus` crate to
-    /// read. Does blocking I/O, and hashes every row of `store`.
+    /// Completes the restored state. Writes the new cluster's first node, its root key, the `applied` index and the
+    /// state hash. `record` is stored unchanged, for the `consensus` crate to read.
+    ///
+    /// Does blocking I/O, and reads every row of `store` to compute the hash.
     ///
     /// # Errors
     /// Fails if the store cannot be read or written.

@@ -304,7 +304,7 @@ impl<'a> Tables<'a> {
     ) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
-            // Use small pages, because most scans end after a few rows and a page is always read completely.
+            // Use small pages. Most prefixes have only a few rows, but the store always reads a full page.
             let page = self.scan_prefix(table, prefix, after.as_deref(), WALK_ROWS)?;
             for (key, _) in &page {
                 each(key)?;

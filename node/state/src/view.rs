@@ -70,7 +70,8 @@ impl View {
         Tables::of(rows)
     }
 
-    /// Returns the view after a batch. Unchanged parts are shared with this view.
+    /// Builds the next view after a batch of log entries was applied. Only the parts named in `changes` are read again;
+    /// the rest is shared with this view.
     ///
     /// # Errors
     /// Same as [`View::load`].

@@ -23,8 +23,8 @@ const RECORD_LIMIT: ByteLen = ByteLen::kib(4);
 
 const RESTORING: &str = "restoring";
 
-/// The folders that a restore deletes if an interrupted restore left them. Blobs are kept, because they are verified
-/// and take longest to copy.
+/// The folders that are deleted before an interrupted restore starts again. The blobs are kept, because they are
+/// verified and take longest to copy.
 const CLEARED_BEFORE_RESTORE: [&str; 4] = ["raft", "state", "snapshot", "keyring"];
 
 /// The default storage limit, as a percentage of the free space at the first start.
@@ -71,7 +71,8 @@ impl DataFolder {
     /// Locks the data folder, creating it if necessary. Does blocking I/O.
     ///
     /// # Errors
-    /// Any [`FolderError`]. Nothing is changed if another process holds the lock.
+    /// Fails if another process holds the lock, in which case nothing is changed. Also fails on a disk error, if the
+    /// `node` file cannot be decoded, or if the folder holds an unfinished restore.
     pub fn acquire(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let folder = Self::acquire_unchecked(host, path)?;
         match path.join(RESTORING).exists() {
@@ -80,11 +81,12 @@ impl DataFolder {
         }
     }
 
-    /// Locks a folder for a restore. The folder must be empty or hold an unfinished restore. No node can use it until
-    /// [`DataFolder::finish_restore`] is called. Does blocking I/O.
+    /// Locks a folder for a restore. No node can use it until [`DataFolder::finish_restore`] is called. Does blocking
+    /// I/O.
     ///
     /// # Errors
-    /// Any [`FolderError`], in particular [`FolderError::NotEmpty`].
+    /// [`FolderError::NotEmpty`] unless the folder is empty or holds an unfinished restore. Also fails if another
+    /// process uses the folder, or if it cannot be read or written.
     pub fn acquire_for_restore(host: &Host, path: &Path) -> Result<Self, FolderError> {
         let failed = |operation| move |source| FolderError::Io { operation, path: path.to_owned(), source };
         host.disk.create_private_dir(path).map_err(failed("create"))?;
@@ -108,10 +110,10 @@ impl DataFolder {
         Ok(folder)
     }
 
-    /// Durably removes the `restoring` marker, so that a node can start on the folder. Does blocking I/O.
+    /// Durably removes the `restoring` marker file, so that a node can start on the folder. Does blocking I/O.
     ///
     /// # Errors
-    /// [`FolderError::Io`].
+    /// Fails if the file cannot be removed or the folder cannot be synced.
     pub fn finish_restore(&self, host: &Host) -> Result<(), FolderError> {
         let removed = host.disk.remove(&self.join(RESTORING)).and_then(|()| host.disk.sync_dir(&self.path));
         removed.map_err(|source| FolderError::Io { operation: "finish", path: self.path.clone(), source })
@@ -202,10 +204,10 @@ fn write_record(host: &Host, path: &Path, record: &NodeFile) -> Result<(), Folde
     write_file(&*host.disk, &path, &bytes).map_err(|source| FolderError::Io { operation: "write", path, source })
 }
 
-/// Atomically and durably replaces a file that only its owner can read. Does blocking I/O.
+/// Atomically and durably replaces a file. Only its owner can read the new file. Does blocking I/O.
 ///
 /// # Errors
-/// [`FolderError::Io`].
+/// [`FolderError::Io`] if the file cannot be written.
 pub fn write_private(host: &Host, path: &Path, content: &str) -> Result<(), FolderError> {
     write_private_file(&*host.disk, path, content.as_bytes()).map_err(|source| FolderError::Io {
         operation: "write",

@@ -40,7 +40,7 @@ const FILE_VERSION: u8 = 1;
 /// The file format that also names the active key. It is written only during a key rotation, while the newest key is
 /// not active yet. Afterwards the file returns to the first format, which older releases can read.
 const ROTATING_FILE_VERSION: u8 = 2;
-/// The file format that wraps one of the other two, encrypted with a passphrase.
+/// The file format that is encrypted with a passphrase. The decrypted content is in format 1 or 2.
 const WRAPPED_FILE_VERSION: u8 = 3;
 /// The first byte of every encrypted value.
 const CIPHERTEXT_VERSION: u8 = 1;
@@ -55,7 +55,8 @@ const GROUP_OTHER_BITS: u32 = 0o077;
 /// id. That could otherwise happen when two nodes generate a key at once, or when a key is lost with the only node that
 /// had it.
 const MAX_ID_STEP: u32 = 1 << 16;
-/// How far the id of an added key may exceed the newest local id. This prevents a node from exhausting the id space.
+/// When a key is added, its id may be at most this much higher than the newest id in the keyring. Otherwise one node
+/// could use up all ids by choosing a huge one.
 const MAX_ID_AHEAD: u32 = 64 * MAX_ID_STEP;
 
 /// The cluster's encryption keys, stored in a file with mode 0600. Each encrypted value records the id of its key.
@@ -236,7 +237,9 @@ impl Keyring {
     /// Adds a key for decryption only. Adding the same key again does nothing. Blocks until the change is durable.
     ///
     /// # Errors
-    /// [`KeyringError::ConflictingKey`], [`KeyringError::IdTooHigh`] or [`KeyringError::Io`].
+    /// - [`KeyringError::ConflictingKey`] if a different key already has this id.
+    /// - [`KeyringError::IdTooHigh`] if `id` is too far above the highest known id.
+    /// - [`KeyringError::Io`] if the keyring cannot be written.
     pub fn add(&self, id: u32, key: &Secret) -> Result<(), KeyringError> {
         self.change(|keys| {
             let last = keys.keys.last().map_or(0, |(id, _)| *id);
@@ -251,7 +254,7 @@ impl Keyring {
     /// are added. An old key is dropped if either node has already dropped it. Blocks until the change is durable.
     ///
     /// # Errors
-    /// [`KeyringError::NoKey`] or [`KeyringError::Io`].
+    /// [`KeyringError::NoKey`] if `other` lacks its own active key. [`KeyringError::Io`] if the file cannot be written.
     pub fn catch_up_with(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
         let other = other.to_keys().ok_or_else(|| KeyringError::NoKey { path: self.path.clone() })?;
         self.change(|keys| {
@@ -270,7 +273,7 @@ impl Keyring {
     /// durable.
     ///
     /// # Errors
-    /// [`KeyringError::UnknownKey`] or [`KeyringError::Io`].
+    /// [`KeyringError::UnknownKey`] if the keyring has no such key. [`KeyringError::Io`] if the change cannot be saved.
     pub fn activate(&self, id: u32) -> Result<(), KeyringError> {
         self.change(|keys| {
             if keys.keys.iter().all(|(existing, _)| *existing != id) {
@@ -281,11 +284,11 @@ impl Keyring {
         })
     }
 
-    /// Removes the keys older than `id`, but never the active key. Values encrypted with them, notably tokens, can no
-    /// longer be decrypted. Blocks until the change is durable.
+    /// Removes the keys older than `id`, but never the active key. Values encrypted with the removed keys, notably
+    /// tokens, can no longer be decrypted. Blocks until the change is durable.
     ///
     /// # Errors
-    /// [`KeyringError::Io`].
+    /// [`KeyringError::Io`] if the keyring file cannot be written.
     pub fn drop_before(&self, id: u32) -> Result<(), KeyringError> {
         self.change(|keys| {
             let active_key_id = keys.active_key_id;

@@ -81,7 +81,8 @@ impl Metrics {
         self.capacity_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Counts bytes evicted ahead of demand. `copy` is the label value, `edge` or `replica`.
+    /// Counts bytes that were evicted before any download needed the space. `copy` is the kind of copy: `edge` or
+    /// `replica`.
     pub(crate) fn evicted_early(&self, copy: &'static str, bytes: u64) {
         self.evicted_early.get_or_create(&[("copy", copy)]).inc_by(bytes);
     }

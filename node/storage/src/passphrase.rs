@@ -2,10 +2,11 @@
 
 use flotilla_base::{Secret, text};
 
-/// A passphrase, with the legacy forms that existing keys may be encrypted with.
+/// A passphrase from a file, in every form that keys may have been encrypted with.
 ///
-/// A legacy form is the passphrase file's raw bytes, including any byte order mark and carriage returns. Keyrings and
-/// backups encrypted in that way must open with the original file, and also with a copy that lacks those bytes.
+/// New keys are encrypted with the file's decoded text. Existing keyrings and backups may be encrypted with its raw
+/// bytes, including any byte order mark and carriage returns. They must open with the original file, and also with a
+/// copy from which these characters were removed.
 #[derive(Debug)]
 pub struct Passphrase {
     /// The form that new keys are encrypted with.
@@ -26,7 +27,7 @@ impl Passphrase {
         Self { current, earlier: is_another.then_some(undecoded).into_iter().chain([marked]).collect() }
     }
 
-    /// Returns the forms to try on existing keys, the current one first.
+    /// Returns the variants of the passphrase to try when decrypting: the current one first, then the legacy encodings.
     pub fn forms(&self) -> impl Iterator<Item = &Secret> {
         [&self.current].into_iter().chain(&self.earlier)
     }

@@ -114,8 +114,8 @@ impl SegmentLog {
         let mut obsolete = Vec::new();
         for (at, (first, path)) in found.iter().enumerate() {
             let next = found.get(at + 1).map(|(first, _)| *first);
-            // This segment is left over from an interrupted purge. Do not read it, because it may not be contiguous
-            // with the next.
+            // If all entries of this segment were purged, a crash prevented its deletion. Do not read it, because there
+            // may be a gap between it and the next segment.
             if next.zip(purge_point).is_some_and(|(next, purge_point)| next.0 <= purge_point.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
@@ -125,8 +125,8 @@ impl SegmentLog {
                 let reason = "the next segment is not contiguous with this one";
                 return Err(LogError::Corrupt { path: path.clone(), offset: segment.len_bytes(), reason });
             }
-            // Even the last segment can be obsolete. It is entirely purged if a snapshot was ahead of the log, and
-            // empty if its first append was interrupted.
+            // Delete a segment that has no entries left, even if it is the last one. The last segment is empty if its
+            // first append was interrupted. All of its entries are purged if a snapshot went beyond the end of the log.
             if segment.is_empty()
                 || purge_point.is_some_and(|purge_point| segment.next().0 <= purge_point.0.saturating_add(1))
             {
@@ -254,8 +254,9 @@ impl SegmentLog {
         Ok(entries)
     }
 
-    /// Durably replaces one of the small values stored beside the log. Saving [`Slot::Purged`] does not change which
-    /// entries count as purged: only [`SegmentLog::purge`] does.
+    /// Durably replaces one of the small values that are stored beside the log, such as the vote.
+    ///
+    /// Saving [`Slot::Purged`] only stores the value. To purge entries, call [`SegmentLog::purge`].
     ///
     /// # Errors
     /// After any error, the log refuses writes until it is reopened.

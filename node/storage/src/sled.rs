@@ -48,7 +48,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Sled(Arc<Inner>);
 
 struct Inner {
-    // Declared first, so that sled closes its log before the `log` descriptor is dropped.
+    // `db` must be declared before `log`, so that it is dropped first. `log` is a second handle to sled's log file, and
+    // sled should close that file first.
     db: sled::Db,
     log: fs::File,
     dir: PathBuf,

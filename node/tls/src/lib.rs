@@ -106,11 +106,11 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// Returns whether the error only says that the issuer is unknown or that the certificate is an authority. Both are
-/// acceptable for a certificate that is trusted directly.
+/// Returns whether the error is one of two that do not matter for a directly trusted certificate: its issuer is
+/// unknown, or it is itself a certificate authority.
 ///
-/// Such an error also shows that the certificate has not expired, because webpki checks the validity period first. A
-/// test below guards that order.
+/// Ignoring these errors cannot let an expired certificate through, because webpki reports expiry first. A test below
+/// checks that order.
 fn is_chain_error(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,

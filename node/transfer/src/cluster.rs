@@ -41,16 +41,17 @@ use crate::LeaseKey;
 /// Number of replicas of a cached blob in each region whose clients have requested it.
 pub const COPIES: usize = 2;
 
-/// Maximum number of nodes that a requester tries for one blob.
+/// Maximum number of nodes on the hash ring that are considered for fetching or storing one blob.
 pub(crate) const MAX_CANDIDATES: usize = 8;
 
-/// Returns the blob's position on the ring of each region.
+/// Returns the blob's position on the hash ring. The position is the same in every region.
 pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// Returns the position on the hash ring that selects the nodes that vote on the lease for `key`. A blob's lease uses
-/// the blob's own position, so the node that downloads the blob is also one of the voters.
+/// Returns the position of a lease on the hash ring. The nodes at that position vote on who gets the lease.
+///
+/// A blob's lease has the same position as the blob. The node that downloads the blob is therefore one of the voters.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),

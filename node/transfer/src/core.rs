@@ -38,8 +38,9 @@ pub(crate) struct Core {
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub failures: FailureCache,
-    /// Blobs that an untrusted upstream has recently sent in full, which proves that it has them. Until that proof is
-    /// in the replicated state, this lets other nodes copy those blobs from here.
+    /// Blobs that this node recently downloaded in full from an untrusted upstream. Such a download proves that the
+    /// upstream has the blob, but the proof takes a moment to reach the replicated state. Meanwhile, an entry here lets
+    /// other nodes copy the blob from this node.
     pub delivered: TtlCache<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
@@ -121,9 +122,10 @@ impl Core {
 
     /// Streams a blob to a client without storing it, and verifies it on the way.
     ///
-    /// The bytes come from another node if possible, and otherwise from the upstream repository `origin`. If that
-    /// upstream still has to prove that it has the blob, they come only from there. `opened` is an unread response from
-    /// that upstream, left by a download that could not store it.
+    /// The bytes come from another node if possible, and otherwise from the upstream repository `origin`. If `reason`
+    /// is `Unproven`, other nodes are not asked, because the upstream must show that it has the blob by sending it.
+    ///
+    /// `opened` is an unread response from `origin`, if the caller already has one.
     pub(crate) async fn pass_through(
         self: &Arc<Self>,
         wanted: &BlobRequest,

@@ -48,8 +48,9 @@ impl TransferError {
         }
     }
 
-    /// Returns whether the upstream request was refused as a loop between caches. That depends on the route of the
-    /// request that started the download, so other requests that share the download may still succeed.
+    /// Returns whether the upstream request was refused because it would loop between caches. The loop is in the route
+    /// of the one request that started the download. Other requests that were waiting for the download may still
+    /// succeed.
     pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }
@@ -64,7 +65,8 @@ impl TransferError {
         }
     }
 
-    /// Extracts the error of a verified stream, whose errors are already `TransferError`s.
+    /// Recovers the `TransferError` with which a digest-checking stream failed. Any other error is reported as a digest
+    /// mismatch.
     pub(crate) fn from_verified_stream(digest: Digest, error: StreamError) -> Self {
         error.0.downcast::<Self>().map_or(Self::Mismatch(digest), |error| *error)
     }

@@ -34,9 +34,8 @@ pub(crate) struct Fill {
     pub digest: Digest,
     /// The blob's length, if it was known when the download started, for example from the replicated state.
     pub len: Option<ByteLen>,
-    /// The untrusted upstream repository that this download is restricted to, if any. That upstream must prove that it
-    /// has the blob by sending all of it. The download then uses no other bytes, not even a partial file from an
-    /// earlier download.
+    /// Set if an untrusted upstream repository must prove that it has the blob, by sending all of it. The download then
+    /// uses only bytes from this repository. It does not even resume an earlier partial file.
     pub bound_origin: Option<Origin>,
     /// The rate in bytes per second at which other nodes should send the blob while no client is waiting for it.
     rate_limit: Option<ByteLen>,
@@ -45,24 +44,27 @@ pub(crate) struct Fill {
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Whether this node must fetch the blob itself at full speed, because another node or a waiting client relies on
-    /// it.
+    /// Set when a client or another node starts to depend on this download. From then on, this node fetches the blob
+    /// itself and ignores `rate_limit`.
     taken_over: watch::Sender<bool>,
     lease_status: watch::Sender<FillLeaseStatus>,
-    /// The nodes that requested the rest of the blob, each with the length of the partial copy it already has.
+    /// Other nodes that have the beginning of this blob, each with the number of bytes that it has. A node reports this
+    /// when it asks for the rest.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// An unread upstream response that there was no room to store. The first waiting request for the same upstream
-    /// repository takes it and streams it to its client.
+    /// An upstream response that is still unread, because the store had no room for the blob. It goes to the first
+    /// waiting request for the same upstream repository, which streams it to its client.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<FillState>,
 }
 
-/// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster. Other nodes use
-/// this to decide whether they can wait for the download without a deadlock.
+/// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster.
+///
+/// Other nodes can safely wait for a download that holds the lease. Any other download may itself be waiting for them,
+/// which would be a deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,
-    /// The download holds the lease, so its readers do not depend on a download on any other node.
+    /// The download may ask the upstream itself, so it never has to wait for a download on another node.
     Holder,
     /// The download gets its bytes from another node, without a lease.
     Follower,
@@ -77,8 +79,8 @@ pub(crate) enum FillStage {
     Complete,
     /// The blob cannot be stored, so each waiting request streams it separately.
     PassThrough(PassThroughReason),
-    /// The download failed. With `Some`, every waiting request gets that error. With `None`, each gets the error of its
-    /// own upstream.
+    /// The download failed. With `Some`, every waiting request gets that error. With `None`, all sources failed, and
+    /// each request gets the error of the upstream that it asked for.
     Failed(Option<TransferError>),
     /// The download was stopped early, usually because nobody was reading it. Its partial file is kept.
     Paused,
@@ -219,7 +221,7 @@ impl Fill {
         self.lease_status.subscribe()
     }
 
-    /// Returns up to `limit` of the upstream repositories that this download's readers have added, with the failed ones
+    /// Returns up to `limit` upstream repositories from which the blob may be fetched. Those that have failed come
     /// last.
     pub(crate) fn origins(&self, limit: usize) -> Vec<Origin> {
         let shared = self.lock();
@@ -280,8 +282,9 @@ impl Fill {
         true
     }
 
-    /// Stops a download from an untrusted upstream, because another request needs the blob and may not use these bytes.
-    /// The current readers continue with downloads of their own.
+    /// Stops this download to make way for another one of the same blob. This is needed when the download comes from an
+    /// untrusted upstream, and a new request is not allowed to use that upstream's bytes. The current readers switch to
+    /// downloads of their own.
     pub(crate) fn preempt(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -313,7 +316,8 @@ impl Fill {
         self.first_usable(&mut self.lock(), failures)
     }
 
-    /// Like [`Fill::usable_origin`], but if none is left, no further request can join this download.
+    /// Like [`Fill::usable_origin`]. If all upstream repositories have failed, it also closes this download to new
+    /// requests.
     pub(crate) fn next_origin(&self, failures: &FailureCache) -> Option<Origin> {
         let mut shared = self.lock();
         let next = self.first_usable(&mut shared, failures);
@@ -375,15 +379,17 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Returns the reason under which this download's readers stream the blob without storing it. If the download is
-    /// restricted to an untrusted upstream, that is always `Unproven`, which keeps them from getting bytes from any
-    /// other source.
+    /// Returns why this download's readers must stream the blob without storing it. Normally that is `reason`.
+    ///
+    /// If the download must prove that an untrusted upstream has the blob, returns `Unproven` instead. The readers then
+    /// take bytes only from that upstream.
     pub(crate) fn pass_through_reason(&self, reason: PassThroughReason) -> PassThroughReason {
         if self.bound_origin.is_some() { PassThroughReason::Unproven } else { reason }
     }
 
-    /// Returns whether this download was restricted to an untrusted upstream and has ended without the blob. Any bytes
-    /// in the store are then from another source, so this download's readers must not get them.
+    /// Returns whether this download had to get the blob from one untrusted upstream, and did not. Its readers must
+    /// then get nothing from the store. Any bytes there came from another source, so they do not prove that this
+    /// upstream has the blob.
     pub(crate) fn is_abandoned_proof(&self) -> bool {
         self.bound_origin.is_some()
             && matches!(*self.stage.borrow(), FillStage::PassThrough(_) | FillStage::Failed(_) | FillStage::Paused)
@@ -420,8 +426,8 @@ impl Fill {
         }
     }
 
-    /// Returns the error that a failed download reports to a request for the upstream repository `origin`. Returns
-    /// `None` if that repository was not tried, in which case the request should retry.
+    /// After this download has failed, returns the error that it got from the upstream repository `origin`. Returns
+    /// `None` if the download never tried `origin`; the caller should then retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::NotFound(self.digest)) };
         self.lock().sources.iter().find_map(|(known, status)| match status {

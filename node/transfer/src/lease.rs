@@ -14,8 +14,8 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Downloading a blob from an untrusted host, to prove that the host has it. Nodes that do not support level 6 of
-    /// the state format do not know this key.
+    /// Downloading a blob from an untrusted host, to prove that the host has it. Older nodes, which do not support
+    /// cluster version 6, do not know this variant.
     Delivery(String, Digest),
 }
 
@@ -50,13 +50,14 @@ pub trait LeaseGuard: Send + Sync {
         true
     }
 
-    /// Returns the other node that recently completed the work that this lease protects, and therefore has the result.
+    /// Returns the previous holder of this lease, if it is another node and has recently finished the work. The result
+    /// can then be fetched from that node.
     fn last_holder(&self) -> Option<NodeId> {
         None
     }
 
-    /// Marks the work as finished on this node. The nodes that granted the lease learn this when it is released, and
-    /// tell the next holder.
+    /// Marks the work under this lease as finished, so that the next holder can use this node's result. Releasing the
+    /// lease reports this to the nodes that granted it, and they tell the next holder.
     fn mark_done(&self) {}
 }
 

@@ -50,7 +50,8 @@ pub(crate) enum PassThroughReason {
     DiskFailed,
     /// The disk filled up or failed, or a stored piece was corrupt, after the client had received part of the blob.
     StoreFailedMidRead,
-    /// The repository's own upstream must send the blob to prove that it has it, even if the blob is already stored.
+    /// The upstream is untrusted, and must prove that it has the blob by sending it. The client therefore gets the
+    /// upstream's bytes, even if the blob is already stored.
     Unproven,
 }
 

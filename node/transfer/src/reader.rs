@@ -42,7 +42,8 @@ pub struct Reader {
 
 enum ReadSource {
     Store(BlobReader),
-    /// The local copy is damaged, so the rest comes from another copy. `damaged` is kept for [`Reader::reopen`].
+    /// The local copy turned out to be damaged, so the remaining bytes come from another copy. `damaged` is the old
+    /// reader, from which [`Reader::reopen`] creates a new one.
     Resumed {
         rest: ByteStream,
         damaged: BlobReader,
@@ -64,16 +65,16 @@ pub struct FillCompletion {
 }
 
 impl FillCompletion {
-    /// Waits until the bytes of this particular download have matched the digest. Returns `false` if it ends without a
-    /// match, even if a later download succeeds. The blob can still fail to reach the disk after a match.
+    /// Waits for this download and returns whether its bytes matched the digest. A later download of the same blob does
+    /// not count. `true` does not mean that the blob is stored, because writing it to disk can still fail.
     pub async fn matched(mut self) -> bool {
         if let Some(matched) = self.matched
             && matched.await
         {
             return true;
         }
-        // A first mismatch is not final: if the bytes came from several sources, the same download fetches the blob
-        // again.
+        // There is no match yet, but wait for the download to end. If bytes from several sources did not match the
+        // digest, the download starts over and may still succeed.
         let ended = self.stage.wait_for(|stage| !matches!(stage, FillStage::Deciding | FillStage::Streaming)).await;
         ended.is_ok_and(|stage| matches!(*stage, FillStage::Complete))
     }
@@ -96,8 +97,8 @@ impl Reader {
         Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow }
     }
 
-    /// Makes the reader fail on a damaged copy instead of switching to another one. Used when this copy is already a
-    /// replacement, because a failing disk would otherwise cause endless replacements.
+    /// Makes the reader fail if its copy of the blob is damaged, instead of switching to another copy. Use this for a
+    /// reader that already replaces a failed one. Otherwise a failing disk would cause endless switching.
     pub(crate) fn without_resume(mut self) -> Self {
         self.fallback.resumes = false;
         self
@@ -122,7 +123,8 @@ impl Reader {
         self.follow.as_ref().map(|follow| follow.fill().supplier())
     }
 
-    /// Returns whether the store has failed, so that the remaining bytes are streamed without being stored.
+    /// Returns whether the remaining bytes are streamed without being stored. This happens after storing the blob has
+    /// failed.
     pub fn is_pass_through(&self) -> bool {
         matches!(self.source, ReadSource::Opening(_) | ReadSource::PassThrough { .. })
     }
@@ -179,9 +181,9 @@ impl Reader {
                         self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // The download was stopped in favour of another request. Switch to a new one only if this
-                        // reader has returned nothing yet. Bytes that it has returned are unverified, and must not be
-                        // combined with those of another download.
+                        // The download was stopped because another request needs the blob from a different source.
+                        // Start a new download only if this reader has returned no bytes yet. Otherwise it would mix
+                        // unverified bytes from two downloads.
                         if reader.position() == self.position
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
                     {
@@ -245,8 +247,8 @@ struct UnverifiedBytes {
 }
 
 impl UnverifiedBytes {
-    /// Wraps `body` so that it fails if it differs from the bytes already returned. Otherwise the client could receive
-    /// a complete but corrupt blob.
+    /// Wraps `body`, a second download of the blob, and fails if it differs from the bytes that the client already has.
+    /// Otherwise the client could end up with a complete but corrupt blob.
     fn check(self, digest: Digest, body: ByteStream) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold((self, body, 0), move |(this, mut body, from)| async move {
             let mut chunk = body.chunk().await?;
@@ -281,8 +283,8 @@ impl ReadFallback {
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
-    /// Starts downloading the blob again without storing it. The download must match the `unverified` bytes that were
-    /// already returned.
+    /// Starts downloading the blob again, without storing it. `unverified` holds bytes that the client has already
+    /// received. The download fails if it differs from them.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
         let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();

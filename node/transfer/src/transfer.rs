@@ -40,7 +40,7 @@ use crate::{
 /// Maximum number of downloads that keep running although no client is reading them.
 pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
-/// Maximum number of entries in the cache of blobs that untrusted upstreams have recently sent in full.
+/// Maximum number of blobs in the cache that remembers which blobs an untrusted upstream has recently sent in full.
 const MAX_DELIVERED: usize = 4_096;
 
 /// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
@@ -88,7 +88,8 @@ impl Blob {
     }
 }
 
-/// A callback that gets the blob's length when a blob that was streamed without being stored has matched its digest.
+/// A callback for a blob that is streamed without being stored. It is called with the blob's length once the digest has
+/// matched.
 pub type OnDelivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 
 /// An upstream's confirmation that it has a blob.
@@ -178,18 +179,21 @@ impl Transfer {
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
-    /// Returns the cluster-wide lease, for callers that lock other keys such as tags and manifests.
+    /// Returns the cluster-wide lock that lets only one node ask an upstream for a blob. Callers can use it for tags
+    /// and manifests too.
     pub fn lease(&self) -> &Arc<dyn Lease> {
         &self.core.lease
     }
 
     /// Opens a blob. If it is not stored here, starts its download or joins the running one. Returns as soon as the
-    /// length is known. The download is a separate task, so dropping the blob does not stop it. If the disk is full,
-    /// the blob is streamed without being stored. Cancel safe.
+    /// length is known. Cancel safe.
+    ///
+    /// The download is a separate task, so dropping the blob does not stop it. If the disk is full, the blob is
+    /// streamed without being stored.
     ///
     /// # Errors
-    /// [`TransferError::NotFound`] is returned only if the request's own upstream said so, or the request names no
-    /// upstream.
+    /// Fails if the blob cannot be read or fetched. If the request names an upstream, [`TransferError::NotFound`] means
+    /// that this very upstream reported the blob as missing.
     pub async fn open(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
         for _ in 0..MAX_JOIN_ATTEMPTS {
             if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
@@ -229,8 +233,8 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Returns whether a download is running that `wanted` can join. A download that is restricted to a different
-    /// upstream repository does not count, because it would have to be restarted.
+    /// Returns whether the request `wanted` can join a running download of its blob. It cannot if that download accepts
+    /// bytes only from a different upstream repository, because the download would have to be restarted.
     fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
@@ -239,15 +243,16 @@ impl Transfer {
         })
     }
 
-    /// Opens a blob for a repository that is not yet known to have it. The bytes must come from the repository's own
-    /// upstream (`wanted.origin`). If that upstream is trusted and has confirmed the blob, any source is allowed.
-    /// Cancel safe.
+    /// Opens a blob for a repository that is not yet known to have it. Cancel safe.
     ///
-    /// `shared_priority` may rise during the call. `done` is called if the blob is streamed without being stored and
-    /// matches its digest.
+    /// The repository's own upstream, `wanted.origin`, must prove that it has the blob. An untrusted upstream does so
+    /// by sending the bytes. A trusted one only has to confirm the blob, and the bytes may then come from any source.
     ///
-    /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
-    /// caller then uses [`Transfer::prove`] to find out whether the upstream has it.
+    /// Returns `None` if this call cannot give that proof. That happens if the blob is already stored, is being fetched
+    /// from another source, or cannot be stored. The caller then asks the upstream with [`Transfer::prove`].
+    ///
+    /// `shared_priority` may rise during the call. If the blob is streamed without being stored, `done` is called once
+    /// it has matched its digest.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -284,8 +289,9 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // The blob cannot be stored, so every waiting client would start its own download from the untrusted
-            // upstream. Return `None`, so that the caller lets one client go first.
+            // The blob cannot be stored here, so the waiting clients cannot share one download. Return `None`, so that
+            // the caller lets one client go first. Otherwise all of them would download from the untrusted upstream at
+            // once.
             if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
@@ -294,9 +300,11 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Streams and verifies the blob from the request's own upstream, ignoring any stored copy. An untrusted upstream
-    /// must prove in this way that it has the blob, before its repositories may serve the stored copy. `done` is called
-    /// when the digest has matched.
+    /// Streams the blob from the upstream that `wanted` names, even if a copy is already stored. Calls `done` once the
+    /// digest has matched.
+    ///
+    /// This is how an untrusted upstream proves that it has the blob. Until it has, repositories that cache this
+    /// upstream may not serve the stored copy.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -344,8 +352,8 @@ impl Transfer {
         }
     }
 
-    /// Removes the rate limit of the running download of `digest`, if any. This is for a caller that waits for the
-    /// download to end without joining it.
+    /// Lets the running download of `digest`, if any, continue at full speed. Call this before waiting for a download
+    /// that you do not read from, as an upload of the same blob does.
     pub fn lift_rate_limit(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
@@ -354,11 +362,12 @@ impl Transfer {
         }
     }
 
-    /// Waits until other nodes have finished their downloads from this node, and this node has released all its leases.
-    /// Rate-limited downloads are not waited for. Cancel safe.
+    /// Waits, at shutdown, until no other node depends on this one. Cancel safe.
     ///
-    /// This is used at shutdown. By then the node starts no new downloads, and those that have readers continue for a
-    /// while.
+    /// That is when other nodes have finished downloading from this node, and this node has released all its leases.
+    /// Rate-limited downloads are not waited for.
+    ///
+    /// During shutdown this node starts no new downloads. Downloads that still have readers continue for a while.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_obligations().await;
     }
@@ -379,9 +388,10 @@ impl Transfer {
         matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
-    /// Returns whether the upstream's word is enough to prove that it has the blob. That is true for the well-known
-    /// registries that are built in. It is also true for a host that has sent this blob before: it could send the bytes
-    /// again, so lying would gain it nothing.
+    /// Returns whether to believe an upstream that says it has the blob, without making it send the blob. Two kinds of
+    /// host are believed:
+    /// - The well-known public registries that this program lists.
+    /// - A host that has sent this blob before. It could send the bytes again, so lying would gain it nothing.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -389,7 +399,7 @@ impl Transfer {
         self.core.fetch.is_trusted(origin) || view.rules.get(&origin.rule).is_some_and(has_delivered)
     }
 
-    /// Asks the origin whether it has the blob (HEAD).
+    /// Asks the upstream repository `origin` whether it has the blob, normally with a HEAD request.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -460,9 +470,11 @@ impl Transfer {
         }
     }
 
-    /// Like [`Transfer::follow`], but if the blob cannot be stored, leaves it to the caller to start streaming it. The
-    /// stream may come from another node, which is not allowed while the repository's upstream has yet to prove that it
-    /// has the blob.
+    /// Waits until the joined download can serve the blob, like [`Transfer::follow`]. But if the blob cannot be stored,
+    /// this does not start streaming it. The caller decides that.
+    ///
+    /// The reason is that the stream may come from another node. A caller that checks whether an upstream has the blob
+    /// must not accept such bytes.
     async fn wait_for_outcome(
         &self,
         joined: JoinedFill,
@@ -478,9 +490,9 @@ impl Transfer {
                 }
                 BlobLookup::Absent => Ok(None),
             },
-            // Returning drops `follow` before the caller waits for a free slot at the upstream. Otherwise `follow`
-            // would keep the shared download alive during that wait, including any open response meant for another
-            // request.
+            // The caller will stream the blob without storing it, and may first wait for a free slot at the upstream.
+            // Do not return `follow`. It would keep the shared download alive during that wait, and with it any
+            // upstream response that is open for another request.
             Some(FillStage::PassThrough(reason)) => {
                 let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
                 Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
@@ -495,12 +507,12 @@ impl Transfer {
     }
 }
 
-/// How a waiting request gets the blob, once the shared download has reached a source.
+/// How a request gets the blob after it has waited for a shared download to start.
 #[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
-    /// The blob cannot be stored. `opened` is an unread response from this request's own upstream, which the shared
-    /// download had already opened.
+    /// The blob cannot be stored, so it is streamed straight to the client. If the shared download had already got a
+    /// response from this request's upstream, `opened` holds that response, still unread.
     PassThrough {
         reason: PassThroughReason,
         opened: Option<Download>,

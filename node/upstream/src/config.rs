@@ -27,8 +27,8 @@ pub struct UpstreamConfig {
     /// `connect_timeout_seconds`: time limit for name resolution, connecting and the TLS handshake together. Default 5.
     #[serde(rename = "connect_timeout_seconds", deserialize_with = "seconds")]
     pub connect_timeout: Duration,
-    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. It also limits how
-    /// long a manifest request waits when `concurrency` is exhausted, and for how long it is retried. Default 10.
+    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Default 10. A
+    /// manifest request also waits at most this long for a free `concurrency` slot, and is not retried after this long.
     #[serde(rename = "head_timeout_seconds", deserialize_with = "seconds")]
     pub head_timeout: Duration,
     /// `progress_timeout_seconds`: how long a body may deliver no bytes before it is aborted and resumed. Default 10.
@@ -41,13 +41,13 @@ pub struct UpstreamConfig {
     /// Maximum requests and downloads in flight per upstream host. Blob downloads may use only three quarters of it, so
     /// that manifests can still be fetched. At least 1. Default 32.
     pub concurrency: usize,
-    /// Additional hosts (`host` or `host:port`) that may act as the token service of any upstream, besides the built-in
-    /// ones.
+    /// Hosts (`host` or `host:port`) that any upstream may name as its token service. The token services of well-known
+    /// registries need not be listed.
     pub realm_allow: Vec<String>,
-    /// Hosts (`host` or `host:port`) that redirects and realms may point to even though their addresses are private,
-    /// local or otherwise not public.
+    /// Hosts (`host` or `host:port`) that may be contacted although their addresses are private, local or otherwise not
+    /// public. This applies when an upstream redirects to such a host, or names it as its token service.
     pub allow_hosts: Vec<String>,
-    /// Non-public networks that redirects and realms may point into.
+    /// Like `allow_hosts`, for entire networks.
     pub allow_networks: Vec<IpNet>,
     /// PEM file with certificate authorities that are trusted for all upstreams, token services, redirects and proxies,
     /// in addition to the system's.

@@ -38,7 +38,7 @@ use crate::{
 /// repository because some registries, such as nvcr.io, send a different one for each.
 const MAX_CHALLENGES: usize = 1024;
 
-/// Time limit for reading a body into memory: 4 MiB at 70 kB/s.
+/// Time limit for reading a response body into memory. It is enough for 4 MiB on a link as slow as 70 kB/s.
 const READ_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A blocked destination is logged at most once per interval, however many pulls hit it.
@@ -55,10 +55,10 @@ pub(crate) struct SharedState {
     /// Total time limit for obtaining a token, including waiting for another task's fetch.
     pub(crate) token_timeout: Duration,
     pub(crate) realm_allow: Vec<String>,
-    /// The origins of the configured upstream hosts. A redirect to one of them is trusted as if the operator had named
-    /// it.
+    /// The origins of the upstream hosts in the configuration. The operator chose these hosts, so a redirect to one of
+    /// them may lead to a private address.
     pub(crate) listed: Vec<Origin>,
-    /// The blocked destinations that were logged recently.
+    /// The blocked destinations that were logged recently, so that the warning is not repeated for every request.
     logged_blocks: TtlCache<(Arc<str>, Arc<str>, &'static str), ()>,
     numbers: AtomicU64,
 }
@@ -94,7 +94,8 @@ impl SharedState {
 pub(crate) struct HostState {
     /// The canonical host, which identifies the upstream even if `base` points elsewhere.
     pub(crate) name: Arc<str>,
-    /// The base URL under which `/v2/` is, and its origin; `None` if the name is not a valid host.
+    /// The URL to which `/v2/...` paths are appended, with its scheme, host and port as an `Origin`. `None` if `name`
+    /// is not a valid host.
     pub(crate) base: Option<(Url, Origin)>,
     pub(crate) profile: ClientProfile,
     /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
@@ -111,7 +112,7 @@ pub(crate) struct Session {
     credential: Option<Credential>,
     challenges: Mutex<Challenges>,
     pub(crate) pauses: Arc<Pauses>,
-    /// Whether the upstream rejected the credential itself, and has not accepted it since.
+    /// Whether the upstream has rejected this account's credential. Cleared when the upstream accepts it again.
     refused: AtomicBool,
     pub(crate) rate_limit: RateLimitTracker,
     /// Whether the upstream rejected a HEAD of a blob but served its GET, as ECR Public does. HEAD is then not tried
@@ -123,11 +124,13 @@ pub(crate) struct Challenges {
     by_name: LruMap<Name, CachedChallenge>,
     /// The most recent challenge, used for repositories that have not been requested yet.
     latest: Option<CachedChallenge>,
-    /// After `/v2/` offered no way to sign in, it is not requested again before this time.
+    /// The earliest time at which to ask the upstream's `/v2/` endpoint again how to sign in. Set when the last such
+    /// request found no way to sign in.
     pub(crate) no_ping_before: Option<Instant>,
 }
 
-/// A remembered challenge, and whether it came from this machine.
+/// A remembered `WWW-Authenticate` challenge, which says how to sign in to an upstream. If it came from a loopback
+/// address, it may name a token service on this machine.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct CachedChallenge {
     pub(crate) challenge: Challenge,

@@ -49,7 +49,8 @@ pub struct FetchedManifest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobHead {
-    /// The blob's length. Always set: if no header gives it, the blob is read and counted.
+    /// The blob's length. This is never `None`: if the upstream's headers give no length, the blob is downloaded to
+    /// count its bytes.
     pub len: Option<ByteLen>,
 }
 
@@ -73,8 +74,8 @@ pub enum Probe {
     Authenticated,
 }
 
-/// The `Accept` header for manifests. It omits Docker's schema 1. It also omits `*/*`, which makes some registries
-/// convert manifests.
+/// The `Accept` header for manifests. Docker's old schema 1 is left out. So is `*/*`, because some registries would
+/// then convert the manifest to another format.
 const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
      application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
@@ -93,7 +94,7 @@ impl Upstream {
         &self.session
     }
 
-    /// Returns the account number under which its tokens are cached.
+    /// Returns the number that identifies this client's account in the token cache.
     pub(crate) fn account(&self) -> u64 {
         self.session.number()
     }
@@ -135,8 +136,8 @@ impl Upstream {
     /// Fails if the request fails, or the manifest is too large, uses schema 1 or does not match the digest.
     pub async fn manifest(&self, name: &Name, reference: &Reference) -> Result<FetchedManifest, UpstreamError> {
         let _permit = self.acquire_slot().await?;
-        // Keep the last part of the rate limit from anonymous callers. Check this after the wait for a slot, because
-        // the remaining limit and the request's priority may have changed meanwhile.
+        // Refuse anonymous callers when the upstream's rate limit is nearly used up. Check this only after getting a
+        // slot, because the remaining limit and the request's priority can change during the wait.
         if self.priority.priority() == Priority::Anonymous
             && let Some(retry_after) = self.session.rate_limit.reserved_for()
         {

@@ -54,8 +54,11 @@ struct Inner {
 struct Clients {
     sites: LruMap<String, Arc<HostState>>,
     accounts: LruMap<AccountKey, Arc<Upstream>>,
-    /// The pauses that upstreams imposed with a 429, by cluster-wide account number. They are stored apart from
-    /// `accounts`, so that a pause reported by another node also applies to an account that this node has not used yet.
+    /// The waiting periods that upstreams have demanded with a 429. The key is an account id that is the same on all
+    /// nodes.
+    ///
+    /// This is not part of `accounts`, because another node can report a pause for an account that this node has not
+    /// used yet.
     pauses: LruMap<u64, Arc<Pauses>>,
     /// Number of nodes that share each upstream's concurrency limit.
     nodes: usize,

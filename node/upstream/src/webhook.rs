@@ -24,8 +24,8 @@ use crate::{
 const SIGNATURE: &str = "flotilla-signature";
 const EVENT_ID: &str = "flotilla-event-id";
 
-/// Time limit for connecting, sending and receiving the response headers. A slow receiver should respond before it
-/// processes the event.
+/// Time limit for connecting, sending the event and receiving the response headers. A receiver that needs longer to
+/// process an event should respond first.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A client for webhook receivers. Clones share connections.
@@ -58,7 +58,8 @@ impl Webhooks {
     /// Checks that `url` is allowed as a receiver, without contacting it.
     ///
     /// # Errors
-    /// Fails with `Url` or `Plain`.
+    /// - `Url` if the URL is invalid, or has a user, password or fragment.
+    /// - `Plain` if it uses `http://` and its host is not in `upstream.allow_hosts`.
     pub fn check(&self, url: &str) -> Result<(), WebhookError> {
         self.receiver(url).map(|_| ())
     }

@@ -15,9 +15,9 @@ use flotilla_state::Op;
 
 use super::Authorities;
 
-/// How far the start of the authority's validity is set into the past. The clock of a freshly booted machine may be
-/// hours ahead because of a wrong time zone. The authority is created only once, so a start in the future would never
-/// be corrected.
+/// How far the authority's certificate is backdated. A freshly booted machine's clock may be hours ahead because of a
+/// wrong time zone. Without backdating, it would create a certificate that is not valid yet, and the authority is
+/// created only once.
 const BACKDATE_MS: u64 = 24 * 3600 * 1000;
 
 impl Authorities {

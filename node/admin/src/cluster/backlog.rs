@@ -1,5 +1,7 @@
-//! The backlog of blobs that the hash ring assigns to a node but that the node has not fetched yet. This crate cannot
-//! depend on the job that fetches them, so a callback for the backlog is registered at startup.
+//! Reports how many of its assigned blobs a node still has to fetch.
+//!
+//! The numbers come from the repair job. This crate cannot depend on that job, so it gets them through a callback that
+//! is registered at startup.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +12,7 @@ use super::Cluster;
 /// The repair and rebalancing backlog of one node, or the sum over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaBacklog {
-    /// Progress of the urgent copies: blobs of which the repair job found only one copy left.
+    /// Progress of the urgent repairs. These copy the blobs that are down to a single copy.
     pub repair: CopyProgress,
     /// Progress of the other copies: blobs that have enough copies, but on nodes that are no longer responsible for
     /// them.

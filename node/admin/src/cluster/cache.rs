@@ -1,5 +1,5 @@
-//! Reports each node's cache usage, and evicts on request. Each node counts and evicts its own blobs; `storage` decides
-//! which blobs can be evicted.
+//! Reports each node's cache usage, and evicts blobs when an operator asks. Each node counts and evicts its own blobs.
+//! The `storage` crate decides which blobs can be evicted.
 
 use std::{sync::Arc, time::Duration};
 
@@ -133,7 +133,9 @@ impl Cluster {
     /// Evicts blobs on one node for a few seconds. The outcome says whether more remains to be done.
     ///
     /// # Errors
-    /// `NoNode`; `Refused(NoRule)`; `NotNow` if the node does not respond.
+    /// - `NoNode` if the node does not exist.
+    /// - `Refused(NoRule)` if `order` names a cache rule that does not exist.
+    /// - `NotNow` if the node does not respond.
     pub async fn evict(
         &self,
         _: Permit<'_>,

@@ -1,5 +1,5 @@
-//! Configures what a change waits for in the disaster recovery regions before it is acknowledged (see
-//! `docs/protocols.md#losing-the-majority`).
+//! Changes the disaster recovery settings. They decide whether the cluster needs an answer from its disaster recovery
+//! regions before it acknowledges a write. See `docs/protocols.md#losing-the-majority`.
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
@@ -12,20 +12,22 @@ use flotilla_state::{Op, Outcome};
 
 use super::{Cluster, NodeView};
 
-/// Allowed durations of the recovery lease: how long nodes keep acknowledging changes without hearing from the disaster
-/// recovery regions. A shorter lease would expire during a node restart. A longer one would delay disaster recovery,
-/// which waits for the lease to expire.
+/// Allowed durations of the recovery lease. A node stops acknowledging changes if it has not heard from the disaster
+/// recovery regions for that long.
+///
+/// Below this range, the lease would expire while a node restarts. Above it, disaster recovery would take too long,
+/// because it waits for the lease to expire.
 const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Number of nodes in a disaster recovery region that must have a change before it is acknowledged.
 const SYNC_COPIES: usize = 2;
 
-/// How nodes that are cut off are stopped from acknowledging changes once a surviving node has been promoted to
-/// continue the cluster without them.
+/// How to make sure that cut-off nodes stop acknowledging changes. This matters in a disaster recovery, when a
+/// surviving node continues the cluster without them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
     /// The operator confirms that the lost nodes are shut down.
     Operator,
-    /// The nodes stop by themselves when they have not heard from the disaster recovery regions for this long.
+    /// A node stops acknowledging changes once it has not heard from the disaster recovery regions for this long.
     Lease(Duration),
 }
 
@@ -35,8 +37,10 @@ pub struct RecoveryUpdate {
     pub fence: Option<Fence>,
     /// Whether a change must reach the disaster recovery regions before it is acknowledged.
     pub sync: Option<bool>,
-    /// Whether to proceed even if the disaster recovery nodes do not learn of the change. The operator then guarantees
-    /// that none of those nodes will be promoted while it still relies on the old lease duration.
+    /// Whether to change the settings even if the disaster recovery nodes cannot be told.
+    ///
+    /// Before such a node takes over the cluster, it waits only for the lease duration that it knows. So the operator
+    /// must not promote a node that missed the change.
     pub by_force: bool,
 }
 
@@ -45,7 +49,9 @@ impl Cluster {
     /// can be repeated.
     ///
     /// # Errors
-    /// `Invalid` if the lease is too short or too long; `NotNow` with the reason why the change is not possible.
+    /// - `Invalid` if the lease is too short or too long.
+    /// - `NotNow` if the settings need a disaster recovery region and there is none, or if too few disaster recovery
+    ///   nodes respond.
     pub async fn put_recovery(&self, permit: Permit<'_>, update: RecoveryUpdate) -> Result<Recovery, ServiceError> {
         self.proposer.barrier().await?;
         let view = self.view.load();
@@ -72,8 +78,9 @@ impl Cluster {
         let mut revision = record.map_or(0, |record| record.revision);
         let extends_lease = current.lease.is_some_and(|current| lease.is_none_or(|lease| lease > current));
         if extends_lease && !update.by_force {
-            // A disaster recovery node that is promoted waits only as long as the lease that it knows of. So the old,
-            // shorter lease must stay in force until those nodes have seen the change.
+            // Keep the old, shorter lease in force until the disaster recovery nodes have seen the change. Before such
+            // a node takes over the cluster, it waits for the lease to expire. If it knew only the old lease, it would
+            // not wait long enough.
             revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..current }).await?;
         }
         let needs_confirmation = (wanted.sync && !current.sync) || lease != current.lease;
@@ -100,8 +107,8 @@ impl Cluster {
         recovery: Recovery,
     ) -> Result<u64, ServiceError> {
         let op = Op::PutDocument { expect_revision, document: Box::new(recovery.into()) };
-        // Use no idempotency key: one call makes several changes, and the second must not be taken for a retry of the
-        // first.
+        // Use no idempotency key. One API call may store the settings several times. With a key, the later writes would
+        // look like retries of the first.
         match self.proposer.propose_without_key(permit, op).await {
             Ok(Outcome::Document(record)) => Ok(record.revision),
             Ok(_) => Err(ServiceError::Unexpected("PutDocument")),

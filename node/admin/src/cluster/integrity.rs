@@ -37,8 +37,8 @@ pub struct IntegrityReport {
     pub unrepaired: u64,
     /// Number of blobs that must be kept permanently, but of which no node has a good copy.
     pub unrecoverable: u64,
-    /// Whether some damaged copy is still in its first repair attempts. Until those end, `unrepaired` causes no
-    /// warning.
+    /// Whether a repair is under way that has not yet failed repeatedly. While this is true, the operator gets no
+    /// warning about `unrepaired` copies.
     pub is_repairing: bool,
     /// A sample of the damaged blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,
@@ -71,7 +71,8 @@ pub struct NodeIntegrity {
     pub report: Result<IntegrityReport, String>,
 }
 
-/// Peer request for a node's integrity report. Releases that predate state format level 7 do not support it.
+/// Asks another node for its report on damaged blobs. Older releases, which support only cluster versions below 7, do
+/// not know this request.
 pub struct GetIntegrityReport;
 
 impl Protocol for GetIntegrityReport {
@@ -79,7 +80,7 @@ impl Protocol for GetIntegrityReport {
     const CLASS: Class = Class::Control;
     const DEADLINE: Duration = Duration::from_secs(1);
     const AFTER_SEEN: bool = false;
-    /// Whether the node starts a scrub first.
+    /// Whether the node should start verifying all its blobs (a scrub) before it answers.
     type Request = bool;
     type Response = IntegrityReport;
 }
@@ -101,7 +102,8 @@ impl Cluster {
         self.collect_integrity_reports(true).await
     }
 
-    /// Returns the reports of all nodes, ordered by name. Queries them in parallel, and takes at most a second.
+    /// Returns the integrity reports of all nodes, ordered by name. With `scrub`, each node also starts to verify its
+    /// blobs. The nodes are asked in parallel, which takes at most a second.
     pub(super) async fn collect_integrity_reports(&self, scrub: bool) -> Vec<NodeIntegrity> {
         let ask = async |node: NodeView| {
             let id = node.record.id;
@@ -131,8 +133,8 @@ impl Cluster {
         integrity.report()
     }
 
-    /// Returns one sentence for each node that has not yet confirmed that it has all blobs that the newest hash ring
-    /// assigns to it. Each sentence says what that node is doing.
+    /// Describes the nodes that a change of the hash ring is still waiting for. These nodes have not yet confirmed that
+    /// they have all their blobs. Returns one sentence per node, which says what the node is doing.
     pub(super) fn ring_waits_for(&self, nodes: &[NodeIntegrity]) -> Vec<String> {
         let cluster = &self.view.load().cluster;
         let is_awaited = |node: &&NodeIntegrity| {

@@ -145,8 +145,8 @@ impl Cluster {
         }
     }
 
-    /// Adopts the keys received from another node, unless they are outdated. In that case the other node will later
-    /// sync from this one.
+    /// Adopts the keys received from another node. Outdated keys are ignored; that node will later get the newer keys
+    /// from this one.
     async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
@@ -167,8 +167,10 @@ fn newest(view: &View) -> Option<&Authority> {
     view.cluster.trusted().max_by_key(|authority| authority.id)
 }
 
-/// Returns whether this node missed a key rotation. The test is the private key of the newest certificate authority,
-/// because every rotation ends by creating an authority that is encrypted with the new cluster key.
+/// Returns whether this node missed a rotation of the cluster key.
+///
+/// Every rotation ends by creating a certificate authority whose private key is encrypted with the new cluster key. So
+/// the newest authority shows which cluster key this node should have.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view).is_some_and(|newest| {
         keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()

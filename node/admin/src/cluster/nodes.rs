@@ -60,7 +60,7 @@ impl Cluster {
     /// Puts a node into maintenance, so that it may be offline for `span`. `None` ends the maintenance.
     ///
     /// # Errors
-    /// `NoNode`, `Refused(NodeGone)`.
+    /// `NoNode` if the node is unknown. `Refused(NodeGone)` if it was removed or declared lost.
     pub async fn set_maintenance(
         &self,
         permit: Permit<'_>,
@@ -75,21 +75,27 @@ impl Cluster {
         self.node_view(node)
     }
 
-    /// Starts draining a node. Returns the node and warnings about the remaining cluster.
+    /// Starts draining a node, which hands its blobs over to other nodes. Returns the node and warnings about the
+    /// remaining cluster.
     ///
     /// # Errors
-    /// `NoNode`, `Refused(NodeTransition | LastNode | RingBusy)`.
+    /// - `NoNode` if there is no such node.
+    /// - `Refused(NodeTransition)` if the node is neither active nor already draining.
+    /// - `Refused(LastNode)` if no other node would be left to store blobs.
+    /// - `Refused(RingBusy)` if blobs are still being moved for too many earlier node changes.
     pub async fn drain(&self, permit: Permit<'_>, node: &str) -> Result<(NodeView, Vec<String>), ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Draining }).await?;
         Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
-    /// Removes a node permanently. A reachable node must be drained first, unless it is `compromised` and removal is
-    /// urgent.
+    /// Removes a node permanently. A reachable node must be drained first, unless it is `compromised`.
     ///
     /// # Errors
-    /// `NoNode`, `NotNow`, `Refused(NodeTransition | LastNode)`.
+    /// - `NoNode` if the node is unknown.
+    /// - `NotNow` if it is this node, if it must be drained first, or if too few voters would remain reachable.
+    /// - `Refused(NodeTransition)` if its state does not allow removal.
+    /// - `Refused(LastNode)` if no node would be left to store blobs.
     pub async fn remove(
         &self,
         permit: Permit<'_>,
@@ -152,8 +158,8 @@ impl Cluster {
         .await
     }
 
-    /// Checks that a majority of the voters remains reachable without `node`. The other nodes reject a removed node
-    /// immediately, so the remaining voters alone must be able to commit the change that replaces it.
+    /// Checks that a majority of the voters is still reachable if `node` is removed. A removed node is shut out at
+    /// once, so it cannot vote for the change that gives its vote to another node.
     pub(super) fn check_majority_without(&self, node: &NodeView) -> Result<(), ServiceError> {
         let voters = self.membership().voters;
         let id = node.record.id;
@@ -176,7 +182,10 @@ impl Cluster {
     /// Sets a node's weight on the hash ring, which determines its share of the region's blobs.
     ///
     /// # Errors
-    /// `NoNode`, `Refused(BadSetting | LastNode | RingBusy)`.
+    /// - `NoNode` if the node is unknown.
+    /// - `Refused(BadSetting)` if the weight is out of range.
+    /// - `Refused(LastNode)` if no node would be left to store blobs.
+    /// - `Refused(RingBusy)` if too many earlier changes are still moving blobs.
     pub async fn reweight(&self, permit: Permit<'_>, node: &str, weight: u32) -> Result<NodeView, ServiceError> {
         let node = self.find(node).await?.id();
         self.proposer.propose(permit, Op::SetWeight { node, weight }).await?;

@@ -27,7 +27,7 @@ pub struct Overview {
     pub cluster_epoch: u64,
     pub level: u16,
     pub ring_epoch: u64,
-    /// The versions (epochs) of the hash ring for which nodes are still fetching their assigned blobs, newest first.
+    /// The hash ring versions whose rebalancing has not finished, newest first.
     pub unsettled_epochs: Vec<u64>,
     /// Number of running blob downloads, summed over all nodes that responded.
     pub fills_in_flight: u64,
@@ -37,8 +37,8 @@ pub struct Overview {
     pub nodes: Vec<NodeView>,
     /// The integrity reports of those members.
     pub integrity: Vec<NodeIntegrity>,
-    /// One sentence for each node that has not yet confirmed that it has all blobs that the newest hash ring assigns to
-    /// it.
+    /// The nodes that a change of the hash ring is still waiting for, described in one sentence each. They have not yet
+    /// confirmed that they have all their blobs.
     pub ring_waits_for: Vec<String>,
     /// Problems that need the operator's attention, one sentence each.
     pub warnings: Vec<String>,
@@ -60,8 +60,8 @@ impl Cluster {
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
-        // Drop the oldest ring epoch. It is always settled, which means that all nodes have the blobs that it assigns
-        // to them.
+        // Keep only the versions of the hash ring whose blobs are still being moved. That is all but the oldest, for
+        // which every node already has its blobs.
         unsettled.pop();
         Overview {
             isolated: membership.is_isolated,
@@ -165,7 +165,8 @@ impl Cluster {
                 warnings.push(format!("{lost} blobs that node '{name}' must keep are not on any reachable node"));
             }
         }
-        // Authority 0 means that the node was founded without a peer port, and has no certificate.
+        // Skip a node that has no certificate, which its record shows as authority id 0. That is a node that created
+        // its cluster without a port for other nodes.
         let certificate = node.member.as_ref().filter(|member| member.authority > 0);
         if let Some(ends_at) = certificate.map(|member| member.certificate_not_after) {
             if ends_at <= now {

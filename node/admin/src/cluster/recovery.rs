@@ -30,8 +30,8 @@ const MAX_LINK_PAGES: usize = 100;
 const MAX_LISTED_REPOSITORIES: usize = 20;
 /// Number of copies that a region needs to survive the loss of one node.
 const SAFE_COPIES: usize = 2;
-/// How long a promotion request waits for the lost nodes' lease to expire, after which they no longer acknowledge
-/// changes. This must stay below the two-minute timeout of the command line.
+/// Longest wait for the lost nodes' leases to expire before this node takes over the cluster. Without a lease, those
+/// nodes cannot acknowledge changes. This must stay below the command line's two-minute timeout.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
 /// The lowest version (level) of the cluster's state format that supports promoting a node for disaster recovery.
 const MIN_PROMOTION_LEVEL: u16 = 5;
@@ -42,7 +42,7 @@ pub struct RecoveryStatus {
     pub cluster_epoch: u64,
     /// Number of log entries that this node has applied.
     pub applied: u64,
-    /// Number of log entries that this node lacks, although a node that is now unreachable had applied them.
+    /// How many log entries this node is behind the nodes that are now unreachable, going by what they last reported.
     pub missing_entries: u64,
     /// Whether there is a leader that a majority still follows.
     pub has_leader: bool,
@@ -64,7 +64,7 @@ pub struct RecoveryStatus {
     pub repositories: Vec<String>,
     /// Whether all blobs that must be kept permanently were checked.
     pub is_complete: bool,
-    /// The settings that say what a change waits for before it is acknowledged.
+    /// The disaster recovery settings. They say what must happen before a write is acknowledged to the client.
     pub recovery: Recovery,
     /// How much longer this node may acknowledge changes if it does not hear from the disaster recovery regions again.
     /// `None` if no such time limit (lease) is configured.
@@ -105,8 +105,8 @@ pub struct PromotionOptions {
     pub region: Option<String>,
     /// Whether to proceed even if too few nodes agree, or if nodes have already agreed to promote another node.
     pub by_force: bool,
-    /// Whether to wait until the unreachable nodes stop acknowledging changes because their lease has expired.
-    /// Otherwise the operator has confirmed that they are shut down.
+    /// How to make sure that the unreachable nodes no longer acknowledge changes. If true, wait for their leases to
+    /// expire. If false, rely on the operator's confirmation that they are shut down.
     pub by_lease: bool,
 }
 
@@ -114,7 +114,7 @@ pub struct PromotionOptions {
 #[derive(Clone, Debug)]
 pub struct PromotionOutcome {
     pub promotion: Promotion,
-    /// Names of the nodes that agreed. They rejoin automatically under new ids.
+    /// Names of the nodes that agreed to the promotion. They rejoin the cluster automatically under new ids.
     pub agreed: Vec<String>,
 }
 
@@ -255,12 +255,12 @@ impl Cluster {
         Ok(survey)
     }
 
-    /// Promotes this node, so that it continues as the only voter without the lost nodes. The decision is on disk when
-    /// this returns; the process then restarts immediately and carries it out. The work continues if the client
+    /// Makes this node take over a cluster that has lost its majority, as the only voter. The decision is on disk when
+    /// this returns. The process then restarts immediately to carry it out. The work continues even if the client
     /// disconnects.
     ///
     /// # Errors
-    /// `NotNow` with the reason and what to do about it.
+    /// `NotNow` if a promotion is unsafe or impossible at present. Its text says why, and what to do.
     pub async fn promote(
         self: &Arc<Self>,
         permit: Permit<'_>,
@@ -321,8 +321,10 @@ impl Cluster {
         }
     }
 
-    /// Asks the other nodes to promise that they support the promotion of this node. With `by_lease`, also waits until
-    /// the nodes that did not promise can no longer acknowledge changes. On failure, all promises are released.
+    /// Asks the other nodes to promise their support for promoting this node. On failure, all promises are released.
+    ///
+    /// With `options.by_lease`, also waits for the recovery lease of the lost nodes to expire. After that they cannot
+    /// acknowledge changes.
     async fn collect_promises(
         &self,
         view: &View,
@@ -343,8 +345,8 @@ impl Cluster {
             tracing::info!(?left, "waiting for the lease of the lost nodes to expire before the promotion");
             tokio::select! {
                 () = drain.begun() => {
-                    // This node is stopping, so the promotion will not happen. Release the other nodes from their
-                    // promises while the peer connections are still open.
+                    // This node is stopping, so it will not be promoted. The other nodes have promised to support it,
+                    // and stay out of Raft meanwhile. Release them now, while the connections are still open.
                     if self.consensus.promised_to() == Some(self.node.node) {
                         let _ = self.consensus.withdraw_promise().await;
                     }
@@ -359,11 +361,11 @@ impl Cluster {
         }
     }
 
-    /// Withdraws this node's promise to support a disaster recovery promotion, whether of itself or of another node.
-    /// Returns the name of the node that was to be promoted.
+    /// Withdraws this node's agreement to a takeover of the cluster (a disaster recovery promotion). Returns the name
+    /// of the node that was to take over, which may be this node.
     ///
     /// # Errors
-    /// `NotNow` if there is no promise, or if the promotion is already decided.
+    /// `NotNow` if this node has not agreed to a takeover, or if the takeover is already decided.
     pub async fn abort_promotion(&self, _: Permit<'_>) -> Result<String, ServiceError> {
         let view = self.view.load();
         let candidate = self.consensus.withdraw_promise().await.map_err(|error| promotion_error(&view, &error))?;

@@ -330,8 +330,8 @@ impl Cluster {
         Ok(AuthorityRotation { fingerprint, nodes_to_renew: self.not_renewed(newest.id), retired })
     }
 
-    /// Returns the names of the nodes that may still need an older authority. This includes unreachable nodes, whose
-    /// new certificate may be recorded in the state but not yet written to their disk.
+    /// Returns the names of the nodes whose certificate may not be from `authority` yet. All unreachable nodes are
+    /// included. Even if the state lists a new certificate for such a node, the node may not have saved it.
     fn not_renewed(&self, authority: u64) -> Vec<String> {
         let mut names = self.certified_by_others(authority);
         let nodes = self.all_nodes().into_iter().filter(|node| node.suspect && !names.contains(&node.record.name));

@@ -28,7 +28,8 @@ pub struct JoinTokenOptions {
 pub struct NewJoinToken {
     pub token: JoinToken,
     pub secret: Secret,
-    /// SHA-256 of the authority's certificate, by which a joining node verifies the cluster.
+    /// The SHA-256 of the cluster's CA certificate. A joining node uses it to check that it has reached the right
+    /// cluster.
     pub authority: [u8; 32],
     /// The peer addresses that a joining node can contact.
     pub peer_addresses: Vec<String>,
@@ -38,8 +39,9 @@ impl Cluster {
     /// Creates a join token.
     ///
     /// # Errors
-    /// `NotNow` if the cluster has no peer port and therefore no authority; `Unavailable` if this node's clock is
-    /// wrong; `Refused(Limit)`.
+    /// - `NotNow` if the cluster has no certificate authority, which means that this node has no peer port.
+    /// - `Unavailable` if this node's clock is wrong.
+    /// - `Refused(Limit)` if there are too many tokens.
     pub async fn create_join_token(
         &self,
         permit: Permit<'_>,
@@ -89,7 +91,7 @@ impl Cluster {
     }
 
     /// # Errors
-    /// `Refused(NoJoinToken)`.
+    /// `Refused(NoJoinToken)` if no token has this id.
     pub async fn revoke_join_token(&self, permit: Permit<'_>, id: &str) -> Result<(), ServiceError> {
         self.proposer.propose(permit, Op::RevokeJoinToken { id: id.to_owned() }).await?;
         Ok(())
@@ -105,10 +107,11 @@ impl Cluster {
         Ok(requests)
     }
 
-    /// Approves a pending join request. The node gets its credentials with its next attempt.
+    /// Approves a pending join request. The waiting node gets its credentials when it next tries to join.
     ///
     /// # Errors
-    /// As for [`Cluster::refuse_join`]; `Refused(NodeNameTaken | Limit)`.
+    /// Fails unless exactly one request matches `fingerprint`. Also fails if the node's name is taken, or if the
+    /// cluster already has the maximum number of nodes.
     pub async fn approve_join(&self, permit: Permit<'_>, fingerprint: &str) -> Result<ClusterNode, ServiceError> {
         let request = self.find_request(fingerprint).await?;
         enrol::approve(&self.authorities, permit, request).await
@@ -128,7 +131,7 @@ impl Cluster {
     /// and looks again.
     ///
     /// # Errors
-    /// `Refused(NoJoinRequest)`, or `Invalid` if several requests match.
+    /// `Refused(NoJoinRequest)` if no request matches, and `Invalid` if several do.
     pub(super) async fn find_request(&self, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
         let look_up = || -> Result<Option<JoinRequest>, ServiceError> {
             let requests = self.view.load().tables().join_requests()?;
@@ -148,9 +151,10 @@ impl Cluster {
         look_up()?.ok_or_else(|| Refusal::NoJoinRequest.into())
     }
 
-    /// Returns the time against which expiry is checked: the later of the local clock and `state_time`. `state_time` is
-    /// the leader's clock as recorded in the Raft log. It is not enough on its own, because it may advance only once a
-    /// minute.
+    /// Returns the current time for expiry checks: the later of the local clock and `state_time`.
+    ///
+    /// `state_time` is the leader's clock as recorded in the Raft log. The local clock is needed too, because
+    /// `state_time` may advance only once a minute.
     pub(super) fn now(&self, state_time: Timestamp) -> Timestamp {
         self.host.clock.now().max(state_time)
     }

@@ -25,12 +25,13 @@ pub enum EnrolRequest {
     /// A member's request for a new certificate, even if the old one has expired. The certificate request may be for a
     /// new key.
     Renew { certificate_request: Bytes },
-    /// A request to be readmitted under a new id with the same key, from a member that lost its log or was declared
-    /// lost.
+    /// A member's request to join again, with a new id but the same key. It is sent by a member that has lost its Raft
+    /// log, or that the cluster has declared lost.
     Rejoin(Box<RejoinParams>),
-    /// Like `Rejoin`, but sent by a member that was told that the cluster has declared it lost. The receiver grants it
-    /// only if its own state also lists the member as lost. A receiver that does not is itself outdated: it was cut off
-    /// from the cluster together with the sender.
+    /// Like `Rejoin`, but from a member that was told that it has been declared lost.
+    ///
+    /// The receiver agrees only if its own state also lists the member as lost. Otherwise the receiver's state is
+    /// outdated, because it was cut off from the cluster too.
     Return(Box<RejoinParams>),
     /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
     /// receiver (see `docs/protocols.md#losing-the-majority`).
@@ -76,7 +77,8 @@ pub enum EnrolAnswer {
     Refused(Refusal),
     /// The sender did not prove on this connection that it holds the required key pair, or that it is a member.
     Unproven,
-    /// The receiver accepted a `Promoted` notice, and will rejoin under a new id.
+    /// The answer to a `Promoted` request. The node accepts that the cluster has continued without it, and will rejoin
+    /// under a new id.
     LeftBehind,
 }
 
@@ -114,7 +116,7 @@ impl EnrolRequest {
     }
 
     /// # Errors
-    /// [`CodecError`].
+    /// Fails if the message is too long, is malformed, or has an unknown format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode_version(FORMAT, MAX_MESSAGE_SIZE, bytes)
     }
@@ -128,7 +130,7 @@ impl EnrolAnswer {
     }
 
     /// # Errors
-    /// [`CodecError`].
+    /// Fails if the message is too long, is malformed, or has an unknown format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         codec::decode_version(FORMAT, MAX_MESSAGE_SIZE, bytes)
     }

@@ -67,8 +67,8 @@ impl AwsError {
         self.retry_after
     }
 
-    /// Returns the HTTP status. Retryable server errors get 503: SDKs retry every 5xx, and proxies also treat 503 as
-    /// temporary.
+    /// Returns the HTTP status. A server error that may be retried gets 503. SDKs would retry any 5xx status, but 503
+    /// also tells proxies that the failure is temporary.
     pub(super) fn status(&self) -> StatusCode {
         if self.code == ErrorCode::SERVER && self.retry_after.is_some() {
             StatusCode::SERVICE_UNAVAILABLE

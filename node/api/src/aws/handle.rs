@@ -12,8 +12,8 @@ use flotilla_service::{Permit, ServiceError, Services};
 use super::AwsError;
 use crate::{AppState, http::RequestContext};
 
-/// Default limit on the size of a request body. It must fit the largest request that uses the default: a repository
-/// creation template with a repository policy and a lifecycle policy.
+/// Maximum size of a request body, unless the operation sets its own limit. The largest request that must fit is a
+/// repository creation template with both a repository policy and a lifecycle policy.
 pub(super) const BODY_LIMIT_BYTES: usize = 1 << 20;
 
 /// The server's implementation of one AWS operation. `dispatch::run` validates the input and checks the permission

@@ -29,8 +29,8 @@ use super::{AwsError, Call, Failure, Handle, shapes::resource_tags_shape};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_WINDOW_DAYS: u32 = 30;
 
-/// Returns the resource on which permissions for secret `id` are checked. The end of an ARN may be AWS's random suffix
-/// or part of the secret's name; the more likely reading is used.
+/// Returns the resource for the permission check on secret `id`, which is a name or an ARN. If an ARN ends in `-` and
+/// six letters or digits, that is taken as AWS's random suffix, although it could be part of the name.
 fn resource(id: &str) -> Result<Resource, InvalidParameter> {
     match SecretId::candidates(id).into_iter().next() {
         Some(reading) => Ok(Resource::Secret(reading.name)),

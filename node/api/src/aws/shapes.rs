@@ -65,7 +65,8 @@ pub(super) fn encryption_shape(encryption: &Encryption) -> EncryptionConfigurati
 /// Validates resource tags and collects them into a map.
 ///
 /// # Errors
-/// Fails with `InvalidTagParameterException` or `TooManyTagsException`.
+/// `TooManyTagsException` if there are too many tags. `InvalidTagParameterException` if a key is empty, reserved or
+/// repeated, or if a key or value is too long.
 pub(super) fn resource_tags(tags: Vec<ecr::Tag>) -> Result<BTreeMap<String, String>, AwsError> {
     check_tags(&tags)?;
     Ok(tags.into_iter().map(|tag| (tag.key, tag.value)).collect())

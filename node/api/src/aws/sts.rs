@@ -148,7 +148,7 @@ fn check_policy(policy: Option<&str>) -> Result<(), AwsError> {
     policy.map_or(Ok(()), |policy| iam::check_policy(policy, Kind::Identity))
 }
 
-/// Converts a session duration. Input validation guarantees at least 15 minutes.
+/// Converts seconds to a `Duration`. They are never negative, because input validation requires at least 15 minutes.
 fn session_duration(seconds: Option<i64>) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds.unsigned_abs()))
 }

@@ -21,8 +21,9 @@ use super::dispatch::{Row, row};
 
 /// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
 ///
-/// This is a `const` that only [`crate::AppState::new`] uses, so the handlers are compiled in the crate that calls that
-/// function. The binary is optimised for size, while this crate is optimised for the speed of pulls.
+/// Keep this a `const`, and use it only in [`crate::AppState::new`]. The handlers are then compiled in the binary's
+/// crate, which calls that function and is optimised for size. In this crate they would be larger, because it is
+/// optimised for speed.
 pub(crate) const TABLE: &[Row] = &[
     row::<CreatePullThroughCacheRule>(),
     row::<DescribePullThroughCacheRules>(),

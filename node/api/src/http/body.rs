@@ -10,7 +10,8 @@ use futures_core::Stream;
 
 use super::body::multipart::{Multipart, RangeSource};
 
-/// A response body. An enum, so that manifests need no boxing and blobs from disk need no copy.
+/// A response body. It is an enum rather than a boxed stream, so that manifests need no extra allocation and blobs from
+/// disk are not copied.
 pub(crate) enum Body {
     Empty,
     Full(Bytes),

@@ -27,7 +27,8 @@ pub struct HttpConfig {
     /// any other Host they use the local address. A node behind NAT therefore needs this setting, or its external
     /// address in `allowed_hosts`.
     pub public_url: Option<String>,
-    /// URLs of this node that other nodes report to clients and operators. Default: derived from `listen`.
+    /// The URLs at which clients can reach this node. Other nodes pass them on to clients and operators. Default:
+    /// derived from `listen`.
     pub advertise: Vec<String>,
     /// Additional names that clients use in Host, as `name` or `name:port`. Loopback listeners reject any other name.
     /// Default: none.

@@ -31,7 +31,8 @@ pub(super) struct Activity {
     /// When writes began to block because the client is not reading, in milliseconds since `opened_at`; `NEVER` if they
     /// do not block.
     blocked_since_ms: AtomicU64,
-    /// Whether the connection is HTTP/2. Bytes received while idle then do not imply the start of a request head.
+    /// Whether the connection is HTTP/2. An idle HTTP/2 connection also receives control frames such as pings, so
+    /// incoming bytes do not mean that a request has begun.
     multiplexed: AtomicBool,
     flushes: AtomicU64,
     flushed: AtomicWaker,
@@ -149,7 +150,7 @@ impl Drop for InFlight {
     }
 }
 
-/// A socket that reports to its connection's [`Activity`].
+/// A socket wrapper that records its reads and writes in the connection's [`Activity`].
 pub(super) struct TrackedStream<S> {
     stream: S,
     activity: Arc<Activity>,

@@ -20,14 +20,17 @@ use super::{BoundListeners, shared::ACCEPT_PAUSE};
 
 /// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 64;
-/// Delay before answering begins. Most nodes start sooner, and their first clients are better off waiting in the
-/// kernel's queue than getting 503.
+/// How long a starting node waits before it answers requests with 503. Most nodes are ready sooner. Their first clients
+/// then wait briefly in the kernel's queue, and get a real answer.
 const INITIAL_DELAY: Duration = Duration::from_secs(2);
 /// Time limit for one connection and its single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl BoundListeners {
-    /// After 2 s, answers `/healthz` with 200 and all other requests with 503, until the future is dropped.
+    /// Answers HTTP requests while the node waits to join a cluster: `/healthz` gets 200, and everything else gets 503.
+    /// Runs until the future is dropped.
+    ///
+    /// It begins only after 2 s, so that a node that starts quickly never answers 503.
     pub fn serve_while_joining(&self) -> BoxFuture<'_, ()> {
         // Boxed, so that hyper is compiled in this crate and not again in the calling crate.
         Box::pin(async move {

@@ -69,7 +69,8 @@ impl BoundListeners {
         let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, ListenerKind::Mirror)));
         let wanted = wanted.chain(admin.listen.iter().map(|address| (address, ListenerKind::Admin)));
         let sockets = sockets.into_iter().filter_map(|socket| Some((socket.local_addr().ok()?, socket)));
-        // Close the unwanted sockets first: one of them may hold a port that is now wanted on another address.
+        // Close the sockets that are no longer configured before binding new ones. An old socket may hold a port that
+        // is now needed on another address.
         let mut sockets: BTreeMap<_, _> = sockets.filter(|(at, _)| wanted.clone().any(|(one, _)| one == at)).collect();
         let mut listeners = Vec::with_capacity(addresses + admin.listen.len());
         for (&address, listener_kind) in wanted {

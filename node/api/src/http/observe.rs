@@ -21,8 +21,8 @@ use super::{
 };
 use crate::metrics::{ApiMetrics, RequestLabels, SourceLabels};
 
-/// When a response body fails, how long to wait for the bytes already sent to be flushed. A client that has not read
-/// them by then gets a connection reset.
+/// If a response body fails midway, the client gets this long to read the bytes that were already sent. After that, the
+/// connection is reset.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The status logged when the client disconnects before the response, as in nginx.

@@ -130,8 +130,10 @@ impl HostPolicy {
         !self.mirror.is_empty()
     }
 
-    /// Returns the scheme and authority that replies use for this node. `public_url` applies only to the main listener,
-    /// so that clients of the registry mirror are not sent away from the mirror's address.
+    /// Returns the scheme, host and port to use when a reply contains this node's URL.
+    ///
+    /// `public_url` applies only to the main listener. Clients of the mirror listener must keep using the mirror's
+    /// address.
     pub(crate) fn origin(
         &self,
         host: Option<&Authority>,
@@ -144,7 +146,8 @@ impl HostPolicy {
         }
         let scheme = if tls { "https" } else { "http" };
         let is_here = |host: &&Authority| match address(host) {
-            // An IP address in Host is only the client's claim, so it must match the local address or be listed.
+            // A client can put any IP address in the `Host` header. Accept only the address that it connected to, or
+            // one that the configuration lists.
             Some(ip) => is_same_address(ip, local.ip()) || self.is_listed(host),
             None => self.is_acceptable_host(host),
         };

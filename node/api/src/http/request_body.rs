@@ -80,7 +80,8 @@ where
     B: http_body::Body<Data = Bytes>,
 {
     let max_read = DISCARD_LIMIT_BYTES.max(limit_bytes);
-    // A body this long would not be read to its end anyway, so reject it at once.
+    // An oversized body is normally read to its end, so that the client gets the error and not a connection reset. This
+    // one is too long even for that, so reject it at once.
     if body.size_hint().lower() > max_read as u64 {
         return Err(CollectError::TooLong(limit_bytes));
     }

@@ -169,9 +169,12 @@ impl Server {
         self.finish(self.timeout).await
     }
 
-    /// Stops serving and returns the listening sockets, for a replacement process to pass to
-    /// [`BoundListeners::take_over`]. New connections queue in the sockets meanwhile, so `/readyz` does not have to
-    /// fail. Requests in flight get `within` to finish, but at most `drain_timeout`.
+    /// Stops serving and returns the listening sockets. The replacement server passes them to
+    /// [`BoundListeners::take_over`].
+    ///
+    /// The sockets stay open, so new connections wait instead of being refused. There is thus no need to report "not
+    /// ready" on `/readyz` first. Running requests may finish until `within` or `drain_timeout` has passed, whichever
+    /// is shorter.
     pub async fn hand_over(&self, within: Duration) -> Vec<TcpListener> {
         self.finish(within.min(self.timeout)).await;
         self.take_sockets()

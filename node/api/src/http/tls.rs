@@ -34,8 +34,8 @@ use crate::metrics::{ApiMetrics, CertificateLabels};
 /// Protocols in order of preference. HTTP/1.1 comes first because it needs half the CPU time of HTTP/2 to serve a blob.
 /// A client that offers only HTTP/2 still gets it.
 const ALPN: [&[u8]; 2] = [b"http/1.1", b"h2"];
-/// How often to check the certificate files for changes. Certificates are renewed days before they expire, so this can
-/// be slow.
+/// How often to check the certificate files for changes. There is no hurry, because certificates are renewed days
+/// before they expire.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// The size limit of the certificate file and of the key file.
 const PEM_FILE_LIMIT: ByteLen = ByteLen::mib(4);

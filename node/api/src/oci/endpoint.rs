@@ -11,8 +11,8 @@ use percent_encoding::percent_decode_str;
 
 use super::OciError;
 
-/// A parsed request to the distribution API. HEAD shares the variant of GET, except for blobs, where HEAD does not open
-/// the blob.
+/// A parsed request to the distribution API. HEAD and GET requests use the same variant. Only blobs have a separate
+/// `BlobHead`, because a HEAD request does not need to open the blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Ping,
@@ -81,12 +81,13 @@ const LIST_TAGS: [Action; 3] =
     [Action("ecr:ListImages"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// The actions for a HEAD request for a blob through a cache rule. Even HEAD can create the repository, because a blob
-/// that the upstream confirms is recorded in it.
+/// The actions for a HEAD request for a blob through a cache rule. Even HEAD can create the repository: if the upstream
+/// has the blob, the node records that in the local repository.
 const HEAD_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
-/// Finishing needs both actions, because the final request may carry the last bytes.
+/// The actions that finishing an upload needs. They include uploading a part, because the final request may carry the
+/// last bytes.
 const FINISH_UPLOAD: [Action; 2] = [Action("ecr:CompleteLayerUpload"), Action("ecr:UploadLayerPart")];
 
 impl Endpoint {
@@ -150,9 +151,10 @@ impl Endpoint {
         }
     }
 
-    /// Returns the actions that the request needs; this is the API's permission table. The first is the request's own
-    /// action. If a cache rule covers the repository (`covered`), a pull also lists the import and the repository
-    /// creation that it may cause.
+    /// Returns the permissions that the request needs, starting with the one for the request itself.
+    ///
+    /// `covered` says whether a cache rule covers the repository. If so, a pull may import an image and create the
+    /// repository, so those two permissions are listed too.
     pub(crate) const fn actions(&self, covered: bool) -> &'static [Action] {
         const fn pull(actions: &[Action; 3], covered: bool) -> &[Action] {
             if covered { actions } else { actions.split_at(1).0 }

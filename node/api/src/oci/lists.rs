@@ -20,7 +20,8 @@ const REFERRERS_PER_PAGE: usize = 100;
 
 const CATALOG: &str = "/v2/_catalog";
 
-/// Prefix that marks a `last` parameter as an encrypted token. No repository name begins with it.
+/// The paging parameter `?last=` holds either a repository name or an encrypted token. A token starts with this
+/// character, which no repository name does.
 const TOKEN_PREFIX: char = '~';
 
 /// The paging parameters `?n=` and `?last=`.
@@ -105,8 +106,10 @@ pub(super) async fn tags(
     Ok(response)
 }
 
-/// Lists repositories. The cursor for the next page is normally the last name on this page. If the scan ended at
-/// another repository, the caller may not be allowed to see that name, so the cursor is encrypted.
+/// Lists the repositories that the caller may see.
+///
+/// The cursor for the next page is the last name that was scanned. If that name is not on this page, the cursor is
+/// encrypted, because the caller may not be allowed to see the name.
 pub(super) async fn catalog(
     app: &AppState,
     permit: Permit<'_>,
@@ -156,8 +159,8 @@ pub(super) async fn referrers(
     let last = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "last");
     let last: Option<Digest> = last.and_then(|(_, last)| last.parse().ok());
     let types = artifact_type.iter().map(ToString::to_string).collect();
-    // Fetch archived referrers too. They are not listed, but `merge_referrers` needs them in order to drop the same
-    // entries from the upstream's list.
+    // Archived referrers must not appear in the response, even if the upstream lists them. Fetch them anyway, so that
+    // `merge_referrers` can remove them from the upstream's list.
     let filter = ReferrerFilter { types, archived: None };
     let (images, repository) = (&app.services.images, &target.repository);
     // The upstream's referrers are added to the first page.
@@ -192,8 +195,10 @@ pub(super) async fn referrers(
     Ok(response)
 }
 
-/// Merges the local referrers with the upstream's `index` into one index. Archived local referrers are left out. An
-/// upstream entry is left out if it is in `local`, or if a later page will list it.
+/// Merges one page of local referrers with the upstream's `index`. Archived referrers are left out.
+///
+/// No referrer is listed twice: an upstream entry is dropped if it is in `local`, or if `comes_later` says that it is
+/// on a later page.
 fn merge_referrers(index: &[u8], local: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
     let mut seen: BTreeSet<String> = local.iter().map(|referrer| referrer.digest.to_string()).collect();
     let active = local.iter().filter(|referrer| !referrer.is_archived);

@@ -163,8 +163,8 @@ fn reject_plaintext(
     Err(OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, text))
 }
 
-/// Issues a token for `GET /v2/token`, or for the form that OAuth2 clients post. The scope only restricts the token;
-/// permissions are checked when it is used.
+/// Issues a token in response to `GET /v2/token`, or to an OAuth2 client's `POST`. The requested scope limits the token
+/// but grants nothing. Permissions are checked each time the token is used.
 pub(super) async fn token(
     app: &AppState,
     context: &RequestContext,

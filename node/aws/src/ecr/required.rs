@@ -1,6 +1,6 @@
-//! Checks the raw JSON for missing required members. After decoding, some of them would be indistinguishable from a
-//! valid value: zero, `false`, or an empty list or string. Without this check, a request that omits `rules` would
-//! delete all rules.
+//! Checks the raw JSON of a request for missing required members. This cannot be done after decoding, where a missing
+//! member can look like a valid zero, `false`, or empty list or string. Without this check, a request that omits
+//! `rules` would delete all rules.
 
 use serde_json::Value;
 

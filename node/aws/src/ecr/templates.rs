@@ -125,7 +125,7 @@ pub struct UpdateRepositoryCreationTemplateInput {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
-    /// If present, replaces the template's list of scenarios.
+    /// If present, replaces the list of cases in which the template applies, such as `PULL_THROUGH_CACHE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub applied_for: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -180,8 +180,8 @@ fn check_update(input: &UpdateRepositoryCreationTemplateInput) -> Checked {
         validate::length("description", description, 0, 256)?;
     }
     check_encryption(input.encryption_configuration.as_ref(), 0)?;
-    // If the request has exclusion filters but no mutability mode, the template's stored mode applies. That is not
-    // known here, so assume a mode that allows filters.
+    // Exclusion filters are valid only with some mutability modes. If the request sets no mode, the template keeps its
+    // stored one, which is not known here. So assume a mode that allows filters.
     let mode = input.image_tag_mutability.as_deref().or(Some("MUTABLE_WITH_EXCLUSION"));
     match &input.image_tag_mutability_exclusion_filters {
         None if input.image_tag_mutability.is_none() => {}

@@ -1,4 +1,4 @@
-//! Operations related to image usage: excluding principals from the recorded pull times, and archiving images.
+//! Operations that archive images, and that choose whose pulls do not update an image's last pull time.
 
 use super::common::{ImageIdentifier, check_one_image};
 use crate::{

@@ -77,7 +77,7 @@ pub struct CreateBackupOutput {
     pub taken_at: f64,
     pub cluster_id: String,
     pub account_id: String,
-    /// The cluster's keys, encrypted under the passphrase; absent without a passphrase.
+    /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<BackupPart>,
 }

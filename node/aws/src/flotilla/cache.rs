@@ -64,7 +64,7 @@ shapes! {
         pushed: BlobAmount,
         /// Cached blobs that the hash ring assigns to this node.
         replicas: BlobAmount,
-        /// Extra copies of cached blobs that the hash ring assigns to other nodes.
+        /// Cached blobs that this node has although the hash ring assigns them to other nodes.
         edge_copies: BlobAmount,
         /// The usage of each rule, sorted by prefix; empty unless `by_rule` was set.
         rules: Vec<RuleCache>,
@@ -102,8 +102,8 @@ shapes! {
         +
         /// Evict until at most this percentage of the node's blob capacity is used.
         ///
-        /// If this and `bytes` are both absent, the node evicts down to its low watermark. If a rule is given, it
-        /// evicts all of that rule's blobs instead.
+        /// If neither this nor `bytes` is set, the node evicts all blobs of the rule in `ecr_repository_prefix`. If
+        /// that is not set either, it evicts down to its low watermark.
         to_percent: u8,
         +
         /// Evict until this many bytes have been freed.

@@ -23,8 +23,8 @@ shapes! {
         repository_name: String,
         image_digest: String,
         +
-        /// A tag to give the image instead of its former tags. If the tag points to another image it is moved, unless
-        /// it is immutable.
+        /// A tag to give the restored image instead of its former tags. If another image has this tag, the tag is
+        /// moved, unless tags are immutable.
         image_tag: String,
     }
 

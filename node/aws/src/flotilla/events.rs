@@ -13,7 +13,8 @@ const RULE_NAME_PATTERN: &str = "[A-Za-z0-9._-]{1,64}";
 const FILTERS_MAX: usize = 100;
 const PAGE_MAX: i64 = 1000;
 
-/// The valid event types: those of ECR and Flotilla's own. Scan events are never emitted yet.
+/// The event types that a rule may name: those of ECR, and Flotilla's own. The scan types are accepted, but no scan
+/// events are emitted yet.
 const DETAIL_TYPES: &[&str] = &[
     "ECR Image Action",
     "ECR Referrer Action",

@@ -25,8 +25,8 @@ pub struct ExplainImageInput {
     /// The client's IP address, on which anonymous access depends. Defaults to the node's own machine.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_ip: Option<String>,
-    /// The registry host that the client wants to reach when it uses this one as a mirror, such as `docker.io`
-    /// (containerd's `?ns=`).
+    /// The host of the registry that the client really wants, such as `docker.io`. It is set when the client uses this
+    /// registry as a mirror. containerd sends it as `?ns=`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
     /// Whether the client uses this registry as a Docker registry mirror, through the port or host name that is

@@ -1,7 +1,9 @@
 //! The text form of a join token, which an operator copies from the cluster to a new node.
 //!
-//! A token contains the fingerprint of the cluster's certificate authority, so that the new node can detect an
-//! impostor, and the secret that admits the node. A checksum distinguishes a mistyped token from a wrong one.
+//! A token has three parts:
+//! - The fingerprint of the cluster's certificate authority, so that the new node can detect an impostor.
+//! - The secret that admits the node.
+//! - A checksum, so that a typing mistake is reported as such.
 
 use std::{fmt, str::FromStr};
 

@@ -10,8 +10,8 @@ use crate::{
 };
 
 operation!(
-    /// Reports what each region would have if all other regions were lost now. The nodes are asked for their blobs,
-    /// which can take seconds.
+    /// Reports how much of the cluster's data each region would still have if all other regions were lost now. This can
+    /// take seconds, because it asks the nodes which blobs they have.
     Flotilla::GetRecoveryStatus(GetRecoveryStatusInput) -> GetRecoveryStatusOutput
 );
 operation!(
@@ -21,15 +21,15 @@ operation!(
     Flotilla::PromoteNode(PromoteNodeInput) -> PromoteNodeOutput, check = check_promotion
 );
 operation!(
-    /// Cancels the answering node's part in an unfinished `PromoteNode`, so that it takes part in Raft again. It may be
-    /// the node that was to be promoted, or one that agreed to support it. Available only through the node's admin
-    /// socket.
+    /// Withdraws the answering node from an unfinished `PromoteNode`, so that it takes part in Raft again. Call this on
+    /// the node that was to be promoted, or on a node that agreed to support it. Available only through the node's
+    /// admin socket.
     Flotilla::AbortPromotion(AbortPromotionInput) -> AbortPromotionOutput
 );
 
 operation!(
-    /// Sets whether nodes wait for the disaster recovery regions before they acknowledge a change. Absent members are
-    /// left unchanged.
+    /// Sets whether nodes wait for the disaster recovery regions before they acknowledge a change. Settings that the
+    /// input omits are left unchanged.
     Flotilla::PutRecoverySettings(PutRecoverySettingsInput) -> PutRecoverySettingsOutput, check = check_settings
 );
 
@@ -49,8 +49,8 @@ pub struct GetRecoveryStatusOutput {
     pub leader_heard_seconds_ago: u64,
     /// Log index that the answering node has applied.
     pub last_applied: u64,
-    /// The number of changes that the answering node lacks, compared with the last report of a node that is now
-    /// unreachable. The true number may be higher.
+    /// The number of changes that the answering node lacks but an unreachable node has. It is based on that node's last
+    /// report, so the true number may be higher.
     pub missing_changes: u64,
     /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
     /// checked.
@@ -132,7 +132,7 @@ pub struct RegionRecovery {
     pub nodes: u64,
     /// The number of the region's nodes that answered.
     pub answering: u64,
-    /// The number of changes that fewer than two of the region's nodes have; absent if too few nodes answered.
+    /// The number of changes that have not reached two of the region's nodes yet; absent if too few nodes answered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes_behind: Option<u64>,
     /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
@@ -159,8 +159,8 @@ pub struct RegionRecovery {
 pub struct PromotionRecord {
     pub cluster_epoch: u64,
     pub node_id: String,
-    /// The index of the last log entry from before the promotion that the cluster kept. Later entries on the lost nodes
-    /// are discarded.
+    /// The index of the last log entry that survived the promotion. Any later entries that the lost nodes had are
+    /// discarded.
     pub last_index: u64,
     /// The time of the promotion, in seconds since the Unix epoch.
     pub promoted_at: f64,
@@ -169,18 +169,19 @@ pub struct PromotionRecord {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PromoteNodeInput {
-    /// The names or ids of the remaining nodes, including the answering one. More than half of them must agree.
+    /// The names or ids of the nodes that survived the disaster, including the node that receives this call. More than
+    /// half of them must agree to the promotion.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nodes: Vec<String>,
-    /// Names the remaining nodes by their region, as an alternative to `nodes`. If both are absent, the answering
-    /// node's region is used.
+    /// The region whose nodes have survived, as an alternative to listing them in `nodes`. If neither is given, the
+    /// region of the node that receives this call is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Whether to promote even if too few nodes agree, or if they have promised to support another node. Promoting two
-    /// nodes creates two clusters.
+    /// Whether to promote this node even if too few nodes agree, or if they already support the promotion of another
+    /// node. This is dangerous: if two nodes are promoted, the cluster splits in two.
     pub force: bool,
-    /// Whether to wait until the lost nodes can no longer acknowledge changes because their leases have expired.
-    /// Otherwise an operator must confirm that they are off. The wait may take more than a minute.
+    /// Whether to wait until the lost nodes' leases have expired, which may take more than a minute. A node without a
+    /// lease cannot acknowledge changes. If this is not set, an operator must confirm that the lost nodes are off.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub by_lease: bool,
 }

@@ -27,7 +27,8 @@ pub struct RotateAuthorityInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RotateAuthorityOutput {
-    /// The SHA-256 of the new authority's certificate. Earlier join tokens contain the old fingerprint.
+    /// The SHA-256 of the new authority's certificate. Join tokens that were created before this call still name the
+    /// old authority.
     pub fingerprint: String,
     /// The names of the nodes whose certificates were issued by an older authority.
     pub nodes_to_renew: Vec<String>,

@@ -78,9 +78,10 @@ pub struct CacheRuleOptions {
     pub deny: Vec<String>,
     pub allow_push: bool,
     pub offline: bool,
-    /// `SERVE` or `HIDE`.
+    /// What happens to a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers 404.
     pub on_upstream_missing: String,
-    /// `PULLED`, `ALL` or `NONE`.
+    /// Which platforms of an image are fetched in advance: `PULLED` for those that clients use, or `ALL`. `NONE` turns
+    /// off all prefetching.
     pub prefetch: String,
     /// The age at which a tag is revalidated; absent if the node's default applies.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -29,7 +29,8 @@ shapes! {
         unrecoverable_blobs: u64,
         /// The number of blobs that the last scrub could not open for a reason other than damage.
         skipped_blobs: u64,
-        /// Whether the first repair attempts are still running.
+        /// Whether the node has only just begun to repair some damaged copy. While this is `true`, `unrepaired_blobs`
+        /// causes no warning.
         repairing: bool,
         /// Up to 20 of the damaged blobs, the unrecoverable ones first.
         blobs: Vec<DamagedBlob>,

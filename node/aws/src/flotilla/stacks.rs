@@ -1,4 +1,5 @@
-//! Operations on stack records, in which `flotilla apply` stores the resources that it manages for its next run.
+//! Operations on stack records. A stack record lists the resources that `flotilla apply` manages, so that its next run
+//! knows them.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,9 +8,9 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// Maximum length of a stack name, as in CloudFormation.
+/// Maximum number of resources in a stack. This is ten times CloudFormation's limit for a template.
 pub const STACK_NAME_MAX: usize = 128;
-/// Maximum number of resources in a stack. CloudFormation allows 500 per template.
+/// Maximum number of resources in a stack. It is ten times CloudFormation's limit, so any valid template fits.
 const RESOURCES_MAX: usize = 5_000;
 
 operation!(
@@ -61,7 +62,7 @@ pub struct StackResource {
 #[serde(rename_all = "camelCase", default)]
 pub struct PutStackInput {
     pub stack_name: String,
-    /// The version that the caller has read.
+    /// The version that `GetStack` returned. The call fails if the stack has changed since.
     pub version: u64,
     pub resources: Vec<StackResource>,
 }
@@ -76,7 +77,7 @@ pub struct PutStackOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct DeleteStackInput {
     pub stack_name: String,
-    /// The version that the caller has read.
+    /// The version of the stack that the caller last read. The call fails if the stack has changed since.
     pub version: u64,
 }
 

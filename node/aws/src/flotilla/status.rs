@@ -73,9 +73,11 @@ pub struct ClusterStatus {
     /// The version of the replicated state's format that is in use. All nodes support it.
     pub level: u64,
     pub ring_epoch: u64,
-    /// The versions (epochs) of the hash ring for which nodes are still fetching their assigned blobs, newest first.
+    /// The versions (epochs) of the hash ring that are not settled yet, newest first. A version is settled once every
+    /// node has fetched its share of the blobs.
     pub unsettled_epochs: Vec<u64>,
-    /// What the latest change of the hash ring is still waiting for, one sentence per node.
+    /// The nodes that have not finished fetching their blobs since the hash ring last changed. Each entry is a sentence
+    /// that says why.
     pub ring_waits_for: Vec<String>,
     /// The number of blob downloads running on all nodes that answered.
     pub fills_in_flight: u64,

@@ -59,8 +59,7 @@ shapes! {
     }
 
     WarmImageOutput {
-        /// The number of the image's blobs that are known so far. `bytes` is their total size, which each node has to
-        /// store.
+        /// How many of the image's blobs have been found so far. `bytes` is their total size.
         blobs: u64,
         bytes: u64,
         /// The progress on each node, starting with the answering node.

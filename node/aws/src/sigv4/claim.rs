@@ -99,12 +99,14 @@ pub fn claim(head: &request::Parts) -> Result<Claim, SignatureError> {
 }
 
 impl Claim {
-    /// Verifies the claim against its request, the secret key and the current time. The signature is compared in
-    /// constant time.
+    /// Verifies the signature against its request, the secret key and the current time. The comparison takes constant
+    /// time.
     ///
     /// # Errors
-    /// Returns [`SignatureError::Skew`], [`SignatureError::ContentHash`] or [`SignatureError::Mismatch`], or
-    /// [`SignatureError::Incomplete`] if a signed header is missing from the request.
+    /// - [`SignatureError::Skew`] if the signing time is too far from `now`.
+    /// - [`SignatureError::ContentHash`] if the body does not match the signed `x-amz-content-sha256` header.
+    /// - [`SignatureError::Incomplete`] if a signed header is missing from the request.
+    /// - [`SignatureError::Mismatch`] if the signature is wrong.
     pub fn verify(
         &self,
         head: &request::Parts,

@@ -10,7 +10,7 @@ const WINDOWS_1252: [char; 32] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Encoding {
-    /// UTF-8. This also covers files with Windows-1252 characters, because invalid bytes are decoded as those.
+    /// UTF-8. Bytes that are not valid UTF-8 are read as Windows-1252, so files in that encoding work too.
     Utf8,
     Utf16Le,
     Utf16Be,

@@ -29,7 +29,7 @@ const USER: &str = "AWS";
 
 #[derive(Args, Clone, Debug)]
 pub struct CredentialProviderOptions {
-    /// Action that docker requests from its credential helper. Without an action, a request from kubelet is read
+    /// Action that docker asks its credential helper to perform. If omitted, the command serves a request from kubelet
     #[arg(value_enum)]
     pub action: Option<DockerAction>,
 

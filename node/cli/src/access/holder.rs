@@ -1,4 +1,4 @@
-//! The policy commands that users and roles share. A user or role that has policies is called their holder.
+//! The commands that manage the policies of a user or a role. *Holder* means either of the two.
 
 use std::path::{Path, PathBuf};
 
@@ -51,8 +51,12 @@ pub enum HolderPolicyCommand {
     },
 }
 
-/// Defines the functions `run_policy`, `policies` and `strip`, either for users or for roles. The arguments are the
-/// names of the IAM operations to call. `run_policy` executes a [`HolderPolicyCommand`].
+/// Defines three functions, either for users or for roles:
+/// - `run_policy` executes a [`HolderPolicyCommand`].
+/// - `policies` lists the policies of a user or role.
+/// - `strip` removes all of them.
+///
+/// The arguments name the IAM operations that these functions call.
 macro_rules! policy_commands {
     ($kind:ident: $put:ident $get:ident $delete:ident $list:ident $attach:ident $detach:ident $attached:ident) => {
         async fn run_policy(

@@ -70,7 +70,7 @@ pub enum KeyCommand {
         #[arg(long, value_name = "NAME")]
         robot: Option<String>,
     },
-    /// Create a new key for the owner of the key ID, or with --cluster replace the cluster's encryption key
+    /// Create a new key for the owner of an existing key; with --cluster, replace the cluster's encryption key instead
     Rotate {
         /// Id of the key, as `flotilla key list` shows it
         #[arg(required_unless_present = "cluster", conflicts_with = "cluster")]

@@ -43,8 +43,9 @@ pub(crate) async fn run(command: PolicyCommand, session: &Session) -> Result<Rep
     }
 }
 
-/// Returns a hint that shows the policy that users need to pull an image that is not cached yet. Returns `None` if the
-/// cluster requires no such policy, or if the caller may not read the setting that decides this.
+/// Returns a hint with a sample policy that lets users pull images that are not cached yet.
+///
+/// Returns `None` if the cluster's settings do not require such a policy, or if those settings cannot be read.
 pub(crate) async fn first_pull_hint(session: &Session) -> Option<String> {
     let input = GetAccountSettingInput { name: setting::PULL_THROUGH_IMPORT_PERMISSION.to_owned() };
     let permission = session.call::<GetAccountSetting>(&input).await.ok()?;

@@ -194,9 +194,11 @@ impl Scope<'_> {
         if total as u64 > RESULTS_LIMIT.0 { Err(TemplateError::TooLarge(RESULTS_LIMIT)) } else { Ok(()) }
     }
 
-    /// Counts a function's result towards [`RESULTS_LIMIT`], and fails if it contains a dynamic reference
-    /// (`{{resolve:…}}`). Results need this check because a function can assemble such a reference from pieces, and
-    /// CloudFormation would resolve it afterwards.
+    /// Checks the result of a template function, and counts its size towards [`RESULTS_LIMIT`].
+    ///
+    /// Fails if the result contains a dynamic reference (`{{resolve:…}}`), which is not supported. Checking the
+    /// template's text is not enough: a function can build a reference from pieces, and CloudFormation would resolve
+    /// that too.
     fn check_result(&self, result: &Value) -> Result<(), TemplateError> {
         let text = result.as_str().unwrap_or_default();
         self.charge(NODE_BYTES + text.len())?;

@@ -258,8 +258,8 @@ fn scope<'a>(plan: &'a StackPlan, context: &'a DeployContext, imports: &'a BTree
     }
 }
 
-/// Re-evaluates the steps of group `at` whose properties depend on resources that did not exist during planning.
-/// Returns each such step's index in the group and its new properties.
+/// Evaluates the steps of group `at` that still have unknown properties. Those properties refer to resources that did
+/// not exist yet during planning. Returns each such step's index in the group and its new properties.
 fn resolved_steps(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<(usize, Properties)>, TemplateError> {
     let steps = plan.groups[at].iter().enumerate();
     let waiting = steps.filter(|(_, step)| step.action != Action::Keep && !step.wanted.values().all(is_known));

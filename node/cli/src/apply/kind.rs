@@ -109,7 +109,8 @@ pub(super) trait ResourceHandler: Sync {
         Box::pin(async { Ok(()) })
     }
 
-    /// Returns whether the resource is a setting that always exists and still has its default value.
+    /// Returns whether the resource counts as not yet created. This is for settings that always exist: they count as
+    /// not created while they have their default value.
     fn is_unset(&self, _: &LiveResource) -> bool {
         false
     }
@@ -127,9 +128,11 @@ pub(super) trait ResourceHandler: Sync {
         Ok(vec![resource])
     }
 
-    /// Returns the kind of the child resources that `expand` yields, if any, such as the policies of a role. Children
-    /// are created after their parents and the other resources of the same dependency group. A child that is no longer
-    /// in the template is deleted even without `--prune`.
+    /// Returns the kind of this resource's children, if it has any. For example, `expand` yields a role's policies as
+    /// its children.
+    ///
+    /// Resources are applied in groups, in dependency order. Within a group, children are created last. A child that is
+    /// no longer in the template is deleted even without `--prune`.
     fn child_kind(&self) -> Option<&'static ResourceKind> {
         None
     }
@@ -235,7 +238,7 @@ fn renamed(value: &Value, case: fn(&char) -> char) -> Value {
     }
 }
 
-/// Returns the attributes of a resource that has only `Ref`, whose value is `id`.
+/// Returns the attributes for a resource without any `Fn::GetAtt` attributes: just `Ref`, with the value `id`.
 fn only_ref(id: &str) -> Attributes {
     [("Ref".to_owned(), id.to_owned())].into()
 }

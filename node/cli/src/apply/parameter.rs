@@ -41,8 +41,8 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
         return Err(must("have strings as its Default and AllowedValues, not lists or functions".to_owned()));
     }
     let value = value(name, parameter, given)?;
-    // Skip the constraints of a parameter-store type. They apply to the name of the entry in AWS's store, whereas here
-    // the user gives the value itself.
+    // In AWS, a parameter of this type names an entry in the Parameter Store, and the constraints apply to that name.
+    // Here the user gives the value itself, so skip them.
     if kind.starts_with(PARAMETER_STORE_PREFIX) {
         return Ok(());
     }

@@ -66,8 +66,8 @@ pub(super) struct Orphan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OrphanAction {
-    /// Delete the resource. This happens with `--prune`, and also without it for a policy that its parent (such as a
-    /// role) no longer declares.
+    /// Delete the resource. This normally needs `--prune`. A policy that was removed from its parent, such as a role,
+    /// is deleted even without it.
     Delete,
     /// Remove the resource from the stack without deleting it. This applies if its `DeletionPolicy` retains it, if it
     /// existed before the stack took it over, or if another stack has it now.
@@ -140,7 +140,8 @@ pub(super) async fn plan(
     Ok(Plan { stacks: plans, ignored: planner.ignored })
 }
 
-/// Masks each property in the plan whose new value contains a `NoEcho` parameter, and the value that it replaces.
+/// Keeps secret (`NoEcho`) parameters out of the printed plan. If a property's new value contains one, both its new and
+/// its old value are masked.
 fn hide_no_echo_values(plan: &mut StackPlan, context: &DeployContext) {
     let mut hidden = Vec::new();
     for (name, declared) in &plan.stack.template.parameters {
@@ -270,8 +271,8 @@ impl Planner<'_> {
                         for step in steps {
                             let is_child = kind.has_child_kind(step.kind.name);
                             match taken.insert(id(&step.resource), name) {
-                                // A managed policy and a user or role may both declare the attachment between them.
-                                // That is not a conflict.
+                                // Attaching a managed policy to a user or role can be declared on both sides. Such a
+                                // duplicate is not a conflict.
                                 Some(_) if is_child && step.wanted.is_empty() => {}
                                 Some(other) => {
                                     return Err(TemplateError::DuplicateResource(other.to_owned(), name.to_owned())
@@ -317,8 +318,8 @@ impl Planner<'_> {
         }
         let live = step.live.as_ref().map(|live| &live.properties);
         step.differences = differences(step.kind.properties, &step.wanted, live.unwrap_or(&Properties::new()));
-        // Ignore the property that identifies the resource. The resource was found by it, so the two values can differ
-        // only in spelling.
+        // Ignore a difference in the property that identifies the resource, such as its name. The resource was looked
+        // up by that property, so the template and the cluster can only spell the same value differently.
         step.differences.retain(|difference| Some(difference.property) != step.kind.identity.property());
         if live.is_none() {
             step.action = Action::Create;
@@ -346,11 +347,11 @@ impl Planner<'_> {
     }
 }
 
-/// Builds the steps for one template resource, each paired with the existing resource if there is one. Also returns the
-/// attributes that are known so far.
+/// Plans the steps for the template resource `name`. Each step includes the matching resource in the cluster, if one
+/// exists. Also returns the resource's attributes, as far as they are known yet.
 ///
 /// # Errors
-/// Returns `Unsupported` for properties that the kind does not have.
+/// `Unsupported` if the template sets a property that this kind of resource does not have.
 fn steps(
     scope: &Scope<'_>,
     name: &str,

@@ -35,7 +35,8 @@ pub(super) enum Shape {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     InPlace,
-    /// The API can set the property but cannot unset it, so unsetting it replaces the resource.
+    /// The property can be changed in place, but the API cannot unset it. To unset it, the resource is deleted and
+    /// recreated.
     OnlySet,
     /// Changing the property deletes and recreates the resource. This is used only where no data is lost that way.
     Replaces,

@@ -11,10 +11,11 @@ use super::{
     property::{Properties, read},
 };
 
-/// Evaluates the properties and the physical id of the resource with the logical id `name`.
+/// Evaluates the resource that the template calls `name`. The result holds its properties, and the id that it has in
+/// the cluster.
 ///
 /// # Errors
-/// Returns `Unsupported` for properties that the kind does not have, and otherwise fails like [`Scope::value`].
+/// `Unsupported` if it has a property that `kind` does not support. Also fails if an expression cannot be evaluated.
 pub(super) fn evaluate_resource(
     scope: &Scope<'_>,
     name: &str,

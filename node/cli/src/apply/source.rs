@@ -11,7 +11,7 @@ use serde::Deserialize;
 use super::{TemplateError, template::Template};
 use crate::{error::CliError, files::input, settings::Environment};
 
-/// Maximum size of a template file. CloudFormation itself accepts only 1 MB.
+/// Maximum size of a template file. It is well above CloudFormation's own limit of 1 MB.
 const TEMPLATE_LIMIT: ByteLen = ByteLen::mib(8);
 /// Maximum nesting depth of cloud assemblies, since a CDK stage may contain further stages.
 const DEPTH_MAX: usize = 8;

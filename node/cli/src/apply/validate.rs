@@ -34,9 +34,10 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Ignores the error that a parameter-store parameter has no value. Such a value is required only if a resource or an
-/// output uses it. Otherwise every CDK template would fail, because each has such a parameter and a rule that checks
-/// it.
+/// Ignores the error that a parameter from AWS's parameter store has no value. Every CDK template has such a parameter
+/// and a rule that checks it, so all of them would fail otherwise.
+///
+/// The value is still required if a resource or an output uses it.
 fn ignore_parameter_store(result: Result<(), TemplateError>) -> Result<(), TemplateError> {
     if matches!(result, Err(TemplateError::Stored(_))) { Ok(()) } else { result }
 }

@@ -12,16 +12,16 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// How nodes that are cut off are stopped from acknowledging changes after `dr promote`. With `operator`, you make
-    /// sure that they are off. With a time from 10s to 10m, they stop after that long without contact to the disaster
-    /// recovery regions
+    /// How to stop cut-off nodes from acknowledging changes after `dr promote`. `operator`: you make sure that they are
+    /// shut down. A time from 10s to 10m: a node stops by itself if it cannot reach the disaster recovery regions for
+    /// that long
     #[arg(long, value_name = "operator|TIME")]
     pub fence: Option<String>,
     /// Acknowledge a change only after it has reached the disaster recovery regions, including an image's layers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sync: Option<bool>,
-    /// Apply the setting even if too few nodes of the disaster recovery regions answer; use only if those nodes are off
-    /// or will not be promoted
+    /// Apply the setting even if too few disaster recovery nodes answer. Use this only if those nodes are shut down or
+    /// will never take over the cluster
     #[arg(long)]
     pub force: bool,
 }

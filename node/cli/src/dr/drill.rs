@@ -15,7 +15,8 @@ pub struct DrillOptions {
     /// Folder for the drill's temporary files, with room for all restored data; default: the system's temporary folder
     #[arg(long, value_name = "DIR")]
     pub scratch: Option<PathBuf>,
-    /// Data folder of a node on this machine, to back it up through its admin socket without keys; not with --from
+    /// Back up the local node that uses this data folder, through its admin socket; needs no access keys. Not with
+    /// --from
     #[arg(long, value_name = "DIR", conflicts_with = "from")]
     pub data: Option<PathBuf>,
 }

@@ -1,5 +1,5 @@
-//! A file for a new secret, readable only by its owner. The file is created before the secret, so that a secret is
-//! never generated with nowhere to save it.
+//! A file for a new secret, readable only by its owner. The file is created first, and the secret is generated
+//! afterwards. So if the file cannot be created, no secret is lost.
 
 use std::{
     fs::OpenOptions,

@@ -19,8 +19,8 @@ const ALIAS_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node {
-    /// The node's tag without its `!`. Of YAML's standard tags, only `str` and the types that JSON lacks (such as
-    /// `!!binary`) are kept.
+    /// The node's tag, such as `Ref` for `!Ref`. YAML's standard tags are dropped, with two exceptions. `!!str` becomes
+    /// `str`, and tags of types that JSON lacks, such as `!!binary`, stay as written.
     pub(crate) tag: Option<String>,
     pub(crate) content: Content,
     /// The line number, starting at 1.

@@ -112,7 +112,8 @@ impl Layout {
         CopyError::Archive { path: self.path.clone(), why: why.into() }
     }
 
-    /// Opens a file of the layout. `name` must be defined by the specification or derived from a digest.
+    /// Opens a file of the OCI image layout. `name` is used as a path without any check. It must therefore be a fixed
+    /// name such as `index.json`, or be built from a digest.
     fn find(&self, name: &str) -> Result<Option<LayoutFile>, CliError> {
         match &self.files {
             Files::Archive(file, files) => {

@@ -18,7 +18,7 @@ use crate::error::CliError;
 const CONFIG_TYPE: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER_TYPE: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// The generated index and the manifests that it refers to.
+/// The OCI index and manifests generated for the images of an old `docker save` archive, which has neither.
 pub(super) struct ConvertedImages {
     pub(super) index: Vec<Descriptor>,
     pub(super) manifests: BTreeMap<Digest, Bytes>,

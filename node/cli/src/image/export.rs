@@ -36,7 +36,7 @@ use crate::{
     settings::Environment,
 };
 
-/// Maximum consecutive retries of a blob download that yield no new bytes.
+/// How many retries in a row may bring no new bytes before a blob download is given up.
 const MAX_RETRIES: u32 = 5;
 
 #[derive(Args, Clone, Debug)]

@@ -220,8 +220,8 @@ impl<'a> Import<'a> {
 
     /// Pushes the blobs and child manifests that `top` refers to, but not `top` itself.
     async fn push_children(&mut self, repository: &str, top: &Descriptor) -> Result<(), CliError> {
-        // `open` holds only descriptors, and a manifest is read again each time it is popped, because an index may list
-        // more manifests than fit in memory.
+        // An index may list more manifests than fit in memory. So this stack holds only their descriptors, and a
+        // manifest is read from the archive each time it is popped.
         let mut open = vec![(top.clone(), false)];
         while let Some((descriptor, is_ready)) = open.pop() {
             let digest = digest_of(&descriptor)?;

@@ -37,7 +37,8 @@ pub(super) async fn run(repository: String, session: &Session) -> Result<Report,
     for page in details.chunks(MAX_CHECKED_IMAGES) {
         let image_digests = page.iter().map(|image| image.image_digest.clone()).collect();
         let input = CheckImagesInput { repository_name: repository.clone(), image_digests };
-        // Ignore errors: a node of an earlier release does not know this call, but its images are still listed.
+        // Ignore errors, because older releases do not have this call. The images are then listed without saying
+        // whether they are complete.
         let Ok(checked) = session.call::<CheckImages>(&input).await else { break };
         complete.extend(checked.complete);
     }

@@ -150,8 +150,8 @@ pub(super) fn list(mut file: impl Read + Seek, wanted: impl Fn(&str) -> bool) ->
             }
             continue;
         }
-        // The `tar` crate only reads the name prefix in ustar version "00". Set that version, so that any header with
-        // the ustar magic is accepted.
+        // A ustar header may store the first part of a long path in a separate prefix field. The `tar` crate reads that
+        // field only if the header's version is "00", so overwrite the version.
         header.as_mut_bytes()[263..265].copy_from_slice(b"00");
         let name = long_name.take().unwrap_or_else(|| text(&header.path_bytes()));
         let name = name.strip_prefix("./").unwrap_or(&name);
@@ -200,7 +200,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(&bytes[..end]).into_owned()
 }
 
-/// Parses a numeric header field: octal digits, or GNU's binary form for larger values.
+/// Parses the size field of a header. The field holds octal digits, or GNU's binary form for larger values.
 fn size(header: &Header) -> Option<u64> {
     match &header.as_old().size {
         field if text(field).trim_matches(' ').is_empty() => Some(0),

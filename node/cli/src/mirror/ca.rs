@@ -1,4 +1,5 @@
-//! Checks the certificate authority file given with `--ca`. The container engine reads that file itself, at every pull.
+//! Checks the certificate authority file given with `--ca`. The generated configuration only names this file, so the
+//! container engine must be able to read it at every pull.
 
 use std::path::Path;
 

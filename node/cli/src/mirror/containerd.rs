@@ -21,8 +21,8 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     };
     let mirrored =
         folders.into_iter().map(|folder| (folder, hosts(config, folder, config.fail_closed, MIRROR_CAPABILITIES)));
-    // Images of the `--ecr-hosts` are stored only on the nodes, so these files allow pushes and never fall back to the
-    // real host.
+    // For the host names in `--ecr-hosts`, the nodes replace Amazon ECR, and only they have the images. The files for
+    // these hosts therefore allow pushes and never fall back to AWS.
     let own = config.ecr_hosts.iter().map(|host| (host.as_str(), hosts(config, host, true, REGISTRY_CAPABILITIES)));
     let files = mirrored
         .chain(own)
@@ -41,9 +41,11 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     Ok(MirrorPlan { files, notes })
 }
 
-/// Checks for IPv6 endpoints. containerd 1.x cannot parse their brackets in a table name, so it ignores the whole file
-/// and pulls from the upstream registry. Returns an error if the file must prevent such pulls (`--fail-closed` or
-/// `--ecr-hosts`). Otherwise returns only a warning, because the file works with containerd 2.
+/// Checks for endpoints that are IPv6 addresses. containerd 1.x cannot parse such an address in a `[host]` table. It
+/// then ignores the whole file and pulls directly from the upstream registry.
+///
+/// This is an error with `--fail-closed` or `--ecr-hosts`, which must prevent direct pulls. Otherwise it is only a
+/// warning, because containerd 2 accepts the file.
 fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     let problem = |closed| {
         let endpoint = split(config, closed).0.iter().find(|endpoint| endpoint.authority().starts_with('['))?;
@@ -58,13 +60,15 @@ fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Returns a warning if `--fail-closed` does not cover some registries. A registry with its own subfolder in `folder`
-/// does not use the `_default` file, so it may still be pulled from directly.
+/// Returns a warning if containerd could still pull directly from some registries despite `--fail-closed`. The option
+/// is written to the `_default` configuration. containerd ignores that for any registry that has its own subfolder in
+/// `folder`.
 pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> Option<String> {
     if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
-    // Recognize the files that this command wrote in fail-closed form: only they have top-level `capabilities`.
+    // Recognize a file that this command wrote with `--fail-closed`. Only such a file has `capabilities` at the top
+    // level, outside its `[host]` tables.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
@@ -81,9 +85,10 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
     })
 }
 
-/// Splits the endpoints into those for `[host]` tables and the one for `server`. containerd tries `server` last, and
-/// uses the upstream registry if there is none. So if `closed` forbids that fallback, the last endpoint becomes
-/// `server`.
+/// Splits the endpoints into those written as `[host]` tables and the one written as `server`.
+///
+/// containerd tries `server` last. Without a `server`, it falls back to the upstream registry. If `closed` is set, that
+/// must not happen, so the last endpoint becomes the `server`.
 fn split(config: &MirrorConfig, closed: bool) -> (&[Endpoint], Option<&Endpoint>) {
     match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),

@@ -46,9 +46,10 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     Ok(MirrorPlan { files: vec![file], notes })
 }
 
-/// Returns the daemon.json `existing` with a new mirror list: first `mirrors`, then the user's original mirrors.
-/// `before` is the backup made before this command first changed the file. The original mirrors are taken from it, so
-/// that mirrors added by an earlier run are dropped.
+/// Returns the text of daemon.json with a new mirror list: first `mirrors`, then the user's own mirrors.
+///
+/// `existing` is the current file. `before` is the backup from before this command first changed it. The user's own
+/// mirrors are read from the backup, which leaves out those that an earlier run added.
 pub(super) fn merge(
     existing: Option<&str>,
     before: Option<&str>,
@@ -65,8 +66,9 @@ pub(super) fn merge(
     Ok(render(merged, &all))
 }
 
-/// Returns the daemon.json `existing` with its mirrors reset to those of the backup `before`. Returns `None` if the two
-/// files differ in nothing else, so that the caller can restore the backup itself.
+/// Undoes the change to docker's daemon.json. Returns the current text `existing`, with the mirror list taken from the
+/// backup `before`. Returns `None` if all other keys are equal in both. The caller can then simply restore the backup
+/// file.
 pub(super) fn unmerge(existing: &str, before: &str) -> Result<Option<String>, serde_json::Error> {
     let (mut existing, mut original) = (parse(Some(existing))?, parse(Some(before))?);
     existing.remove(KEY);

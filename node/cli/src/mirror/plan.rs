@@ -39,7 +39,7 @@ pub(super) struct MirrorConfig {
     pub(super) endpoints: Vec<Endpoint>,
     /// The values of `--registry`. If empty, all registries are mirrored.
     pub(super) registries: Vec<String>,
-    /// Amazon ECR host names that the nodes serve in place of AWS.
+    /// Amazon ECR host names whose pulls should go to the nodes instead of to AWS.
     pub(super) ecr_hosts: Vec<String>,
     pub(super) fail_closed: bool,
     pub(super) ca: Option<PathBuf>,

@@ -134,8 +134,8 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
 }
 
 fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
-    // The engine tries `location` after all mirrors, and that is normally the upstream registry. If `closed` forbids
-    // this fallback, the last node becomes `location` instead.
+    // If all mirrors fail, the container engine falls back to `location`, normally the upstream registry. With `closed`
+    // it must never contact the upstream, so the last node is used as `location`.
     let (mirrors, last) = match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
         _ => (config.endpoints.as_slice(), None),

@@ -1,5 +1,5 @@
-//! Installs and removes the configuration files of an engine. Each file is replaced atomically. The previous content is
-//! kept in `NAME.before-flotilla`; an empty backup means that the file did not exist.
+//! Installs and removes the configuration files of a container engine. Each file is replaced atomically. Its previous
+//! content is backed up in `NAME.before-flotilla`. An empty backup means that the file did not exist.
 
 use std::{
     fs, io,

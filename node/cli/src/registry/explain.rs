@@ -27,8 +27,7 @@ pub struct ExplainCommand {
     /// Registry that the client wants when it uses the node as a mirror, such as docker.io (the `ns` parameter)
     #[arg(long, value_name = "HOST")]
     ns: Option<String>,
-    /// Simulate a pull that arrives at an address or host name from the node's `[mirror]` section, as docker's mirror
-    /// pulls do
+    /// Simulate docker using the node as a mirror: the pull goes to an address or host name in the `[mirror]` section
     #[arg(long)]
     mirror: bool,
     /// Also contact the upstream registry

@@ -24,14 +24,14 @@ pub enum ReplicationCommand {
     #[command(after_long_help = "How far one image is: \
         aws ecr describe-image-replication-status --repository-name NAME --image-id imageTag=TAG")]
     Status,
-    /// Copy the images that existed before a region's replication rule to that region
+    /// Copy older images to a region: those that existed before its replication rule was added
     #[command(subcommand)]
     Backfill(BackfillCommand),
 }
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum BackfillCommand {
-    /// Start copying; the cluster continues by itself
+    /// Start copying existing images to a region; the copying continues in the background
     Start {
         /// Destination region; a replication rule must name it
         region: String,

@@ -60,7 +60,7 @@ pub struct TemplateFields {
     /// Tags to which the mutability does not apply, with `*` as wildcard (repeatable, at most 5)
     #[arg(long, value_name = "PATTERN", requires = "mutability")]
     pub exclude_tag: Vec<String>,
-    /// Tag for the repositories (repeatable)
+    /// Resource tag to put on each created repository; not an image tag (repeatable)
     #[arg(long, value_name = "KEY=VALUE")]
     pub tag: Vec<String>,
     /// AES256, KMS or KMS_DSSE

@@ -38,8 +38,8 @@ impl Dockerfile {
                 |source: &Mention| !instruction.is_trigger || source.name.value.contains([':', '/', '@']);
             sources.extend(instruction.flags().filter_map(|flag| source(&instruction, flag)).filter(may_be_image));
         }
-        // Remove the stage names only now that the whole file is read, because `--from` and `--mount` can also name
-        // later stages.
+        // Drop the sources that name a build stage instead of an image. This has to wait until the whole file is read,
+        // because `--from` and `--mount` can name a stage that is defined later.
         sources.retain(|source| !file.is_stage(&source.name.value));
         file.images.extend(sources);
         file.images.sort_by_key(|image| image.line);

@@ -142,8 +142,10 @@ impl Edits {
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }
 
-    /// Records that the text of `mention` must stay unchanged. If another reference shares that text through a YAML
-    /// alias and needs to change it, this causes a `SkipReason::Shared` error.
+    /// Records that the text of `mention` must stay unchanged.
+    ///
+    /// Through a YAML alias, several image references can share the same text. If one of the others needs that text
+    /// changed, the result is a `SkipReason::Shared` error.
     fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), SkipReason> {
         for range in mention.registry.iter().chain([&mention.name]).filter_map(|field| field.range.clone()) {
             self.claim(range.clone(), text[range].to_owned(), mention.line)?;

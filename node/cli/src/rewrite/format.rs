@@ -39,9 +39,10 @@ impl Format {
     }
 }
 
-/// Returns whether a file that is not valid YAML is a Helm template. `{{` alone is not enough evidence, because
-/// alerting rules and CI pipelines also use it in their strings. Treating such a file as a template would hide its
-/// syntax error from `--check`.
+/// Returns whether the file is a Helm template. Call it for files that fail to parse as YAML.
+///
+/// Finding `{{` is not enough, because alerting rules and CI pipelines use it too. If such a file counted as a
+/// template, `--check` would not report its syntax error.
 pub(super) fn is_helm_template(path: &Path, text: &str) -> bool {
     let is_templates = |folder: &Path| folder.ends_with("templates") && folder.with_file_name("Chart.yaml").is_file();
     let has_action = |line: &str| {

@@ -32,12 +32,13 @@ impl Mention {
 impl Field {
     pub(super) fn of_scalar(text: &str, scalar: &Scalar) -> Self {
         let (raw, start) = (&text[scalar.raw.clone()], scalar.raw.start);
-        // A block scalar ends with a line break, which is not part of the reference.
+        // A YAML block scalar (`|` or `>`) ends with a line break, which is not part of the image reference.
         let value = scalar.text.trim_end_matches('\n');
         let range = match ['"', '\''].into_iter().find_map(|quote| raw.strip_prefix(quote)?.strip_suffix(quote)) {
             Some(inner) => {
-                // The range covers everything between the quotes, including escapes such as JSON's `\/`. There is no
-                // range if the replacement would itself need escapes.
+                // Replace everything between the quotes, including escapes such as JSON's `\/`. If the value contains a
+                // quote, a backslash or a line break, its replacement would need escaping. It then gets no range, and
+                // is not replaced.
                 let needs_escapes = inner.contains('\n') || value.contains(['"', '\'', '\\', '\n']);
                 (!needs_escapes).then(|| start + 1..start + 1 + inner.len())
             }

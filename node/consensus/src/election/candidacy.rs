@@ -35,18 +35,20 @@ use crate::{
     types::LogId,
 };
 
-/// Maximum wait between two election attempts, in election timeouts. The wait grows with each attempt, to give other
-/// nodes a chance to win. This matters for a node of an earlier release, which cannot report in a pre-vote that its log
-/// is longer.
+/// Maximum wait between two election attempts, as a multiple of the election timeout.
+///
+/// The wait grows with each attempt, to give other nodes a chance to win. A node with a longer log normally stops this
+/// node's attempts by rejecting its pre-vote. Nodes of older releases cannot do that, so they need this chance.
 const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
     leader_client: LeaderClient,
     leader_contact: LastContact,
     log: LogStore,
-    /// Number of snapshots being received or installed. While it is not zero, this node starts no election, although
-    /// the leader sends no heartbeats. An election would raise the term, and openraft would then reject the snapshot
-    /// after the whole transfer.
+    /// Number of snapshots being received or installed. This node starts no election while there are any.
+    ///
+    /// The leader sends no heartbeats during a snapshot transfer, which would normally cause an election. That would
+    /// raise the term, and openraft would then reject the snapshot after the whole transfer.
     snapshots: AtomicUsize,
 }
 
@@ -136,7 +138,7 @@ impl Candidacy {
         // During a membership change, a majority of both voter sets is required.
         let is_majority =
             |granted: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(granted).count() * 2 > set.len());
-        // A dead node must not delay the next attempt for the full timeout of the call.
+        // Stop waiting for answers before the calls time out. Otherwise one dead node would delay the next attempt.
         let mut deadline = std::pin::pin!(sleep(self.leader_client.writer.quorum_timeout / 2));
         while !is_majority(&granted) {
             let answer = tokio::select! {

@@ -78,8 +78,8 @@ impl LeaderClient {
                     tracing::debug!(node = %next, %error, "a node did not take over leadership");
                     return;
                 }
-                // The successor has finished its election attempts. Leave it to the `another` future to report whether
-                // the leader changed.
+                // The successor has finished its election attempts. Never complete, so that `another` decides the
+                // result in the `select!` below.
                 std::future::pending::<()>().await;
             };
             handed_over = tokio::select! {
@@ -115,18 +115,20 @@ impl LeaderClient {
     }
 }
 
-/// The timeout of a `TakeOver` request. It allows for two elections between distant nodes, and for the wait between
-/// them until the old leader's lease has expired.
+/// How long the leader waits for another node to answer a `TakeOver` request. That node may need two elections, and
+/// must wait between them for the old leader's lease to expire. This is enough for that, even if the nodes are far
+/// apart.
 pub(crate) const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Consensus {
     /// Starts an election because the leader asked this node to take over.
     ///
-    /// The first attempt may fail, because the other nodes refuse to vote until the leader's lease has expired. A
-    /// second attempt follows right after that. It succeeds because no other node starts an election that early.
+    /// The first election may fail, because nodes refuse to vote for a short time after hearing from the old leader.
+    /// This node then tries again as soon as that time is over, before any other node would start an election.
     pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
         let mut metrics = self.raft.metrics();
-        // Wait slightly longer than the lease, but less than any other node waits before starting an election.
+        // Give each attempt slightly longer than the old leader's lease, during which the other nodes refuse to vote.
+        // This is still too short for any of them to start its own election.
         let lease = self.leader_client.writer.quorum_timeout * 17 / 16;
         for _ in 0..ELECTION_ATTEMPTS {
             self.raft.trigger().elect().await?;

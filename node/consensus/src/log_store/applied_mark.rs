@@ -34,8 +34,8 @@ impl AppliedMark {
         }
     }
 
-    /// Returns the last applied entry. Returns `None` if nothing was recorded or the file is damaged, in which case the
-    /// node catches up from a leader.
+    /// Returns the id of the last applied entry, or `None` if the file is empty or damaged. `None` is not fatal: the
+    /// node then learns from a leader which entries to apply.
     pub(crate) fn read(&self) -> Option<LogId> {
         let mut content = [0; FILE_BYTES];
         self.0.read_at(0, &mut content).ok()?;

@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::clocks::{MAX_CLOCK_SKEW, clock_of};
 
-/// How long a node must have been healthy before it may take over leadership. Counting starts when this node becomes
-/// leader, so leadership moves at most this often.
+/// How long a node must have been healthy before it may take over leadership. Each new leader starts counting from
+/// zero, so this is also the minimum time between two such moves.
 const MIN_ELIGIBLE_TIME: Duration = Duration::from_secs(300);
-/// Leadership only moves to a node whose round-trip time is at least this. Among nodes that are closer together, it
-/// hardly matters which one leads.
+/// The leader only hands over to a node that is at least this far away, measured as round-trip time. Moving leadership
+/// to a closer node would gain almost nothing.
 const MIN_RTT: Duration = Duration::from_millis(10);
 
 /// The nodes that are eligible to lead, each with the time since which it has been eligible.
@@ -30,7 +30,8 @@ impl LeaderCandidates {
         let is_eligible = |node: NodeId| {
             let peer = health.get(node).filter(|peer| !peer.suspect && !peer.sample.draining);
             let is_far = peer.and_then(|peer| peer.rtt).is_some_and(|rtt| rtt >= MIN_RTT);
-            // Exclude a node with a wrong clock, because as leader it would hand over leadership again.
+            // Exclude a node whose clock is wrong. A leader with a wrong clock gives up its leadership, so choosing it
+            // would be pointless.
             let theirs = clock_of(health, node, clock);
             is_far && theirs.is_some_and(|theirs| theirs.since(clock).max(clock.since(theirs)) <= MAX_CLOCK_SKEW)
         };
@@ -47,7 +48,7 @@ impl LeaderCandidates {
         self.0.iter().filter(|(_, since)| is_ready(since)).map(|(node, _)| *node).collect()
     }
 
-    /// Restarts the waiting period for all nodes.
+    /// Forgets all nodes. Each must again be healthy for [`MIN_ELIGIBLE_TIME`] before it may take over leadership.
     pub(crate) fn reset(&mut self) {
         self.0.clear();
     }

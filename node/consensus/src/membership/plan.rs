@@ -12,7 +12,7 @@ const MAX_VOTERS: usize = 5;
 #[derive(Clone, Debug)]
 pub(crate) struct MembershipSnapshot {
     pub own: NodeId,
-    /// The cluster version.
+    /// The cluster's current version of the state's format and rules.
     pub level: u16,
     /// The voter sets: normally one, and two during a change of voters.
     pub voters: Vec<BTreeSet<NodeId>>,
@@ -20,7 +20,8 @@ pub(crate) struct MembershipSnapshot {
     pub group: BTreeSet<NodeId>,
     /// Whether this node may try to hand over leadership. False for a while after an attempt.
     pub may_hand_over: bool,
-    /// The distant nodes that have been healthy for long enough to take over leadership.
+    /// The nodes that have been healthy for long enough to take over leadership. Nodes close to this one are left out,
+    /// because moving leadership to them would gain almost nothing.
     pub leader_candidates: BTreeSet<NodeId>,
     pub nodes: Vec<NodeInfo>,
     pub desired: DesiredVoters,
@@ -40,8 +41,8 @@ pub(crate) struct NodeInfo {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
-    /// Whether this disaster recovery node must wait to be activated. Such nodes are added one at a time, and too few
-    /// of them know about the previous addition or removal yet.
+    /// Whether this disaster recovery node may not become active yet. These nodes are added or removed one at a time.
+    /// The next change waits until a majority of them knows about the previous one.
     pub must_wait: bool,
     pub is_alive: bool,
     /// Whether the node has been silent for long enough to be declared lost.
@@ -105,8 +106,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
         let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
-        // Never record a set with a lost node as the desired one. Such a node only remains a voter until it can be
-        // replaced.
+        // `target` may include a lost node, which stays a voter until another node can replace it. Such a set is only
+        // temporary, so do not record it as the desired voters.
         if target != snapshot.desired.set && !target.iter().any(is_gone) {
             return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
         }
@@ -125,7 +126,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     if !gone.is_empty() {
         return Some(MembershipStep::RemoveMembers(gone));
     }
-    // Activation comes last because it may be refused, and must not block the steps above.
+    // Activate a joining node only when none of the steps above is needed. Activation may be refused, and trying it
+    // first would then block those steps.
     let is_caught_up = |node: &NodeInfo| node.lag.is_some_and(|lag| lag < MAX_VOTER_LAG);
     let is_ready = |node: &NodeInfo| node.is_alive && is_caught_up(node) && !node.must_wait;
     let joins = |node: &&NodeInfo| node.state == NodeState::Joining && is_ready(node) && !snapshot.is_ring_busy;
@@ -153,7 +155,8 @@ fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<V
         zone: node.zone.clone(),
         home: node.is_home,
         dr: node.dr,
-        // A voter in maintenance keeps its vote, but a node that is down does not gain one.
+        // A voter in maintenance counts as alive, so that it keeps its vote. A non-voter in maintenance must really be
+        // up, so that no vote goes to a node that is down.
         alive: node.is_alive || (node.in_maintenance && voters.contains(&node.node)),
         lag: node.lag,
         disposition: match node.state {

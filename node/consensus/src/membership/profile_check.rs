@@ -1,12 +1,16 @@
-//! Checks that the other nodes match the Raft timer profile (`raft.profile`). Only an operator can fix a mismatch, so
-//! the leader logs one warning per node. A node is never excluded for being slow.
+//! Warns about nodes that do not suit the configured Raft timeouts (`raft.profile`). Such a node either uses another
+//! profile, or is too far away for this one.
+//!
+//! Only an operator can fix that, so the leader just logs one warning per node. A node is never excluded for being
+//! slow.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_peer::{Health, PeerHealth};
 
-/// The profile mismatches that the leader has already logged.
+/// Warns about nodes that do not fit this leader's Raft timer settings (`raft.profile`). It remembers its warnings, so
+/// that it does not repeat them.
 pub(crate) struct ProfileCheck {
     heartbeat: Duration,
     reported: BTreeMap<NodeId, ProfileMismatch>,

@@ -1,11 +1,14 @@
 //! Limits how fast the set of disaster recovery (DR) nodes may change.
 //!
-//! A node needs a lease from a majority of the DR nodes to acknowledge changes (see `promotion::lease`). A forced
-//! promotion needs the support of a majority of them too. Safety depends on these two majorities sharing a node, which
-//! is only certain if both are counted from nearly the same set.
+//! Two things need a majority of the DR nodes:
+//! - the lease that lets a node acknowledge changes (see `promotion::lease`);
+//! - a forced promotion, in which one node takes over the cluster.
+//!
+//! These two majorities must share a node. Otherwise the old cluster could still acknowledge changes after a takeover.
+//! They are sure to overlap only if both are counted from nearly the same set of nodes.
 //!
 //! Therefore only one DR node is added or removed at a time, and only after a majority knows about the previous change.
-//! If a node with an older set tries to be promoted, it then finds a node with a longer log, and fails.
+//! A node whose set is too old cannot be promoted: it finds a node with a longer log than its own, and fails.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +24,8 @@ pub(crate) struct RecoveryQuorum {
 }
 
 impl RecoveryQuorum {
-    /// Updates the set. `nodes` are the disaster recovery nodes in the state, and `entries` is the length of the log.
+    /// Records the current disaster recovery `nodes`. If they have changed, also records `entries`, the current length
+    /// of the log.
     pub(crate) fn observe(&mut self, nodes: BTreeMap<NodeId, String>, entries: u64) {
         if self.nodes != nodes {
             (self.nodes, self.seen_at) = (nodes, entries);
@@ -45,12 +49,12 @@ impl RecoveryQuorum {
             }
             all == 0 || knowing * 2 > all
         };
-        // Also wait until the log is applied up to `seen_at`, because an unapplied entry may add or remove another
-        // node.
+        // The first `seen_at` entries must also be applied. Until then, one of them may hold a further change of the
+        // nodes that the state does not show yet.
         applied >= self.seen_at && majority_knows(None) && majority_knows(region)
     }
 
-    /// Resets the tracking, because a node is about to be added or removed.
+    /// Forgets the current set of disaster recovery nodes. Call this just before one is added or removed.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }

@@ -1,11 +1,13 @@
-//! Sends appends to one member, allowing them to take longer than a heartbeat (see `docs/design/lossy-links.md`).
+//! Sends log entries to one member, even if that takes longer than a heartbeat interval (see
+//! `docs/design/lossy-links.md`).
 //!
 //! openraft cancels every append after one heartbeat interval and tries again. If each attempt started from the first
 //! byte, a member behind a slow link would never get its entries. So the first request keeps running, and later
 //! attempts only send a heartbeat.
 //!
-//! Invariant: an attempt only reports success if the member answered a request that was sent *during that attempt*.
-//! openraft concludes from a success that the member still followed this leader when the attempt began.
+//! Invariant: an attempt succeeds only if the member answers a request sent *during that attempt*. An answer to an
+//! earlier request is not enough, because openraft takes a success as proof that the member still followed this leader
+//! when the attempt began.
 
 use std::time::Duration;
 
@@ -23,8 +25,8 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<AppendEntriesResponse<NodeId>, PeerError>;
 
-/// Sends appends to one member. It is used for only one term of one leader, so entries with equal log ids are always
-/// equal.
+/// Sends log entries to one member. Each `Appender` serves only one term of one leader. It can therefore recognize
+/// entries that it is already sending by their log ids alone.
 pub(super) struct Appender {
     network: Network,
     target: NodeId,
@@ -35,8 +37,8 @@ pub(super) struct Appender {
 struct InFlight {
     prev: Option<LogId>,
     last: LogId,
-    /// The task that sends the entries, so that they progress between attempts. The set is empty once the member has
-    /// accepted them.
+    /// The task that sends the entries. It keeps running when openraft cancels an attempt. The set is empty once the
+    /// receiving node has accepted the entries.
     exchange: JoinSet<Outcome>,
 }
 
@@ -45,8 +47,11 @@ impl Appender {
         Self { network, target, in_flight: None }
     }
 
-    /// Makes one attempt to send `request`. openraft cancels the attempt after `allowed`, but the entries continue to
-    /// be sent. A later attempt that starts at the same log position picks up their result.
+    /// Makes one attempt to send `request`.
+    ///
+    /// openraft cancels the attempt after `allowed`, which may be too short to send the entries. They are therefore
+    /// sent in a background task. If openraft retries from the same log position, the retry uses that task's result
+    /// instead of sending them again.
     pub(super) async fn append(&mut self, request: Request, allowed: Duration) -> Outcome {
         let (network, target, prev) = (&self.network, self.target, request.prev_log_id);
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
@@ -79,15 +84,16 @@ impl InFlight {
         }
     }
 
-    /// Handles a repeated attempt for entries that were already sent. Instead of resending `request`, it sends a
-    /// heartbeat that confirms how far the member's log has got. Cancel safe.
+    /// Handles openraft's retry of an append whose entries were already sent. The entries are not sent again. Instead,
+    /// this sends a heartbeat to confirm which entries the member has. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
         let arrived = match self.prev {
-            // Wait for the entries for a quarter of the allowed time. This keeps heartbeats from being sent too often,
-            // and leaves enough time for the heartbeat's round trip, which takes at most half.
+            // Give the entries a quarter of the allowed time to arrive, then send the heartbeat. Without this wait,
+            // heartbeats would be sent too often. Enough time remains, because a heartbeat needs at most half of the
+            // allowed time.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
-            // There is no previous entry that a heartbeat could confirm, and openraft rejects a success without a log
-            // id. So wait until the entries have arrived.
+            // These are the first entries of the log, so a heartbeat has no earlier entry to confirm. openraft rejects
+            // a success that names no entry. So wait, without a timeout, until the entries have arrived.
             None => Some(self.outcome(target).await),
         };
         let matched = match arrived.transpose()? {
@@ -97,7 +103,8 @@ impl InFlight {
         };
         match send(network, target, Request { prev_log_id: matched, entries: Vec::new(), ..request }).await? {
             AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            // The conflict is at `matched`, but openraft would assume that it is at `prev`. Return an error instead.
+            // The member reports that it lacks the entry `matched`. openraft asked about `prev`, and would wrongly
+            // apply the conflict to that entry. So return an error instead.
             AppendEntriesResponse::Conflict if matched != self.prev => {
                 Err(PeerError::unreachable(target, "the member lost entries that it had accepted"))
             }

@@ -35,10 +35,10 @@ macro_rules! protocol {
     };
 }
 
-/// An upper bound for a vote request. openraft's own timeout, which depends on the profile, is shorter.
+/// The network timeout of a vote request. It is only a backstop, because openraft's own timeout is shorter.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of an append. The largest append fits into it on a link of 105 kbit/s. The receiver waits equally long
-/// for a request to arrive.
+/// The timeout of an `Append` request. It is long enough to send the largest one at 105 kbit/s. The receiving node
+/// allows the same time for a request to arrive.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 protocol!(
@@ -47,23 +47,24 @@ protocol!(
 );
 protocol!(Vote = 0x0102, Raft, VOTE_TIMEOUT, VoteRequest<NodeId> => VoteResponse<NodeId>, after_seen false);
 protocol!(
-    /// Installs a snapshot, whose file is the request body. This deadline bounds the entire transfer. A stalled
-    /// transfer is aborted much earlier, in `network`.
+    /// Installs a snapshot. The request body is the snapshot file. The deadline is long because it covers the entire
+    /// transfer. The `network` module aborts a stalled transfer much earlier.
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
 );
 protocol!(
-    /// Forwards operations to the leader. Each has a unique id, so `leader_client` can safely resend them at any time.
-    /// They avoid the Raft connection, because on a slow link they would delay heartbeat responses.
+    /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe. This
+    /// request does not use the Raft connection, where it could delay heartbeat responses on a slow link.
     Propose = 0x0104, Control, crate::consensus::PROPOSE_TIMEOUT, Vec<Command> => ProposeResponse, after_seen false
 );
 protocol!(
-    /// Asks the leader for the log index that a node must apply before a read shows all acknowledged changes.
+    /// Asks the leader for a log index. Once the asking node has applied the log up to that index, its reads show all
+    /// changes that were acknowledged before it asked.
     ReadIndex = 0x0105, Control, Duration::from_secs(1), () => ReadIndexResponse, after_seen false
 );
 
 protocol!(
-    /// Waits until the receiver has applied as much of the log as the requester. The handler is empty, because
-    /// `after_seen` makes the router wait before it dispatches the request.
+    /// Waits until the receiver has applied as much of the log as the requester. The handler does nothing. The waiting
+    /// is done by the router, which delays every request that has `after_seen true` in this way.
     CaughtUp = 0x0106, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, () => (), after_seen true
 );
 
@@ -108,24 +109,25 @@ protocol!(
 );
 
 protocol!(
-    /// Asks a disaster recovery node to renew the requester's lease, which is its permission to acknowledge changes
-    /// (see `promotion::lease`). By answering, the receiver agrees that no node takes over the cluster before this
-    /// lease has expired.
+    /// Asks a disaster recovery node to renew the requester's lease. The requester may acknowledge changes only while
+    /// it has this lease (see `promotion::lease`). An answer is a promise that no node will take over the cluster
+    /// before the lease expires.
     RenewLease = 0x010e, Control, Duration::from_secs(2), () => (), after_seen false
 );
 
 protocol!(
-    /// Asks whether the receiver is still pursuing its forced promotion to this epoch. If not, the requester can drop
-    /// its promise to support that promotion.
+    /// Asks whether the receiver is still trying to take over the cluster and start this epoch. The sender promised
+    /// earlier to support that takeover. If the answer is no, the sender can drop its promise.
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseRequest {
-    /// The cluster epoch that the requester will start if it is promoted. Each forced promotion raises the epoch.
+    /// The cluster epoch that begins if the requester takes over the cluster. The epoch is a counter that rises with
+    /// each such takeover (a forced promotion).
     pub epoch: Epoch,
-    /// Whether to override an earlier promise to support another node, because an operator says that this other node is
-    /// gone.
+    /// Whether the receiver should break an earlier promise to support another node's promotion. Set when an operator
+    /// says that this other node is gone.
     pub by_force: bool,
 }
 
@@ -134,8 +136,10 @@ pub(crate) enum PromiseResponse {
     Given {
         /// The last entry of the responding node's log. After the promise, the node accepts no more entries.
         last: Option<LogId>,
-        /// How long the lost nodes may still acknowledge changes under the leases that the responding node granted.
-        /// `None` if the cluster uses no leases, so that an operator must confirm that the lost nodes are off.
+        /// The time left on the leases that the responding node granted. Until they expire, the unreachable nodes may
+        /// still acknowledge changes.
+        ///
+        /// `None` if the cluster uses no leases. An operator must then confirm that those nodes are shut down.
         fenced_in: Option<Duration>,
     },
     ToAnother(NodeId),
@@ -161,7 +165,7 @@ pub(crate) enum ProposeResponse {
     NotLeader(Option<NodeId>),
     /// Nothing was written because too few members are reachable.
     NoQuorum,
-    /// The entry may still be committed. It is safe to send the same operations again.
+    /// It is not known whether the entry will be committed. It is safe to send the same operations again.
     Unknown,
 }
 

@@ -34,7 +34,8 @@ use crate::{
 
 const FORMAT: u8 = 1;
 const LIMIT: ByteLen = ByteLen::kib(256);
-/// Maximum number of tracked nodes. This is far more than a group has, and bounds the entries left by former members.
+/// Maximum number of tracked nodes, far more than any cluster has. Without a limit, entries for former members would
+/// pile up.
 const MAX_NODES: usize = 1024;
 
 /// A node's vote and log position. It is either reported by that node when it connects, or recorded by this node from
@@ -50,9 +51,11 @@ struct RaftPosition {
     log: Option<LogId>,
 }
 
-/// The position that a connecting node reports is only compared with positions recorded at least this long ago. A more
-/// recent one may be newer than the report, because messages on different connections can overtake each other. No
-/// rollback is missed, because restarting from a rolled-back disk takes longer than this.
+/// How old a recorded log position must be before it is used to detect that a node's disk was rolled back.
+///
+/// A connecting node reports its position, which must not be behind the recorded one. But a report can be overtaken by
+/// newer messages on another connection, so a very recent record could cause a false alarm. The delay hides no
+/// rollback, because restarting from a rolled-back disk takes longer.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The recorded positions of one node.
@@ -71,8 +74,8 @@ impl PositionHistory {
         Self { latest: position, older: position, settled: position, since: Instant::now() }
     }
 
-    /// Returns the position as it was at least [`SETTLED_AFTER`] ago, after updating the history for the time that has
-    /// passed. Call this before changing `latest`.
+    /// Returns the node's position from at least [`SETTLED_AFTER`] ago. Also brings `older` and `settled` up to date,
+    /// so call this before changing `latest`.
     fn settled(&mut self) -> RaftPosition {
         let elapsed = self.since.elapsed();
         if elapsed >= 2 * SETTLED_AFTER {
@@ -84,7 +87,8 @@ impl PositionHistory {
     }
 }
 
-/// The recorded votes and log positions of the other nodes. Clones share the same data.
+/// Detects that another node's disk was rolled back, by remembering the votes and log positions of the other nodes.
+/// Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct RollbackChecker(Arc<RollbackCheckerInner>);
 
@@ -96,8 +100,10 @@ struct RollbackCheckerInner {
 }
 
 impl RollbackChecker {
-    /// Loads the saved positions. An unreadable file does not prevent startup, because it is only needed to detect
-    /// other nodes' faults. Does blocking I/O.
+    /// Loads the saved Raft positions of the other nodes. Does blocking I/O.
+    ///
+    /// An unreadable file does not prevent startup. The positions are only used to detect that another node's disk was
+    /// rolled back.
     pub(crate) fn open(disk: Arc<dyn Disk>, path: PathBuf) -> Self {
         let read = || -> Result<BTreeMap<NodeId, RaftPosition>, String> {
             match read_file(&*disk, &path, LIMIT.0).map_err(|error| causes(&error))? {
@@ -147,8 +153,8 @@ impl RollbackChecker {
         }
     }
 
-    /// Saves the positions if they have changed, dropping nodes that have left. A failure only means older positions
-    /// after a crash.
+    /// Writes the other nodes' recorded log positions to disk, if they have changed. Nodes that have left the cluster
+    /// are dropped. A failed write is only logged: at worst, this node loads older positions after a crash.
     pub(crate) async fn save(&self, blocking: Blocking, is_present: impl Fn(NodeId) -> bool) {
         if !self.0.changed.swap(false, Ordering::Relaxed) {
             return;

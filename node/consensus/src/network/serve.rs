@@ -90,9 +90,8 @@ impl Serve<Append> for Consensus {
         self.check_promise()?;
         self.rollback_checker.record_vote(from.node, request.vote);
         let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
-        // Check again. If this node has promised to support a promotion meanwhile, it may have reported the end of its
-        // log without these entries. The promoted node could then lack them, so the leader must not count them as
-        // stored.
+        // Check again, because this node may have agreed to a disaster recovery during the append. The node that takes
+        // over may then not know about these entries. So the old leader must not count them as stored here.
         self.check_promise()?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.leader_contact.record();
@@ -213,7 +212,8 @@ impl Serve<StateDiffers> for Consensus {
         if self.raft.metrics().borrow().current_leader != Some(from.node) {
             return Err(Fault::new(FaultKind::Malformed, "only the leader compares states"));
         }
-        // Compare again, because this node may have installed a snapshot meanwhile.
+        // The leader found that this node's state hash differs from its own. Check that before stopping, because this
+        // node may have installed a snapshot since then.
         if self.state.hashes.at(index).is_some_and(|own| own != hash) {
             self.halt.set(&Diverged(index));
             if self.raft.shutdown().await.is_err() {
@@ -281,8 +281,9 @@ impl Serve<NeedsPromise> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
         let held = self.promises.current();
         let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
-        // Also report the promise as needed if the promotion has already happened. The router normally rejects requests
-        // from the old epoch, but not from a node that has no state, for example after damage.
+        // If the promotion has already happened, the requester must keep its promise too. Such a late request is
+        // normally rejected earlier, because of its old epoch. But it gets here if the requester has no state, for
+        // example after damage.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
     }
@@ -290,13 +291,14 @@ impl Serve<NeedsPromise> for Consensus {
 
 impl Serve<RenewLease> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        // A node that supports a promotion grants no leases. Check before recording the grant, so that a refused
-        // request does not delay the promotion. Check again afterwards, in case the promise was given in between.
+        // Grant no lease if this node has promised to support a promotion, because a promotion must wait for all
+        // granted leases to expire. The first check keeps a refused request from being recorded as a grant, which would
+        // delay the promotion. The second check catches a promise that was made in between.
         self.check_promise()?;
         self.lease.record_grant();
         self.check_promise()?;
-        // A halted node grants no leases. This includes a node that halted because the cluster continued without it
-        // after a forced promotion.
+        // A halted node grants no leases. That also covers a node that was left behind in a disaster recovery, because
+        // such a node halts.
         if self.halt.reason().is_some() {
             return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
         }

@@ -1,5 +1,5 @@
-//! Ends this node's participation in the Raft group after a forced promotion, and signals why the process has to
-//! restart. See `docs/protocols.md#losing-the-majority`.
+//! Takes this node out of its Raft group after a forced promotion, in which one node takes over the cluster. The
+//! process must then restart, and this module reports the reason. See `docs/protocols.md#losing-the-majority`.
 
 use std::sync::Arc;
 
@@ -26,8 +26,8 @@ pub enum RestartReason {
 #[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
 struct LeftBehind(NodeId);
 
-/// Signals that a forced promotion has ended this node's part in the current Raft group, so that the process must
-/// restart. Clones share the same state.
+/// Signals that the process must restart because of a disaster recovery. Either this node was chosen to take over the
+/// cluster, or another node took over without it. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct Fence {
     node: NodeId,
@@ -48,12 +48,13 @@ impl Fence {
         }
     }
 
-    /// Halts this node, because the cluster has continued without it. It acknowledges no more changes (invariant 15 in
-    /// `docs/invariants.md`), but keeps serving what it has stored. Returns `false`, and does nothing, if this node has
-    /// no record in the state yet.
+    /// Halts this node, because the cluster has continued without it. The node acknowledges no more changes (invariant
+    /// 15 in `docs/invariants.md`), but keeps serving what it has stored.
+    ///
+    /// Does nothing and returns `false` if this node is still joining the cluster.
     pub(crate) fn left_behind(&self, by: NodeId) -> bool {
-        // A node without a record is still joining. It only looks outdated because it is replaying the log from before
-        // the promotion.
+        // A node without a record is still joining, and has not been left behind. Its epoch is old only because it has
+        // not yet replayed the log up to the latest promotion.
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }

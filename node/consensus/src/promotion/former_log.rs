@@ -25,24 +25,27 @@ pub enum FormerLogError {
     Purged(#[source] CodecError),
 }
 
-/// An iterator over the command batches in the log that a node had before it rejoined, in log order. The commands are
-/// only requests: any of them may have been refused, and the last ones may never have been committed.
+/// Reads the old Raft log that a node set aside when it rejoined the cluster. Yields its command batches in log order.
+///
+/// A command in the log did not necessarily take effect. It may have been refused, and the last ones may never have
+/// been committed.
 ///
 /// Reading does not modify the folder, and holds one log segment in memory at a time. All methods do blocking I/O.
 pub struct FormerLog {
     reader: LogReader,
     entries: vec::IntoIter<(LogIndex, Bytes)>,
-    /// The last entry that the cluster kept in the forced promotion. Entries up to this one are skipped.
+    /// The last entry that the cluster kept when a disaster recovery forced it to continue without this node. The
+    /// iterator yields only later entries. If `None`, it yields all.
     last_common: Option<LogId>,
     purged: Option<LogId>,
 }
 
 impl FormerLog {
-    /// Opens the log in `dir`. If `promotion` is given, the iterator yields only the entries that the cluster discarded
-    /// in that promotion. Otherwise it yields all entries.
+    /// Opens the old Raft log in `dir`. If `promotion` is given, the iterator yields only the entries that the cluster
+    /// discarded in that forced promotion. Otherwise it yields all entries.
     ///
     /// # Errors
-    /// [`FormerLogError`].
+    /// Fails if the log or its start position cannot be read.
     pub fn open(disk: Arc<dyn Disk>, dir: &Path, promotion: Option<&Promotion>) -> Result<Self, FormerLogError> {
         let reader = LogReader::open(disk, dir)?;
         let purged = reader.slot(Slot::Purged).map(|bytes| decode(&bytes)).transpose();
@@ -50,8 +53,8 @@ impl FormerLog {
         Ok(Self { reader, entries: Vec::new().into_iter(), last_common: promotion.map(last_log_id_of), purged })
     }
 
-    /// Returns `Some` if entries that the cluster lacks have been purged from this log and can no longer be read. The
-    /// value is the index of the last purged entry.
+    /// Checks whether this log still has all the entries that the cluster discarded, and returns `None` if so. If some
+    /// of them were already purged, returns the index of the last purged entry.
     pub fn missing_up_to(&self) -> Option<LogIndex> {
         let purged = self.purged.filter(|purged| self.last_common.is_some_and(|last_common| *purged > last_common))?;
         Some(LogIndex(purged.index))
@@ -68,8 +71,11 @@ impl FormerLog {
     }
 }
 
-/// Returns the id of the last entry that the cluster kept in `promotion`. Log ids are compared by leader first, so an
-/// earlier leader's uncommitted entries sort below this id even if their index is higher.
+/// Returns the id of the last log entry that the cluster kept when `promotion` took place. Entries with a higher id
+/// were discarded by it.
+///
+/// Ids are ordered by term and leader first, then by index. So an uncommitted entry of an earlier leader has a lower
+/// id, even if its index is higher.
 fn last_log_id_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
     LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)

@@ -1,16 +1,17 @@
-//! The disaster recovery lease (`dr.fence`), which is a node's time-limited permission to acknowledge changes. See
-//! `docs/protocols.md#losing-the-majority`.
+//! The disaster recovery lease (`dr.fence`): a node's time-limited permission to acknowledge changes. It makes cut-off
+//! nodes stop by themselves before a surviving node takes over the cluster in a forced promotion. No operator then has
+//! to confirm that they are off. See `docs/protocols.md#losing-the-majority`.
 //!
-//! A node holds the lease while a majority of the disaster recovery (DR) nodes has recently renewed it. A DR node stops
-//! renewing leases once it promises to support a forced promotion. When a majority has promised, all leases expire by a
-//! known time, so no operator has to confirm that the lost nodes are off.
+//! Each node keeps asking the disaster recovery (DR) nodes to renew its lease. The lease is valid while a majority of
+//! them has recently done so. A DR node stops renewing leases once it promises to support a promotion. So when a
+//! majority has promised, all leases expire by a known time.
 //!
-//! This is safe because the majority that renewed a lease and the majority that promised share a node. That node
-//! reports when it last renewed a lease, and the promotion waits accordingly. The holder counts its lease from when it
-//! *sent* the request, which is earlier still.
+//! That time is known because any two majorities overlap. At least one node that promised also took part in the last
+//! renewal. It reports when that was, and the promotion waits a full lease period from then. The lease really ends even
+//! earlier, because its holder counts from when it *sent* the request.
 //!
-//! Each node has its own lease and checks it as the last step before acknowledging. It therefore does not matter which
-//! node leads, or how long a process was suspended between a change and its response.
+//! Each node checks its own lease as the last step before it acknowledges a change. So it does not matter which node
+//! leads, or how long a process was suspended before that step.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -101,8 +102,9 @@ impl RecoveryLease {
         if view.recovery().lease.is_none() || writer.promises.is_given() {
             return;
         }
-        // Do not renew the lease unless there is a leader with a majority. No change can be acknowledged without one
-        // anyway, and a forced promotion may be waiting for this lease to expire.
+        // Renew the lease only while there is a leader with a majority. Without one, this node cannot acknowledge
+        // changes anyway. Renewing could only delay a node that is waiting for this lease to expire in order to take
+        // over the cluster.
         if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
             return;
         }
@@ -137,13 +139,14 @@ impl RecoveryLease {
     pub(crate) async fn ensure_held(&self) -> Result<(), DisasterRecoveryError> {
         let mut renewed = self.renewed.subscribe();
         let held = async { while !self.is_held() && renewed.changed().await.is_ok() {} };
-        // The timeout's result is irrelevant. The check below also succeeds if a lease is no longer required.
+        // Ignore a timeout, and check again instead. The lease may have become unnecessary during the wait, which also
+        // counts as held.
         let _ = timeout(ACQUIRE_TIMEOUT, held).await;
         if self.is_held() { Ok(()) } else { Err(DisasterRecoveryError::Unheard) }
     }
 
-    /// Returns how long this node may still acknowledge changes without a further renewal, or `None` if no lease is
-    /// required.
+    /// Returns the time left on this node's lease, during which it may acknowledge changes. Returns `None` if the
+    /// cluster requires no lease.
     fn remaining(&self) -> Option<Duration> {
         let writer = &self.leader_client.writer;
         let view = writer.view.load();
@@ -159,22 +162,26 @@ impl RecoveryLease {
         };
         let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
         left.sort_unstable();
-        // Take the median, which is how long a majority of the renewals stays valid. If there are no disaster recovery
-        // nodes, no promotion can rely on the lease, so its full duration applies.
+        // The lease is valid while a majority of the disaster recovery nodes' renewals is, so take the median. If there
+        // are no such nodes, no promotion can rely on the lease, so its full duration applies.
         let majority_index = left.len().saturating_sub(1) / 2;
         Some(left.get(majority_index).copied().unwrap_or(lease))
     }
 
-    /// Records that this node is renewing another node's lease. Call this before the last check that this node supports
-    /// no promotion. A promotion that starts right after that check then waits for this lease too.
+    /// Records that this node is renewing another node's lease, so that a later promotion waits for that lease to
+    /// expire.
+    ///
+    /// Call this first, and then check that this node has not promised to support a promotion. In the other order, a
+    /// promotion could start between the two steps and miss this lease.
     pub(crate) fn record_grant(&self) {
         self.last_grant.record();
     }
 
-    /// Returns how long until all leases that this node has granted have expired, including a safety margin. The result
-    /// only holds once this node has stopped granting leases.
+    /// Returns the time until the last lease that this node granted expires, plus a safety margin. Any later grant
+    /// makes the result invalid, so call this only after the node has stopped granting leases.
     ///
-    /// Returns `None` if the cluster uses no lease. An operator must then confirm that the lost nodes are off.
+    /// Returns `None` if the cluster uses no leases. Before a promotion, an operator must then confirm that the lost
+    /// nodes are off.
     pub(crate) fn grants_expire_in(&self) -> Option<Duration> {
         let recovery = self.leader_client.writer.view.load().recovery();
         let lease = recovery.lease.filter(|_| !recovery.is_ending)?;

@@ -32,8 +32,8 @@ pub(crate) struct Promise {
     pub epoch: Epoch,
     /// The node that is to be promoted, which can be this node.
     pub to: NodeId,
-    /// Set once the promotion of this node itself is final. It is carried out at the next start and cannot be
-    /// withdrawn.
+    /// Set only on the node that is being promoted, once its promotion is final. The promotion can then no longer be
+    /// withdrawn, and is carried out at the next start.
     pub decided: Option<Promotion>,
 }
 
@@ -81,8 +81,8 @@ impl PromiseStore {
         self.lock().clone()
     }
 
-    /// Returns how often this node has been asked for its promise since it started, including repeated requests from
-    /// the same node.
+    /// Returns how many times this node has been asked to support a promotion since it started. Repeated requests from
+    /// the same node count too.
     pub(crate) fn request_count(&self) -> u64 {
         self.0.request_count.load(Ordering::Relaxed)
     }
@@ -103,8 +103,8 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: None }).map(|()| None)
     }
 
-    /// Makes the promotion of this node final. Returns `false` unless the stored promise is for this node and the
-    /// promotion's epoch.
+    /// Records the final decision that this node takes over the cluster. This node must have promised its support to
+    /// this very promotion, with the same node and epoch. Otherwise this returns `false` and records nothing.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
         let mut current = self.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
@@ -114,8 +114,8 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: Some(promotion) }).map(|()| true)
     }
 
-    /// Removes and returns the promise if `should_release` returns true for it. The promise is kept if its promotion is
-    /// already final.
+    /// Removes and returns this node's stored promise, if `should_release` returns true for it. A promise cannot be
+    /// removed once the promotion that it supports is final.
     pub(crate) fn release_if(&self, should_release: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
         let mut current = self.lock();
         match &*current {
@@ -125,8 +125,8 @@ impl PromiseStore {
         self.clear(&mut current)
     }
 
-    /// Removes the promise if it is for `epoch` or an earlier one. It is no longer needed once this node has reached
-    /// that epoch.
+    /// Called when the cluster epoch `epoch` has begun on this node. Removes a promise to support a promotion to this
+    /// epoch or an earlier one, because that promise is no longer needed.
     pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
         let mut current = self.lock();
         if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
@@ -137,8 +137,8 @@ impl PromiseStore {
 
     fn store(&self, current: &mut Option<Promise>, promise: Promise) -> io::Result<()> {
         let bytes = codec::encode(FORMAT, &promise).map_err(io::Error::other)?;
-        // Set the flag first, which stops Raft from accepting entries while the file is written. The node to be
-        // promoted is told where this log ends, and could miss an entry that is accepted later.
+        // Set the flag before writing the file, so that Raft stops accepting entries at once. This node will tell the
+        // node to be promoted where its log ends. An entry accepted after that point could be lost in the promotion.
         self.0.is_given.store(true, Ordering::Relaxed);
         if let Err(error) = write_file(&*self.0.disk, &self.0.path, &bytes) {
             self.0.is_given.store(current.is_some(), Ordering::Relaxed);

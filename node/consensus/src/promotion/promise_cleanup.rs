@@ -1,8 +1,11 @@
-//! Releases this node's promise to support a forced promotion if the node to be promoted (the *candidate*) has crashed.
-//! A restarted candidate forgets an unfinished attempt, so without this check this node would stay out of Raft forever.
+//! Lets this node return to Raft after a forced promotion was abandoned.
 //!
-//! Releasing is safe if the candidate holds no promise to itself. It cannot finish a promotion without one, and a new
-//! attempt asks all nodes again. If such a request arrives during the check, the promise is kept.
+//! In a forced promotion, one node (the *candidate*) takes over the cluster. Other nodes promise to support it, and
+//! stay out of Raft meanwhile. If the candidate crashes, it forgets the attempt, and they would stay out forever. So
+//! this node regularly asks the candidate whether it still needs the promise, and releases the promise if not.
+//!
+//! That is safe. The candidate says no only if it has not promised to support itself, and it cannot finish a promotion
+//! without that. A new attempt asks all nodes again. If its request arrives during the check, the promise is kept.
 
 use std::time::Duration;
 
@@ -12,12 +15,12 @@ use tokio::sync::watch;
 
 use crate::{network::protocol::NeedsPromise, proposal::leader_client::LeaderClient, ticker::Ticker};
 
-/// How often to check whether the promotion that this node supports was abandoned. Only an operator waits for this, so
-/// it can be slow.
+/// How often to check whether another node has given up the takeover that this node promised to support. The check need
+/// not be frequent, because the delay affects only an operator.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Periodically releases this node's promise if the promotion that it supports was abandoned. Runs until the node
-/// stops.
+/// Periodically checks whether this node has promised to support a promotion that was since abandoned. If so, releases
+/// the promise, so that this node takes part in Raft again. Runs until the node stops.
 pub(crate) async fn run(leader_client: LeaderClient, blocking: Blocking, stopping: watch::Receiver<bool>) {
     let mut ticker = Ticker::every(CHECK_INTERVAL, stopping);
     while ticker.tick().await {

@@ -1,6 +1,7 @@
-//! Waits until the disaster recovery regions have a change before it is acknowledged, if `dr.sync` is set. Their nodes
-//! are asked directly whether they have applied it. An applied entry is in the node's log, so it survives if that node
-//! takes over the cluster.
+//! Implements `dr.sync`: a change is acknowledged only after the disaster recovery regions have it.
+//!
+//! This node asks the nodes of those regions whether they have applied the change. A node that has applied it has it in
+//! its log, so the change survives if that node takes over the cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -55,8 +56,8 @@ impl Consensus {
         }
     }
 
-    /// Waits up to 5 s for a majority of the disaster recovery nodes to apply everything that this node has, and
-    /// returns whether they did. Returns `true` if there are no such nodes. Cancel safe.
+    /// Waits up to 5 s for a majority of the disaster recovery nodes to catch up with this node's state. Returns
+    /// whether they did, or `true` if there are no disaster recovery nodes. Cancel safe.
     pub async fn wait_for_recovery_majority(&self) -> bool {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -70,7 +71,8 @@ impl Consensus {
         timeout(PROPOSE_TIMEOUT, known).await.is_ok()
     }
 
-    /// Returns a set of tasks that yields each of `nodes` as soon as it has applied everything that this node has.
+    /// Spawns one task for each of `nodes`. A task waits until its node has applied every log entry that this node has
+    /// applied, and then returns the node's id.
     fn spawn_catch_up_waits(&self, nodes: impl Iterator<Item = NodeId>) -> JoinSet<NodeId> {
         let mut waits = JoinSet::new();
         for node in nodes {

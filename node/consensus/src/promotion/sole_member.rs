@@ -27,12 +27,14 @@ use crate::{
     types::{Entry, LogId, Proposal, Vote},
 };
 
-/// How far a forced promotion raises the Raft term. The result exceeds any term that the unreachable nodes may have
-/// reached in their own elections meanwhile.
+/// How far the Raft term is raised when an operator forces this node to take over the cluster. The unreachable nodes
+/// may have held elections meanwhile, and the new term must be higher than theirs.
 const TERM_INCREMENT: u64 = 1_000;
 
-/// Writes the vote and the two entries of a forced promotion. `id` is the id of the `Op::Promote` command. Does
-/// blocking I/O, and must be called before Raft starts.
+/// Makes this node the cluster's only member, by writing directly to its Raft log. It writes a vote for this node, a
+/// new membership, and an `Op::Promote` command with the id `id`.
+///
+/// Does blocking I/O, and must be called before Raft starts.
 pub(crate) fn write_promotion_entries(
     log: &LogStore,
     applied: Option<LogId>,

@@ -197,7 +197,7 @@ impl LeaderClient {
 
 /// Waits until a node other than `followed` is the leader, or for [`RETRY_DELAY`].
 async fn wait_before_retry(metrics: &mut tokio::sync::watch::Receiver<RaftMetricsSnapshot>, followed: Option<NodeId>) {
-    // The caller checks the leader again whether or not it has changed.
+    // A timeout is not an error here, because the caller looks up the leader again in either case.
     let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
     let raft_stopped = timeout(RETRY_DELAY, changed).await.is_ok_and(|now| now.is_err());
     if raft_stopped {
@@ -207,15 +207,17 @@ async fn wait_before_retry(metrics: &mut tokio::sync::watch::Receiver<RaftMetric
 }
 
 impl LeaderWriter {
-    /// Confirms with a majority that this node is still the leader, and returns the read index.
+    /// Confirms with a majority that this node is still the leader. Returns the log index that a node must have applied
+    /// before it can serve an up-to-date read.
     pub(crate) async fn confirm_read_index(&self) -> ReadIndexResponse {
         use openraft::error::{CheckIsLeaderError, RaftError};
         if self.promises.is_given() {
             return ReadIndexResponse::NoQuorum;
         }
         match self.raft.get_read_log_id().await {
-            // Also wait for the entries that were in the log at startup, which may be committed. Compare by log id, not
-            // by index, because an older leader's uncommitted entries may have been truncated.
+            // Reads must also wait for the entries that were in the log at startup, because those may have been
+            // committed before the restart. Take the maximum of the log ids, not of the indexes: if a newer leader has
+            // discarded those entries, its ids are higher even at a lower index.
             Ok((read, _)) => {
                 ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
             }

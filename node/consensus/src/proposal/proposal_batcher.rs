@@ -56,7 +56,8 @@ impl PendingOp {
         idempotency: Option<IdempotencyKey>,
         op: Op,
     ) -> Result<(Self, ResultReceiver), ProposeError> {
-        // Measure with the largest possible numbers, which have the longest encoding.
+        // Measure the encoded size of the command. Its id and time are not known yet, so use the largest values, which
+        // have the longest encoding.
         let id = OpId { node: NodeId(u64::MAX), boot: BootId(u64::MAX), seq: u64::MAX };
         let command = Command { id, acked_below: u64::MAX, by, idempotency, op };
         let mut single = CommandBatch { at: Timestamp(u64::MAX), commands: vec![command] };
@@ -110,8 +111,10 @@ impl ProposalBatcher {
         }
     }
 
-    /// Collects the operations for the next entry, starting with those already queued. While another entry is in
-    /// flight, it also waits up to [`BATCH_DELAY`] for more, or longer if the in-flight limit is reached.
+    /// Collects the operations for the next log entry.
+    ///
+    /// If no earlier entry is in flight, it takes only the operations that are already queued. Otherwise it waits up to
+    /// [`BATCH_DELAY`] for more. It never returns while `MAX_IN_FLIGHT` entries are in flight.
     async fn collect_batch(&mut self, first: PendingOp) -> Vec<PendingOp> {
         let deadline = Instant::now() + BATCH_DELAY;
         let mut len_bytes = first.len_bytes;

@@ -10,8 +10,8 @@ use crate::{
     proposal::{leader_client::LeaderClient, proposal_batcher::RETRY_AFTER},
 };
 
-/// The timeout of a read barrier. A quorum answers within one heartbeat, and replacing a failed leader takes about this
-/// long.
+/// How long a read waits for this node to catch up with the leader. Normally that takes no longer than one heartbeat.
+/// The timeout is about as long as it takes to replace a failed leader.
 pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of callers that can be queued for a barrier round.
 pub(crate) const MAX_WAITERS: usize = 8_192;

@@ -1,5 +1,5 @@
-//! Waits for the other nodes to apply a change that must take effect everywhere at once, before the change is
-//! acknowledged.
+//! Some changes must be in effect on every node before they are acknowledged. This module waits until the other nodes
+//! have applied such a change.
 
 use std::time::Duration;
 

@@ -46,8 +46,10 @@ pub(crate) struct LeaderWriter {
     pub quorum_timeout: Duration,
     /// The latest timestamp put on an entry, which may not be applied yet.
     pub last_timestamp: Mutex<Timestamp>,
-    /// The last log id when this process started. Reads must wait until it is applied. A restarted leader resumes at
-    /// once, but openraft does not yet know which of its unapplied entries were committed.
+    /// The id of the last log entry when this process started. Reads must wait until that entry is applied.
+    ///
+    /// A leader that restarts becomes the leader again at once, before openraft knows which of its entries were
+    /// committed. An earlier read could therefore miss a committed change.
     pub last_log_at_start: Option<LogId>,
     /// This node's promise to support a forced promotion, if any. A node that has given one writes no more entries.
     pub promises: PromiseStore,
@@ -62,7 +64,7 @@ pub(crate) enum WriteError {
     NotLeader(Option<NodeId>),
     /// The leader has no confirmed majority, so nothing was written.
     NoQuorum,
-    /// The entry may still be committed.
+    /// The outcome is unknown: the entry may or may not end up committed.
     Unknown,
     /// Raft has stopped on this node.
     Stopped,
@@ -163,7 +165,7 @@ impl LeaderWriter {
         let command =
             Command { id: OpId::default(), acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
         let command = self.op_ids.assign(command);
-        // Use a guard, because the caller may be cancelled during the wait.
+        // Mark the command as finished even if this future is cancelled during the wait.
         let _guard = self.op_ids.finish_on_drop(&command);
         let (_, Replies(replies)) = self.submit(CommandBatch { at: from, commands: vec![command] }).await?;
         Ok(replies.iter().all(Result::is_ok))
@@ -172,14 +174,16 @@ impl LeaderWriter {
     async fn submit(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
         let done = self.submit_now(batch).await;
         if done.is_err() {
-            // Forget the entry's timestamp, because the entry may never be applied.
+            // The next entry's timestamp is chosen on the assumption that this entry advances the state's time. This
+            // entry may now never be applied, so forget its timestamp.
             self.last_timestamp(|stamped| *stamped = Timestamp(0));
         }
         done
     }
 
     async fn submit_now(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
-        // This node's batcher respects the entry size limit, but a batch forwarded by another node might not.
+        // Encoding fails if the batch is too large for one log entry. This node's own batches always fit, but one
+        // forwarded by another node might not.
         let bytes = batch.encode().map_err(|_| WriteError::Unknown)?;
         let response = self.raft.client_write_ff(Proposal(bytes)).await.map_err(|_| WriteError::Stopped)?;
         let mut metrics = self.raft.metrics();
@@ -198,8 +202,9 @@ impl LeaderWriter {
         }
     }
 
-    /// Resolves when this node loses leadership or its majority. openraft would keep the writer waiting indefinitely,
-    /// because a leader that is cut off never learns that it was replaced.
+    /// Waits until this node is no longer the leader, or no longer reaches a majority. A pending write uses this to
+    /// give up. openraft alone would let the write wait forever, because a leader that is cut off never learns that it
+    /// was replaced.
     async fn leadership_lost(&self, metrics: &mut watch::Receiver<RaftMetricsSnapshot>) -> WriteError {
         match metrics.wait_for(|now| self.check_leadership(now).is_err()).await.map(|now| self.check_leadership(&now)) {
             Ok(Ok(()) | Err(WriteError::NotLeader(_) | WriteError::NoQuorum | WriteError::Unknown)) => {

@@ -18,8 +18,9 @@ use crate::{
 /// keeps growing until a snapshot succeeds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// Maximum attempts to write a snapshot while entries continue to be applied. Such an attempt fails if the state
-/// changes too much meanwhile. Further attempts pause applying, because without a snapshot the log would grow forever.
+/// How many times to try writing a snapshot while new log entries are still being applied. Such an attempt fails if the
+/// state changes too much meanwhile. Later attempts stop applying entries until they are done, because without a
+/// snapshot the log would grow forever.
 const MAX_CONCURRENT_ATTEMPTS: u32 = 3;
 
 /// The stop signal and the metrics of the snapshot builder.

@@ -14,8 +14,8 @@ use crate::{
     state_machine::{StateMachineInner, applied_record::AppliedRecord, marker_files::catch_store_panic},
 };
 
-/// Maximum attempts of an export, which fails if the state changes too much while it runs. Unlike a snapshot, an export
-/// never pauses the applying of entries, because a backup can be made later.
+/// Maximum attempts to export the state. An attempt fails if the state changes too much while it runs. A Raft snapshot
+/// may pause writes to avoid that. An export never does, because the backup can simply be made later.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// A file with all rows of the state as of one log entry. [`crate::StateRows`] reads it.
@@ -28,11 +28,12 @@ pub struct ExportedState {
 }
 
 impl Consensus {
-    /// Writes the current state to a file while entries continue to be applied. This needs as much disk space as a
-    /// snapshot. The export runs to its end even if the future is dropped.
+    /// Writes the current state to a file, without pausing the applying of log entries. This needs as much disk space
+    /// as a snapshot. The export runs to its end even if the future is dropped.
     ///
     /// # Errors
-    /// [`SnapshotError`]. `Store(FrozenTooLong)` if the state keeps changing too fast.
+    /// Fails if the state cannot be read or the file cannot be written. Fails with `Store(FrozenTooLong)` if the state
+    /// changes too much during every attempt.
     pub async fn export(&self) -> Result<ExportedState, SnapshotError> {
         let state = self.state.clone();
         let export = move || {

@@ -19,8 +19,9 @@ pub(crate) enum ReceiveError {
     File(#[from] SnapshotError),
 }
 
-/// Writes `body` to `file` and verifies its checksum, because installing a damaged snapshot would halt this node.
-/// `on_chunk` is called for each chunk. Cancel safe.
+/// Writes a received snapshot to `file`, and calls `on_chunk` for each chunk. Cancel safe.
+///
+/// Also verifies the checksum, because installing a damaged snapshot would halt this node.
 pub(crate) async fn receive(
     blocking: Blocking,
     file: &SnapshotFile,

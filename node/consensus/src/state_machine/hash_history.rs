@@ -8,11 +8,12 @@ use std::{
 use flotilla_base::{LogIndex, codec};
 use flotilla_state::StateHash;
 
-/// Maximum number of hashes kept. A node that lags by more than this has no hash in common with the leader, and is
-/// compared once it has caught up.
+/// Maximum number of state hashes kept. If a node lags so far that it shares none of them with the leader, their states
+/// cannot be compared until it catches up.
 const MAX_HISTORY: usize = 4_096;
-/// Every node records a state hash at each log index that is a multiple of this, so that there are hashes to compare.
-/// Other hashes are at the ends of apply batches, which differ between nodes.
+/// Every node records a hash of its state at each log index that is a multiple of this, so that nodes have hashes to
+/// compare. A node also records one after each batch of entries, but batches end at different indexes on different
+/// nodes.
 pub(crate) const HASH_INTERVAL: u64 = 64;
 /// Maximum number of hashes sent to another node at once.
 pub(crate) const MAX_REPORTED: usize = 64;
@@ -47,7 +48,8 @@ impl HashHistory {
         self.points().back().copied()
     }
 
-    /// Returns the hashes to send for comparison: the newest one, and the latest ones at indexes that all nodes have.
+    /// Returns the hashes to send to another node for comparison, starting with the newest. The rest are the latest
+    /// ones at multiples of [`HASH_INTERVAL`], because every node records a hash at those log indexes.
     pub(crate) fn points_to_report(&self) -> Vec<HashPoint> {
         let points = self.points();
         let newest = points.back().copied();

@@ -72,9 +72,10 @@ impl MarkerFiles {
     }
 }
 
-/// Returns whether `error` indicates corruption that rebuilding the store would fix. sled reports corruption as
-/// `InvalidInput`, and a panic is reported as `Other`. A full disk, missing permissions, too many open files and a
-/// locked store do not count.
+/// Returns whether `error` means that the store is corrupt, so that rebuilding it would help.
+///
+/// `InvalidInput` counts because sled reports corruption that way. `Other` counts because a panic in the store is
+/// reported that way. A full disk, missing permissions, too many open files and a locked store do not count.
 pub(crate) fn is_damage(error: &StoreError) -> bool {
     use io::ErrorKind::{InvalidData, InvalidInput, NotFound, Other, UnexpectedEof};
     match error {

@@ -25,10 +25,10 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
     /// Returns the existing generations, in no particular order.
     fn generations(&self) -> io::Result<Vec<u64>>;
     fn discard(&self, generation: u64) -> io::Result<()>;
-    /// Moves a damaged generation aside for inspection, replacing any that was set aside earlier.
+    /// Moves a damaged store out of the way, and keeps it for inspection. Only the latest such store is kept.
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
-    /// Returns a hash of the store's files that could go missing without causing an error on opening. Startup compares
-    /// it with the hash from the last clean shutdown.
+    /// Returns a hash that reveals missing store files. The store opens without an error even if certain files are
+    /// gone. To detect that, startup compares this hash with the one from the last clean shutdown.
     fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
@@ -36,8 +36,8 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
 
 pub(crate) struct SledStoreFactory {
     dir: PathBuf,
-    /// A file lock that is held while any generation is open. Without it, a store that another process has open could
-    /// be mistaken for a damaged one.
+    /// A file lock that is held while any store in `dir` is open. Without it, a store that another process is using
+    /// could be mistaken for a damaged one.
     _lock: fs::File,
 }
 

@@ -46,10 +46,14 @@ pub struct PeerPort {
 }
 
 impl PeerPort {
-    /// Binds the port without serving it yet. The node reports its disk as full while less than `reserve` is free.
+    /// Binds the port without serving it yet.
+    ///
+    /// `reserve` is used for the status that this node sends to other nodes: with less free space, the disk is reported
+    /// as full.
     ///
     /// # Errors
-    /// [`StartError::Peer`].
+    /// Fails if the `[peer]` settings are invalid, an address cannot be bound, or the node's key or certificates are
+    /// unusable.
     pub fn bind(
         host: &Host,
         section: &PeerSection,
@@ -154,8 +158,8 @@ impl PeerPort {
         self.refused.subscribe()
     }
 
-    /// Returns a sender for reporting that the cluster has refused this node. It is for refusals that arrive another
-    /// way, such as in response to a certificate renewal.
+    /// Returns a sender for reporting that the cluster has refused this node. The port itself only sees refused
+    /// connections. Use the sender for other refusals, such as a refused certificate renewal.
     pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
         self.refused.clone()
     }
@@ -177,7 +181,8 @@ impl PeerNetwork for DeferredNetwork {
     fn exchange(&self, to: NodeId, request: Request) -> BoxFuture<'_, Result<Response, PeerError>> {
         let mut opened = self.opened.clone();
         Box::pin(async move {
-            // If the port was dropped, continue anyway, and the exchange fails with its own error.
+            // The wait fails if the `PeerPort` was dropped. Ignore that, because the exchange below then fails with its
+            // own error.
             let _ = opened.wait_for(|opened| *opened).await;
             self.quic.exchange(to, request).await
         })
@@ -260,7 +265,7 @@ impl Greeting for RollbackCheck {
             if why == PeerRefusal::Lost
                 && let Some(consensus) = self.consensus()
             {
-                // The cluster may have continued without this node after a forced promotion. The node must stop
+                // Another node may have taken over the cluster in a forced promotion. This node must then stop
                 // acknowledging changes, because the cluster would discard them.
                 consensus.reported_lost(by);
             }

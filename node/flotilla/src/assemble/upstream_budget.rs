@@ -10,8 +10,9 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_upstream::Upstreams;
 
-/// Spawns a task that passes the number of live nodes, and the back-off requests that they received, to `upstreams`. It
-/// runs whenever the nodes' health changes, until this node shuts down.
+/// Spawns a task that lets the nodes share the upstreams' limits. Whenever the nodes' health changes, it tells
+/// `upstreams` how many nodes are alive, and which pauses an upstream has demanded of them. The task ends when this
+/// node shuts down.
 pub(crate) fn share(
     host: &Host,
     node: NodeId,

@@ -36,7 +36,8 @@ impl EnvironmentProxies {
         }
     }
 
-    /// Applies each proxy setting that the configuration file does not set.
+    /// Copies the proxy settings from the environment into `config`. Settings from the configuration file take
+    /// precedence.
     pub fn apply_defaults(self, config: &mut UpstreamConfig) {
         config.https_proxy = config.https_proxy.take().or(self.https);
         config.http_proxy = config.http_proxy.take().or(self.http);

@@ -11,8 +11,8 @@ use super::seed_peers::SeedPeer;
 
 /// Looks up members' addresses and keys for the peer transport.
 ///
-/// Until this node appears in its own copy of the replicated state, it prefers `seeds`, the list from the `members`
-/// file. Such an early state may lack members or have outdated addresses. After that it uses only the state.
+/// The answers normally come from the replicated state. But while that state does not list this node yet, it may lack
+/// members or have outdated addresses. During that time `seeds`, the list from the `members` file, takes precedence.
 pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,

@@ -15,16 +15,17 @@ use tokio::time::{Instant, sleep};
 
 use super::{Addresses, MemberError};
 
-/// How long to keep trying to issue the first node's certificate. It is generous because the disk may be busy, and
-/// there is no other node that could commit the changes.
+/// How long the first node of a new cluster keeps trying to issue its own certificate. This is generous because the
+/// step needs a write to this node's disk, which may be busy.
 const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Creates the certificate authority if there is none, issues this node's certificate, and records the node's key in
-/// the replicated state. Retries for a minute on a slow disk, and can be called again after a crash.
+/// Gives the cluster's first node its certificate, and records the node's key in the replicated state. Creates the
+/// certificate authority if there is none. It is safe to call this again after a crash.
 ///
 /// # Errors
-/// Any [`MemberError`].
+/// Fails if the certificate cannot be issued, recorded or saved. A change that is not committed in time is retried for
+/// a minute, because the disk may be slow.
 pub(super) async fn certify(
     host: &Host,
     folder: &DataFolder,
@@ -77,11 +78,11 @@ async fn try_certify(
     Ok(identity)
 }
 
-/// Issues this node a certificate for its own key, signed by the cluster's newest authority. Every node can do this for
+/// Issues a certificate for this node's own key, signed by the cluster's newest authority. Every node can do this for
 /// itself. The certificate is usable on return.
 ///
 /// # Errors
-/// Any [`MemberError`].
+/// Fails if the certificate cannot be created, or cannot be recorded in the replicated state.
 pub(super) async fn issue_certificate(
     authorities: &Authorities,
     node: NodeId,

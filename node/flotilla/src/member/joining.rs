@@ -1,8 +1,8 @@
-//! Joins an existing cluster by presenting a token to a seed node (see `docs/protocols.md#joining`). The response is
-//! stored in an order that lets a crash at any point be fixed by repeating the request.
+//! Joins an existing cluster by presenting a token to one of its nodes (see `docs/protocols.md#joining`). After a crash
+//! at any point, the node can simply send its request again.
 //!
-//! Invariant: the certificate is written last. Until then the folder belongs to no cluster, and a repeated request gets
-//! the same response because it uses the same key.
+//! Invariant: the certificate from the response is written last. Until then, the data folder belongs to no cluster. A
+//! repeated request uses the same key, so it gets the same response.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -23,8 +23,8 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// each attempt.
 const MIN_APPROVAL_PAUSE: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: MAX_RETRY_PAUSE };
-/// How long a node that is about to create a cluster waits for each address in `cluster.join`, when it checks that no
-/// cluster exists there.
+/// How long to wait for an answer from each address in `cluster.join`. A node asks them before it creates a cluster, to
+/// check that none exists yet.
 const SEED_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the token file. A token is one line of fewer than a hundred characters.
 const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
@@ -131,9 +131,11 @@ fn request(
     EnrolRequest::Join(Box::new(ask)).encode().map_err(MemberError::Answer)
 }
 
-/// Stores the assigned node id, the list of members and the certificate, in that crash-safe order. It does not import
-/// the cluster's encryption keys. A node that already has a keyring fetches newer keys from the other nodes once it is
-/// connected.
+/// Stores the assigned node id, then the list of members, then the certificate. The certificate marks the node as
+/// joined, so it comes last in case of a crash.
+///
+/// The cluster's encryption keys are not stored here. A node that already has a keyring fetches newer keys from the
+/// other nodes once it is connected.
 pub(super) async fn store_admission(
     host: &Host,
     folder: &mut DataFolder,
@@ -160,8 +162,10 @@ pub(super) async fn store_admission(
     Ok(NodeCredentials { identity, seed_peers: peers })
 }
 
-/// Imports the cluster's encryption keys into the keyring. If a failed start left a keyring with conflicting keys, that
-/// one is renamed first. No data depends on it, because the folder belongs to no cluster yet.
+/// Imports the cluster's encryption keys into the keyring in `dir`.
+///
+/// A failed start may have left a keyring with conflicting keys. That keyring is moved aside. No data depends on it,
+/// because this node has not joined a cluster yet.
 fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedKeys) -> Result<(), MemberError> {
     match Keyring::open_or_import(host, dir, passphrase, keys) {
         Err(KeyringError::ConflictingKey { .. }) => {
@@ -184,8 +188,8 @@ fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedK
 /// [`MemberError::SeedInCluster`] if a seed responds as a node of any cluster.
 pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &NodeKey) -> Result<(), MemberError> {
     for seed in seeds {
-        // Probe with an all-zero authority fingerprint, which no node can match. A running node then fails the
-        // handshake, while an unused address is unreachable.
+        // Try to join with a certificate fingerprint of all zeros, so that the attempt can never succeed. The error is
+        // the answer: a failed handshake means that a node is running there, and "unreachable" means that none is.
         let probe = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
         match timeout(SEED_PROBE_TIMEOUT, probe).await {
             Err(_) | Ok(Err(EnrolError::Unreachable { .. } | EnrolError::NoAddress | EnrolError::Socket(_))) => {}

@@ -12,8 +12,8 @@ use tokio::time::{sleep, timeout};
 
 /// How long maintenance lasts after a clean shutdown: enough for a restart, an upgrade or a disk replacement.
 const MAINTENANCE_WINDOW: Duration = Duration::from_secs(15 * 60);
-/// How long shutdown waits for the start of maintenance to be committed. The limit is needed because without a majority
-/// it would wait in vain.
+/// How long a stopping node waits for the cluster to record that it is in maintenance. Without a majority that cannot
+/// succeed, so the wait is short.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 
@@ -32,8 +32,10 @@ pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
     }
 }
 
-/// Ends the maintenance that [`begin`] started, in a background task. A window that an operator set meanwhile, or a
-/// longer one, is left unchanged.
+/// Ends the maintenance that [`begin`] started, in a background task.
+///
+/// Maintenance that an operator set is left alone. It is recognized by ending later than `MAINTENANCE_WINDOW` from now,
+/// or by its end time changing while the task runs.
 pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
     let own_window = maintenance_until(&consensus.view().load(), node)
         .filter(|until| *until <= host.clock.now().plus(MAINTENANCE_WINDOW));

@@ -1,10 +1,12 @@
-//! Tells the lost nodes that the cluster has continued without them after a forced promotion (see
-//! `docs/protocols.md#losing-the-majority`).
+//! Tells lost nodes that the cluster has continued without them. That happens in a forced promotion, in which one
+//! surviving node takes over the cluster (see `docs/protocols.md#losing-the-majority`).
 //!
-//! Those nodes may still form a majority among themselves. Each side then considers the other lost, so they do not
-//! reconnect even after the network heals. This task therefore sends them the promotion, signed by the cluster's
-//! authority, over the protocol for joining. They accept it only from a node that they know, so it is sent by the
-//! promoted node and by the leader.
+//! The lost nodes may still be running, with a majority of their own. Each side then considers the other lost, so they
+//! do not reconnect even after the network heals. This task therefore contacts them over the protocol for joining. It
+//! sends the record of the promotion, signed by the cluster's certificate authority.
+//!
+//! A lost node accepts the record only from a node that it knows. So both the promoted node and the current leader send
+//! it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,15 +22,17 @@ use tokio::time::{sleep, timeout};
 use super::MembershipUpkeep;
 use crate::PeerPort;
 
-/// How often the lost nodes are notified. It is short because until they know, they accept changes that the cluster
-/// will discard. It still stays within their limit of ten join requests a minute per address.
+/// How often to tell the lost nodes that the cluster has continued without them. The interval is short, because until
+/// they know, they accept changes that the cluster will discard.
+///
+/// Each notice counts as a join request, and a node allows only ten of those a minute per address.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MembershipUpkeep {
-    /// Spawns the task that periodically tells all lost nodes about the latest forced promotion, so that they stop
-    /// accepting changes.
+    /// Spawns a task that periodically contacts the nodes that were declared lost. It tells them that a disaster
+    /// recovery has continued the cluster without them, so that they stop accepting changes.
     pub(crate) fn notify_lost_nodes(&self, port: &PeerPort) {
         let (host, consensus, quic) = (self.host.clone(), self.consensus.clone(), port.quic().clone());
         let notifier = PromotionNotifier { host, node: self.node, consensus, quic };

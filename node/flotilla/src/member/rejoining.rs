@@ -1,11 +1,13 @@
 //! Rejoins a node under a new id, after its disk was rolled back or the cluster declared it lost (see
 //! `docs/protocols.md#connections`). This module also renews expired certificates.
 //!
-//! The old Raft log is moved away. After a rollback it lacks entries that the node acknowledged, and the leader no
-//! longer replicates to a lost node. The node keeps its name, region, zone, key and blobs.
+//! The node keeps its name, region, zone, key and blobs. Its old Raft log is moved aside, because it is of no use in
+//! either case:
+//! - After a rollback, the log lacks entries that the node has acknowledged.
+//! - Once a node is declared lost, the leader sends it no more entries.
 //!
-//! Invariant: a member trusts only the peer keys that it already knows, and a response never changes its cluster or its
-//! keyring.
+//! Invariant: the node trusts only the peer keys that it already knows. No response can move it to another cluster or
+//! change its keyring.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -25,9 +27,10 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
-/// Returns the other members according to this node's state, in the order in which to contact them. If a node reported
-/// that the cluster continued without this one, it comes first. Many of the others may be gone, and each would cost a
-/// timeout.
+/// Returns the other members that this node knows of, in the order in which to contact them.
+///
+/// A member may have reported that the cluster continued without this node. That member comes first, because many of
+/// the others may be gone, and trying each of them would cost a timeout.
 pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
     let mut others = seed_peers::from_view(&consensus.view().load(), node);
     if let Some(RestartReason::LeftBehind { by }) = consensus.restart_reason() {
@@ -36,10 +39,12 @@ pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
     others
 }
 
-/// Renews a certificate that expired while the node was down. Peers refuse the node until then.
+/// Renews a certificate that expired while the node was down. Peers refuse the node until it has a new one.
 ///
-/// It tries the addresses of `others` and `seeds`, but only trusts the keys of `others`. If no node responds within a
-/// minute, for example because all are down, it returns the expired identity so that the node can still serve its data.
+/// `others` are the nodes to ask, and only their keys are trusted. `seeds` are further addresses at which to reach
+/// them.
+///
+/// If no node responds within a minute, returns the expired identity, so that this node can still serve its data.
 ///
 /// # Errors
 /// A [`MemberError`] for an unusable response. `Refused(NodeGone)` means that the node was declared lost.
@@ -71,11 +76,12 @@ pub(super) async fn renew(
     Ok(joining::store_admission(host, folder, identity.key().clone(), admitted?, max_level).await?.identity)
 }
 
-/// Sends one request for a new certificate for the existing key. `seeds` are additional addresses at which to reach
-/// `others`.
+/// Asks the nodes in `others` for a new certificate for this node's existing key. Does not retry. `seeds` are further
+/// addresses at which those nodes may be reached.
 ///
 /// # Errors
-/// Any [`MemberError`]. `Enrol` means that no node gave an answer.
+/// [`MemberError::Enrol`] if no node answers. Another [`MemberError`] if the request cannot be built, is refused, or
+/// yields no usable certificate.
 pub(super) async fn request_certificate(
     identity: &NodeIdentity,
     others: &[SeedPeer],
@@ -92,14 +98,14 @@ pub(super) async fn request_certificate(
 /// Asks `others` to admit this node under a new id, until one responds. Then moves the old log away and stores the new
 /// identity.
 ///
-/// With `is_lost`, a node only admits this one if it considers it lost. `epoch` is the last cluster epoch that this
-/// node knew, which is saved with the old log.
+/// With `is_lost`, the request succeeds only if the cluster has declared this node lost. `epoch` is the last cluster
+/// epoch that this node knew. It is saved with the old log.
 ///
 /// The old id is invalid as soon as the cluster responds. If the process crashes before the new identity is stored, the
 /// data folder must be emptied.
 ///
 /// # Errors
-/// Any [`MemberError`].
+/// Fails if the node has no certificate, the cluster refuses it, or the data folder cannot be read or written.
 pub(crate) async fn rejoin(
     host: &Host,
     folder: &mut DataFolder,
@@ -135,8 +141,9 @@ pub(crate) async fn rejoin(
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // The peer runs an older release that does not know `Return`. That release has no forced promotions, so the
-            // cluster cannot have split and a plain `Rejoin` is safe.
+            // The peer runs an older release that cannot decode `Return`, so send a plain `Rejoin`. That is safe:
+            // `Return` only adds a check for a cluster that a forced promotion has split, and that release has no
+            // forced promotions.
             Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
                 request = plain_rejoin.clone();
                 continue;
@@ -185,7 +192,8 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberEr
     }
 }
 
-/// Renames the log, state and snapshot folders. They are kept so that `flotilla dr divergence` can read them.
+/// Moves the log, state and snapshot folders aside by renaming them. They are not deleted, because `flotilla dr
+/// divergence` reads them to list lost changes.
 fn set_log_aside(host: &Host, folder: &Path) -> Result<(), MemberError> {
     let now = host.clock.now().0;
     for name in LOG_FOLDERS {

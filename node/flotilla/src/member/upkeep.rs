@@ -18,7 +18,7 @@ use tokio::{
 use super::{Addresses, MemberError, SeedPeer, founding, rejoining, seed_peers};
 use crate::PeerPort;
 
-/// The first pause between attempts of an operation that is retried indefinitely.
+/// The pauses between attempts of an operation that is retried indefinitely.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
 /// How often the certificate is checked. It is also checked whenever the cluster's authorities change.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
@@ -137,7 +137,8 @@ impl CredentialRenewer {
         }
     }
 
-    /// Rewrites the `members` file if the members have changed, for a later start that cannot use the state.
+    /// Rewrites the `members` file if the members have changed. The node uses that file to find the other nodes when it
+    /// has no usable replicated state, for example when it has to rejoin.
     async fn update_seed_peers(&self, stored: &mut Vec<SeedPeer>, view: &View) {
         let peers = seed_peers::from_view(view, self.node);
         if view.cluster.get(self.node).is_none() || peers == *stored {
@@ -153,8 +154,8 @@ impl CredentialRenewer {
     async fn renew_if_needed(&self, view: &View) -> Result<(), MemberError> {
         let identity = self.quic.identity();
         let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
-        // Do nothing while this node is still receiving the state. Its credentials are newer than the authorities in
-        // that partial state.
+        // Do nothing while this node is still receiving the replicated state. Until then, the state may list older
+        // certificate authorities than the one that issued this node's certificate.
         if view.cluster.get(self.node).is_none() || authorities.is_empty() {
             return Ok(());
         }
@@ -186,11 +187,11 @@ impl CredentialRenewer {
         Ok(())
     }
 
-    /// Asks the other nodes for new credentials whenever this node hears no leader.
+    /// Asks the other nodes for a new certificate whenever this node has no contact with a leader.
     ///
-    /// A node that missed a change of the certificate authority rejects the other nodes' certificates. They then cannot
-    /// reach it, not even to tell it that it was declared lost. A renewal request still works, because both sides
-    /// authenticate it by their known public keys.
+    /// The cause may be that this node missed a change of the certificate authority. It then rejects the other nodes'
+    /// certificates, so they cannot reach it, not even to say that it was declared lost. A renewal request still works,
+    /// because it relies on known public keys instead of the authority.
     async fn recover_from_isolation(&self) {
         let mut pause = ISOLATION_CHECK_INTERVAL;
         loop {

@@ -29,10 +29,12 @@ pub(super) fn reexec(sockets: &[TcpListener]) -> io::Error {
     command.exec()
 }
 
-/// Returns the sockets that were passed to [`reexec`].
+/// Returns the listening sockets that this process inherited from its previous run through [`reexec`].
 ///
-/// Call this before starting other threads, because it modifies the environment. Also call it before opening any
-/// socket, which could get an unused descriptor number in the passed range and be mistaken for an inherited one.
+/// Call this before starting other threads, because it modifies the environment.
+///
+/// Also call it before opening any socket. The inherited sockets are passed as a range of descriptor numbers, which may
+/// have gaps. A new socket could fill a gap and be mistaken for an inherited one.
 pub(super) fn inherited_sockets() -> Vec<TcpListener> {
     let mut passed = ListenFd::from_env();
     (0..passed.len()).filter_map(|index| passed.take_tcp_listener(index).ok().flatten()).collect()

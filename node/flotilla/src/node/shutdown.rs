@@ -15,21 +15,21 @@ use crate::{
     member::{self, SeedPeer},
 };
 
-/// How long shutdown waits for pending writes of pulls to be committed: usage counters, and the records of which
-/// repository has which blob. If they are lost, the next pull recreates them.
+/// How long shutdown waits to save what recent pulls have recorded: usage counters, and which repository has which
+/// blob. If these writes are lost, the next pull recreates them.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of each shutdown step when a node restarts to take over the cluster in a forced promotion. It is short
-/// because the cluster accepts no changes until the node is back. Longer downloads are interrupted, and clients resume
-/// them with a range request.
+/// The timeout of each shutdown step when the node restarts for a forced promotion, in which it takes over the cluster.
+/// It is short because the cluster accepts no changes until the node is back. Downloads that do not finish in time are
+/// cut off, and clients resume them with a range request.
 const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) enum StopOutcome {
     Stopped,
-    /// Restart immediately, passing on these listening sockets. The next start completes this node's forced promotion,
-    /// in which it takes over the cluster.
+    /// Restart immediately, because this node is taking over the cluster in a forced promotion. The next start
+    /// completes the takeover and reuses these listening sockets.
     Restart(Vec<TcpListener>),
-    /// Rejoin under a new id. The other nodes refuse the current id, because the log lacks acknowledged entries or the
-    /// node was declared lost.
+    /// Rejoin under a new id, because the other nodes refuse the current one. Either this node's log lacks entries that
+    /// it had acknowledged, or the node was declared lost.
     Rejoin {
         others: Vec<SeedPeer>,
         is_lost: bool,
@@ -46,8 +46,8 @@ pub(super) fn after_refusal(
     node: NodeId,
 ) -> Result<StopOutcome, NodeError> {
     match refusal {
-        // This node is taking over the cluster in a forced promotion. The nodes that refuse it are no longer members,
-        // so ignore them.
+        // This node was promoted in a disaster recovery, and continues the cluster without the nodes that refuse it. So
+        // ignore the refusal, and restart as the promotion requires.
         _ if consensus.restart_reason() == Some(RestartReason::Promoted) => Ok(StopOutcome::Restart(Vec::new())),
         PeerRefusal::RolledBack | PeerRefusal::Lost => Ok(rejoin(consensus, node, refusal == PeerRefusal::Lost)),
         refusal => Err(NodeError::NotAdmitted(refusal)),
@@ -74,8 +74,10 @@ fn rejoin(consensus: &Consensus, node: NodeId, is_lost: bool) -> StopOutcome {
     StopOutcome::Rejoin { others: member::others(consensus, node), is_lost, epoch }
 }
 
-/// Stops the HTTP listeners. Before an immediate restart the sockets stay open and are stored in `outcome`. Otherwise
-/// the server drains, giving clients time to move to other nodes.
+/// Stops the HTTP listeners.
+///
+/// If the node is about to restart, the sockets stay open and are stored in `outcome` for the next run. Otherwise the
+/// server shuts down gradually, so that clients have time to move to other nodes.
 pub(super) async fn close_listeners(server: &Server, outcome: &mut Result<StopOutcome, NodeError>) {
     if let Ok(StopOutcome::Restart(sockets)) = outcome {
         *sockets = server.hand_over(FAST_RESTART_TIMEOUT).await;
@@ -94,8 +96,8 @@ pub(super) async fn shut_down(
 ) -> bool {
     let step_timeout =
         if consensus.restart_reason() == Some(RestartReason::Promoted) { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
-    // This ends the blob downloads that no client is reading. The pulls' pending writes must be proposed next, while
-    // consensus is still running.
+    // Ask all tasks to finish. This ends the blob downloads that no client is reading. Consensus keeps running for now,
+    // because recent pulls may still have to be recorded in the replicated state.
     host.tasks.begin_drain();
     // Use a timeout, because without a majority the pending writes can never be committed.
     let _ = tokio::time::timeout(FLUSH_TIMEOUT.min(step_timeout), services.pull.finish_pending_writes()).await;

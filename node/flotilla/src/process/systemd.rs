@@ -6,7 +6,7 @@ use std::time::Duration;
 use flotilla_runtime::Host;
 use sd_notify::NotifyState;
 
-/// By how much each request extends systemd's start timeout, in microseconds. A slow start repeats the request.
+/// The extra time to start that the node asks systemd for, in microseconds. The node keeps asking until it has started.
 const TIMEOUT_EXTENSION_USEC: u32 = 120_000_000;
 
 pub fn ready() {
@@ -25,10 +25,10 @@ pub fn stopping() {
     send(&[NotifyState::Stopping]);
 }
 
-/// Disables the watchdog before the process re-executes itself, until [`start_watchdog`] enables it again.
+/// Disables the watchdog before the process re-executes itself. [`start_watchdog`] enables it again.
 ///
-/// It does not report that the service is stopping. The process keeps running under the same id, so the service manager
-/// would kill it a minute later for not having stopped.
+/// This deliberately does not report "stopping". The service manager would then expect the process to exit, and would
+/// kill it a minute later.
 pub fn restarting() {
     if watchdog_period().is_some() {
         send(&[NotifyState::WatchdogUsec(0)]);
@@ -47,7 +47,8 @@ pub async fn extend_start_timeout() {
 /// work. The task ends at shutdown, when the service manager's stop timeout applies instead.
 pub fn start_watchdog(host: &Host) {
     let Some(period) = watchdog_period() else { return };
-    // Set the period explicitly, because `restarting` may have disabled the watchdog.
+    // Enable the watchdog by sending its period. If this process has re-executed itself, `restarting` disabled the
+    // watchdog beforehand.
     send(&[NotifyState::Custom(&format!("WATCHDOG_USEC={}", period.as_micros())), NotifyState::Watchdog]);
     let (work, drain) = (host.clone(), host.tasks.drain());
     host.tasks.spawn("watchdog", async move {

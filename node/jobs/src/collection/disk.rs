@@ -71,7 +71,8 @@ impl Collection {
         Ok(())
     }
 
-    /// Tries to delete a batch of surplus blobs. Returns the reason for each blob that was deleted.
+    /// Tries to delete a batch of blobs that this node no longer needs. For each deleted blob, returns why it was not
+    /// needed.
     async fn remove_batch(&self, batch: &[(Digest, Surplus)], barrier: &DeletionBarrier<'_>) -> Vec<Surplus> {
         let digests: Vec<Digest> = batch.iter().map(|(digest, _)| *digest).collect();
         let removals = self.transfer.remove_local(&digests, barrier).await;

@@ -21,8 +21,10 @@ enum RecordAction {
     DeleteOnceOffDisk,
 }
 
-/// Returns the next step for a blob's record, or `None` unless the blob has been unreferenced for at least `grace`.
-/// `now` is the time in the replicated state, which stands still while the cluster's clocks are unreliable.
+/// Returns the next step in deleting a blob's record. Returns `None` if the blob is still referenced, or was referenced
+/// less than `grace` ago.
+///
+/// `now` is the time in the replicated state. That time stands still while the cluster's clocks are unreliable.
 fn next_action(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<RecordAction> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
     Some(match (record.is_durable(), record.condemned) {
@@ -110,8 +112,11 @@ impl Collection {
         Ok(())
     }
 
-    /// Returns the digests that no node has any more. While a node is unreachable, none can be confirmed. A node that
-    /// was declared lost is ignored: if it returns, it finds no record and deletes its copy.
+    /// Returns the digests of the blobs that no node stores any more. The result is empty while a node is unreachable,
+    /// because that node might have them.
+    ///
+    /// Nodes that were declared lost are not asked. If such a node returns, it finds that the blob's record is gone and
+    /// deletes its copy.
     async fn absent_everywhere(&self, mut digests: Vec<Digest>) -> Result<Vec<Digest>, RunError> {
         if digests.is_empty() {
             return Ok(digests);

@@ -28,7 +28,7 @@ impl DeadLetters {
     pub(super) async fn write(&self, letter: String) -> io::Result<()> {
         let (disk, path, lines) = (self.host.disk.clone(), self.path.clone(), self.lines.clone());
         let write = move || {
-            // Poisoning is harmless: a line is counted only after it has been written.
+            // A poisoned lock is safe to use: the log updates its recorded length only after a write has succeeded.
             let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
             let lines = match &mut *lines {
                 Some(lines) => lines,

@@ -86,12 +86,12 @@ impl Events {
     }
 }
 
-/// Returns the number of the event that follows the one in `line`, or `None` if the line is not from this cluster's
-/// history.
+/// Returns the number of the next event to write, given the last line of the event file. Returns `None` if the line
+/// does not hold an event that this cluster knows.
 fn after(line: &[u8], view: &View) -> Option<u64> {
     let line: LastLine = serde_json::from_slice(line).ok()?;
     let (cluster, number) = read_id(&line.id)?;
-    // If the line's event number is beyond the cluster's latest event, the cluster was restored from an older backup.
-    // The line then does not say where to resume.
+    // The line may name an event that the cluster has not reached yet. This happens after a restore from an older
+    // backup. Such a line cannot tell where to resume.
     (Some(cluster) == view.meta.cluster && number < view.events.next).then(|| number.saturating_add(1))
 }

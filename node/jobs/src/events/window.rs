@@ -12,8 +12,8 @@ use flotilla_registry::event::Event;
 use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
-/// Maximum number of events that await delivery in memory. While one repository's event is being retried, the other
-/// repositories' events among them are still sent.
+/// Maximum number of undelivered events held in memory. Several are held so that retrying one repository's event does
+/// not hold up the events of other repositories.
 const MAX_WAITING: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -58,7 +58,7 @@ impl Window {
         self.waiting.insert(number, Waiting { event, failures: 0, state: State::DueAt(now) });
     }
 
-    /// Skips the unread events below `number`, which do not concern this receiver.
+    /// Skips the unread events below `number`. Call it when none of them has to be delivered.
     pub(super) fn skip_to(&mut self, number: u64) {
         self.next = self.next.max(number);
     }

@@ -1,6 +1,8 @@
-//! Repairs replicas that can only be copied from another region, under a bandwidth limit. They are copied one at a
-//! time, in a separate pass over the blob records, so that they do not delay local copies. Only one node per region
-//! (the blob's *region head*) fetches each blob. The region's other nodes then copy it from that node.
+//! Repairs replicas that can only be copied from another region. These copies have a bandwidth limit and run one at a
+//! time. They have their own pass over the blob records, so that they do not delay copies within the region.
+//!
+//! Only one node per region, the blob's *region head*, fetches a blob from outside. The region's other nodes copy it
+//! from that node.
 
 use std::{sync::Arc, time::Duration};
 

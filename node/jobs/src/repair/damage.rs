@@ -20,8 +20,8 @@ use crate::metrics::Metrics;
 const MAX_OPEN: usize = 16_384;
 /// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
-/// Maximum number of changes to blobs' damage states that wait to be reported. Further changes cause no event, and
-/// their images are not looked up.
+/// Maximum number of queued notices that a blob was damaged, repaired or the like. Each one becomes an event that names
+/// the affected images. Further notices are dropped.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]
@@ -56,8 +56,8 @@ impl DamageLog {
     /// Records the damaged blobs that the blob store has found. Returns `true` if there were too many to track, so that
     /// a full repair run is needed.
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
-        // Take the lock before removing the blobs from the store's list. Otherwise a concurrent report could miss them
-        // while they are in no list.
+        // The damaged blobs move from the store's list into `state`. Hold the lock during the whole move, so that a
+        // concurrent report cannot miss them.
         let mut state = self.state();
         let found = blobs.take_damaged();
         self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
@@ -69,7 +69,8 @@ impl DamageLog {
         has_overflowed
     }
 
-    /// Schedules an immediate repair for a blob that the full repair run found on no node.
+    /// Schedules an immediate repair of a blob that may be lost. Called when the repair job, while going through all
+    /// blobs, finds no node that has this one.
     pub(crate) fn suspect_lost(&self, digest: Digest) {
         let mut state = self.state();
         if !state.open.contains_key(&digest) {
@@ -91,8 +92,8 @@ impl DamageLog {
         }
     }
 
-    /// Records how a repair ended. For a blob that was not known to be damaged, only the outcome `Unrecoverable` is
-    /// recorded.
+    /// Records how the repair of a blob ended. Does nothing if the blob is not listed as damaged, unless the outcome is
+    /// `Unrecoverable`.
     pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
         let mut state = self.state();
         let before = state.open.get(&digest).map(|open| open.blob.state);

@@ -140,12 +140,13 @@ impl Replicas {
         }
         let is_damaged = self.damage.is_open(&digest);
         let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
-        // The record of a pushed blob lists its holders, so the first attempt does not need to ask other nodes.
+        // Ask the other nodes who has the blob only if necessary. For a newly pushed blob, its record already lists
+        // those nodes, which is enough for the first attempt.
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
-        // If only other regions have the blob, leave the first copy to the replication job. The blob then crosses
-        // between regions only once, and shows in that job's metrics.
+        // If only other regions have the blob, wait for the replication job to bring it into this region. That way the
+        // blob travels between regions only once, and is counted in that job's metrics.
         if !is_damaged
             && !missing.holders.is_empty()
             && !missing.holders.iter().any(|node| self.is_regional_peer(*node))
@@ -179,11 +180,12 @@ impl Replicas {
         })
     }
 
-    /// Returns the blob's details if this node should copy it immediately. The holders in the result are the nodes of
-    /// this region that the blob's record lists.
+    /// Returns the blob's details if this node should copy it immediately. That is so in two cases:
+    /// - This node's copy is damaged.
+    /// - The hash ring assigns the blob to this node, and the blob is not merely cached. Cached blobs already reach
+    ///   their nodes when they are downloaded.
     ///
-    /// A damaged copy is always replaced. Any other blob is copied only if the hash ring assigns it to this node and it
-    /// is not merely cached. A cached blob already reaches its nodes when it is downloaded.
+    /// The result's `holders` are the other nodes of this region that have the blob, according to its record.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {
         let view = self.view.load();
         let map = &view.cluster.map;

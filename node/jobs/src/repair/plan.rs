@@ -10,8 +10,8 @@ pub(crate) struct MissingBlob {
     pub len: ByteLen,
     /// Whether this region must keep the blob permanently. Other blobs can be fetched again from elsewhere.
     pub is_durable: bool,
-    /// Whether the blob is merely cached, so that repair only copies it between the nodes of this region. If none of
-    /// them has it, it is not fetched until a client asks for it.
+    /// Whether the blob is only cached. Repair copies such a blob only from other nodes of this region. If none of them
+    /// has it, it stays missing until a client asks for it.
     pub is_shared: bool,
     /// The nodes that have a complete copy, best source first.
     pub holders: Vec<NodeId>,

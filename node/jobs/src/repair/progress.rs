@@ -8,11 +8,11 @@ pub struct RepairProgress {
     pub phase: RepairPhase,
     /// The version (epoch) of the hash ring that the current run works on.
     pub epoch: u64,
-    /// The latest version of the hash ring for which this node has fetched all of its blobs, as far as they can be
-    /// obtained.
+    /// The latest version of the hash ring for which this node has finished fetching its assigned blobs. Blobs that
+    /// cannot be obtained do not hold this back.
     pub placed: u64,
-    /// Number of finished runs, whatever their outcome. Runs that had nothing to check, as on a single node, do not
-    /// count.
+    /// Number of finished repair runs, whether they succeeded or failed. A run that had nothing to check is not
+    /// counted, for example in a cluster with only one node.
     pub runs: u64,
     /// When copying began.
     pub copying_since: Timestamp,
@@ -29,7 +29,8 @@ pub struct RepairProgress {
     pub unreachable_blobs: u64,
     /// Number of cached blobs that were skipped for lack of disk space.
     pub no_room_blobs: u64,
-    /// Number of copies that this run verified because another node that has them is leaving.
+    /// Number of this node's blobs that the run checked for damage, because a node with another copy is leaving the
+    /// cluster.
     pub verified_blobs: u64,
     /// Number of copies that failed in this run. The next run retries them.
     pub failed_blobs: u64,
@@ -50,7 +51,8 @@ pub enum RepairPhase {
     /// No run is in progress.
     #[default]
     Idle,
-    /// The run is verifying the copies that replace those of a leaving node.
+    /// Another node is leaving the cluster. The run is checking that this node's copies of that node's blobs are
+    /// intact.
     Verifying,
     /// The run is counting the missing blobs.
     Counting,
@@ -73,7 +75,7 @@ impl CopyCounts {
         self.bytes = self.bytes.saturating_add(bytes);
     }
 
-    /// Removes a blob that will not be copied from the totals.
+    /// Subtracts a blob from the totals, because it will not be copied.
     pub(crate) fn exclude(&mut self, bytes: u64) {
         self.blobs = self.blobs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
@@ -86,8 +88,8 @@ impl CopyCounts {
 }
 
 impl RepairProgress {
-    /// Describes why this node has not yet reported that it has all its blobs for version `epoch` of the hash ring. The
-    /// text follows the node's name in a message, as in "n2 is copying 5 blobs".
+    /// Describes what this node still has to do before it has all its blobs for version `epoch` of the hash ring. The
+    /// text is meant to follow the node's name, as in "n2 is copying 5 blobs".
     pub(crate) fn describe(&self, epoch: u64) -> String {
         let left = self.repair.blobs_left() + self.rebalance.blobs_left();
         match self.phase {
@@ -108,8 +110,10 @@ impl RepairProgress {
         }
     }
 
-    /// Estimates two durations from the copy rate so far: until the repairs are done, and until the rebalancing after
-    /// them is done too. Both are `None` unless copying is running and has copied something.
+    /// Estimates the time left from the copy rate so far. The first value covers only the repairs. The second also
+    /// includes the rebalancing that follows them.
+    ///
+    /// Both are `None` if no copying is running, or nothing has been copied yet.
     pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {
         let moved = self.repair.moved_bytes.saturating_add(self.rebalance.moved_bytes);
         if self.phase != RepairPhase::Copying || moved == 0 {

@@ -1,12 +1,12 @@
-//! The repair job: copies the blobs that this node must keep from other nodes. These are the blobs that its region must
-//! have and that the hash ring assigns to this node, their *owner*.
+//! The repair job: fetches missing blobs from other nodes. This node must keep a blob if its region needs the blob and
+//! the hash ring assigns it to this node. The node is then the blob's *owner*.
 //!
 //! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. In each case the
-//! ring changes, and every owner fetches what it lacks. When all are done, the new version of the ring (its *epoch*) is
-//! *settled*.
+//! ring changes, and every owner fetches what it lacks. Each version of the ring is an *epoch*. An epoch is *settled*
+//! when all owners are done.
 //!
-//! This job does not mark or delete copies that the node no longer owns. The blob store consults the ring when it needs
-//! room, and evicts those first.
+//! This job does not mark or delete copies that the node no longer owns. The blob store evicts those first when it
+//! needs room.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -54,8 +54,8 @@ pub struct Replicas {
     pub(crate) wake_immediate: Notify,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
-    /// The last version (epoch) of the hash ring for which this node has verified its copies of the leaving nodes'
-    /// blobs. It keeps that slow check from being repeated.
+    /// When a node leaves, this node verifies its own copies of that node's blobs. That is slow, so it is done once per
+    /// version (epoch) of the hash ring. This is the last epoch for which it was done.
     pub(crate) verified_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }

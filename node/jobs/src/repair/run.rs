@@ -1,8 +1,12 @@
 //! One full repair run, for one version (epoch) of the hash ring.
 //!
-//! It first checks for files that have disappeared. Then it scans the blob records once to count the missing blobs, and
-//! once per tier to copy them. The tiers are blobs with one copy left, other blobs that must be kept permanently, and
-//! the rest. Finished copies are kept, so an interrupted run only has to repeat the scan.
+//! The run first checks for files that have disappeared, and counts the missing blobs. It then copies them in three
+//! tiers, scanning the blob records once for each:
+//! 1. Blobs with only one copy left.
+//! 2. Other blobs that must be kept permanently.
+//! 3. All other blobs.
+//!
+//! Finished copies are kept, so an interrupted run only has to repeat the scans.
 
 use std::time::Duration;
 
@@ -20,8 +24,8 @@ use crate::{
     run_error::RunError,
 };
 
-/// Number of runs in which this node tries to copy its cached blobs after a change of the hash ring. After that it
-/// reports the change as done without them, because they can be fetched from the upstream again.
+/// How many repair runs try to copy the cached blobs that a changed hash ring assigns to this node. After that the node
+/// reports the change as done, even if some are missing. They can be fetched from the upstream again.
 const MAX_RUNS_FOR_CACHED: u32 = 3;
 
 /// Maximum number of lost blobs that one run logs.
@@ -99,11 +103,11 @@ impl Replicas {
         Ok(None)
     }
 
-    /// Copies the permanent blobs that were pushed during the run, then reports that this node has all its blobs for
-    /// version `epoch` of the hash ring.
+    /// Ends a repair run. First copies the permanently kept blobs that were pushed during the run. Then reports that
+    /// this node has all the blobs that version `epoch` of the hash ring assigns to it.
     ///
-    /// It makes only one pass, because under continuous pushes there would always be more to copy. That is safe,
-    /// because later pushes already go to two nodes of the new ring.
+    /// It looks for new blobs only once, because with continuous pushes it would otherwise never finish. Skipping later
+    /// pushes is safe, because they already go to two nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_durable(&mut walk).await? {
@@ -135,7 +139,7 @@ impl Replicas {
         self.wake_immediate.notify_one();
     }
 
-    /// Counts the missing blobs, and returns the tiers in which there is something to copy.
+    /// Counts the blobs that this node lacks. Returns the urgency levels (tiers) that have blobs to copy.
     async fn count(&self) -> Result<Vec<Tier>, RunError> {
         let (mut walk, mut tiers) = (Walk::new(), Vec::new());
         while let Some(page) = self.next_missing(&mut walk).await? {
@@ -148,7 +152,7 @@ impl Replicas {
                             tiers.push(tier);
                         }
                     }
-                    // Count the blob as outstanding, although the cross-region repair copies it rather than this run.
+                    // The separate cross-region repair copies this blob. This run only counts it as outstanding.
                     RepairAction::CopyThrottled => counts_for(&mut progress, &missing).add(missing.len.0),
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
                     RepairAction::Nowhere => progress.nowhere_blobs += 1,

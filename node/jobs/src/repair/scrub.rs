@@ -198,8 +198,8 @@ impl Integrity for Scrub {
 
     fn start_scrub(&self) {
         let mut state = self.state();
-        // Replace a running scheduled scrub instead of waiting for it. It would miss recent damage to the blobs that it
-        // has already read.
+        // If a scheduled scrub is running, replace it with a new one. The running scrub would miss any damage that
+        // happened after it read a blob.
         if !state.running.is_some_and(|running| running.is_requested) {
             let began_at = self.replicas.host.clock.now();
             state.running = Some(Pass { began_at, is_requested: true, ..Pass::default() });

@@ -19,15 +19,15 @@ use crate::{
 /// can hold.
 const PAGE_SIZE: usize = 256;
 
-/// The records of one page that concern this node.
+/// The blobs that this node must look after, taken from one page of the cluster's blob records.
 #[derive(Default)]
 struct Page {
     owned: Vec<MissingBlob>,
     /// The blobs that are assigned to this node and are on its disk. They are moved here from `owned` once the disk has
     /// been checked.
     stored: Vec<(Digest, Option<ByteLen>)>,
-    /// Pushed blobs that are still located through the nodes that received the push, instead of through the hash ring.
-    /// Each comes with the nodes that must keep it. A blob is only listed on the first of those nodes.
+    /// Pushed blobs that are not yet known to have reached all the nodes that must keep them. Each comes with the list
+    /// of those nodes. Only the first node in the list checks the blob, so it is included only on that node.
     to_place: Vec<(Digest, Vec<NodeId>)>,
     next: Option<Digest>,
 }
@@ -45,9 +45,10 @@ impl Walk {
 }
 
 impl Replicas {
-    /// Returns the blobs of the next page that are assigned to this node but missing here, with the nodes that have
-    /// them. Returns `None` at the end. It also records which pushed blobs have reached all the nodes that must keep
-    /// them.
+    /// Scans the next page of blob records. Returns the blobs that this node should have but lacks, each with the nodes
+    /// that have it. Returns `None` after the last page.
+    ///
+    /// As a side effect, it records which pushed blobs now have all their required copies.
     pub(crate) async fn next_missing(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let Some(Page { owned: mut lacked, to_place, .. }) = self.next_page(walk).await? else { return Ok(None) };
         self.mark_placed(to_place).await?;
@@ -55,16 +56,18 @@ impl Replicas {
         Ok(Some(lacked))
     }
 
-    /// Finds the nodes that have each blob. If the expected nodes lack a blob that must be kept permanently, all nodes
-    /// are asked. With `is_damaged`, that is done for cached blobs too.
+    /// Finds the nodes that have each blob, by asking the nodes that should have it.
+    ///
+    /// If none of them has a blob that must be kept permanently, all nodes are asked. With `is_damaged`, all nodes are
+    /// also asked for a cached blob that was not found.
     pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
         let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
         fill_in(shared, surveyed);
         let surveyed = self.transfer.survey(&digests_of(&required)).await;
         fill_in(required, surveyed);
-        // If none of the expected nodes has a permanent or damaged blob, ask all nodes. Any of them may have a copy by
-        // chance.
+        // Some blobs were not found on the expected nodes. For those that are permanent or were damaged here, ask all
+        // nodes, because any node may happen to have a copy.
         let without_holders =
             lacked.iter_mut().filter(|missing| (missing.is_durable || is_damaged) && missing.holders.is_empty());
         let without_holders: Vec<&mut MissingBlob> = without_holders.collect();
@@ -75,8 +78,8 @@ impl Replicas {
         }
     }
 
-    /// Returns the blobs of the next page that this node must keep permanently but lacks. It does not look up which
-    /// nodes have them.
+    /// Reads the next page of blobs. Returns those that this node must keep permanently but does not have. It does not
+    /// look up which other nodes have them.
     pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let page = self.next_page(walk).await?;
         Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
@@ -99,8 +102,10 @@ impl Replicas {
                 || blobs.verify(&blob.digest).await?))
     }
 
-    /// Returns the details of a blob, and whether the hash ring assigns it to this node. The list of nodes that have it
-    /// is left empty. Returns `None` if nothing needs the blob.
+    /// Builds a `MissingBlob` from a blob's record, with `holders` left empty. The `bool` says whether the hash ring
+    /// assigns the blob to this node.
+    ///
+    /// Returns `None` if the blob is no longer needed, or its size is unknown.
     pub(crate) fn describe(
         &self,
         map: &ClusterMap,
@@ -157,8 +162,8 @@ impl Replicas {
         Ok(page)
     }
 
-    /// Marks pushed blobs as placed once all nodes that must keep them have a copy. From then on, readers find them
-    /// through the hash ring instead of through the list of nodes that received the push.
+    /// Marks a pushed blob as *placed* once every node that must keep it has a copy. Until then, readers look for the
+    /// blob on the nodes that received the push. Afterwards they use the hash ring.
     async fn mark_placed(&self, to_place: Vec<(Digest, Vec<NodeId>)>) -> Result<(), RunError> {
         let (mut stored, mut keepers) = (Vec::new(), Vec::new());
         for (digest, of_blob) in to_place {

@@ -1,6 +1,6 @@
-//! The leader's part of replication. It finds and queues the images for *backfills*, which replicate images that
-//! existed before their rule. It also cleans the queues of regions that have no nodes to do so, by removing images that
-//! no rule wants any more.
+//! The leader's part of replication. It has two tasks:
+//! - It finds and queues the images for *backfills*. A backfill replicates images that are older than their rule.
+//! - It removes unwanted images from the queue of a region that has no nodes. Other regions do this themselves.
 
 use std::{sync::Arc, time::Duration};
 
@@ -58,8 +58,12 @@ impl Replication {
         }
     }
 
-    /// Queues more images for each unfinished backfill (a job that replicates existing images). Also removes unwanted
-    /// images from the queues of regions without nodes. `swept` is the revision of the rules at the last such removal.
+    /// Does one round of the leader's replication work:
+    /// - Queues more images for each unfinished backfill, which is a job that replicates existing images.
+    /// - Removes images that are no longer wanted from the queues of regions that have no nodes.
+    ///
+    /// The removal runs only if a backfill is stopping or the replication rules have changed. `swept` remembers the
+    /// revision of the rules at the last removal.
     async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
@@ -123,8 +127,8 @@ impl Replication {
     }
 }
 
-/// Returns the next batch of images after `position` that the rules replicate to the region, and the position after
-/// them. That position is `None` at the end.
+/// Returns the next batch of images to replicate to `region`, starting after `position`. Also returns the position to
+/// continue from, or `None` at the end.
 fn images_after(
     view: &View,
     region: &str,
@@ -153,8 +157,8 @@ fn images_after(
     Ok((images, Some((name, last))))
 }
 
-/// Reads the next page of a region's queue. Returns reports for the images that no rule wants any more, and the page's
-/// last image.
+/// Finds the images that no replication rule covers any more, in one page of a region's queue. Returns an `Unwanted`
+/// report for each. Also returns the page's last image, after which the next page starts.
 fn unwanted(
     view: &View,
     region: &str,

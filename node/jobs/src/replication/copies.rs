@@ -12,8 +12,8 @@ use tokio::task::JoinSet;
 
 use super::Replication;
 
-/// Number of attempts after which a cached image counts as failed if its blobs are on no node. These attempts take over
-/// a minute, during which a pull may still be fetching the blobs.
+/// How often to retry a cached image whose blobs no node has, before reporting it as failed. The retries take over a
+/// minute, which gives a running pull time to fetch the blobs.
 const MISSING_BLOB_ATTEMPTS: u32 = 4;
 
 /// An image that this node has to replicate to its region.
@@ -46,7 +46,8 @@ impl ReplicationTask {
             Some(CopyFailure::Missing) if !self.is_cached || self.attempts >= MISSING_BLOB_ATTEMPTS => {
                 ReplicationOutcome::Failed(ReplicationFailure::LayersMissing)
             }
-            // Report a failed copy only on a retry, because a source may simply have died in the middle of a blob.
+            // Do not report a failure on the first attempt. The sending node may simply have died in the middle of a
+            // blob, and a retry may succeed.
             Some(CopyFailure::Failed) if self.attempts > 0 => {
                 ReplicationOutcome::Failed(ReplicationFailure::CopyFailed)
             }
@@ -70,7 +71,7 @@ impl Replication {
         let surveyed = self.transfer.survey(&digests).await;
         let (mut copies, mut result) = (JoinSet::new(), Ok(()));
         for ((digest, len), surveyed) in task.blobs.iter().copied().zip(surveyed) {
-            // The semaphore is never closed.
+            // `acquire_owned` cannot fail, because the semaphore is never closed.
             let Ok(slot) = self.copy_slots.clone().acquire_owned().await else { return Err(CopyFailure::Unreachable) };
             if !self.is_still_wanted(task) {
                 return Err(CopyFailure::Unreachable);

@@ -172,12 +172,13 @@ fn copy_order(blobs: BTreeMap<Digest, ByteLen>) -> Vec<(Digest, ByteLen)> {
     blobs
 }
 
-/// The replication status of an index.
+/// The replication status of an image index, which depends on the manifests that it lists (its children).
 enum IndexStatus {
     /// These children exist in the repository, but are not queued for the region yet. At most [`MAX_REPLICATIONS`] are
     /// listed.
     UnqueuedChildren(Vec<Digest>),
-    /// All children are queued. Holds the index's outcome if it has changed and must be recorded.
+    /// No child is left to queue. The value is the index's new replication result, or `None` if there is nothing new to
+    /// record.
     AllQueued(Option<ReplicationOutcome>),
 }
 
@@ -198,8 +199,8 @@ fn index_status(
             (_, Some(ReplicationState::Waiting)) => ReplicationState::Waiting,
             (state, Some(ReplicationState::Complete)) => state,
             (state, None) => {
-                // Do not queue the children if a backfill (a job that replicates existing images) queued the index. The
-                // backfill queues them itself, and deliberately leaves out archived ones.
+                // A backfill is a job that replicates existing images. If one queued this index, leave the children to
+                // it. It queues them itself, and deliberately skips archived ones.
                 if stored.backfill.is_none() && tables.image(&image.repository, &child.digest)?.is_some() {
                     unqueued.push(child.digest);
                 }

@@ -14,13 +14,13 @@ use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, RESCAN_AFTER_FAILURE};
 
 /// After a full scan, the next one waits this many times as long as the scan took.
 const PAUSE_FACTOR: u32 = 20;
-/// Number of failed attempts after which a scan starts no more retries. It is the number of results that fit into one
-/// log entry, so failures add few entries to the log.
+/// A scan stops retrying images after this many failed attempts. This keeps failures from flooding the Raft log,
+/// because this many results fit into one log entry.
 const MAX_FAILURES_PER_SCAN: usize = MAX_REPLICATIONS;
 
 pub(super) struct ScanSchedule {
-    /// The log index of the last change to the queues or rules, as of the start of the last scan. A different index
-    /// means that there is something new to scan.
+    /// The log index at which the replication queues or rules last changed, read when the last scan began. If that
+    /// index has moved since, there is something new to scan.
     pub(super) seen: LogIndex,
     pub(super) is_finished: bool,
     began: Instant,
@@ -28,7 +28,7 @@ pub(super) struct ScanSchedule {
     incremental_at: Instant,
     /// When the next full scan is due.
     full_scan_at: Instant,
-    /// The earliest time at which the next full scan may start.
+    /// No full scan starts before this time, even if one is due. This enforces a pause after a slow scan.
     full_scan_not_before: Instant,
     /// Whether the current or last scan is a full scan.
     is_full_scan: bool,
@@ -39,9 +39,11 @@ pub(super) struct ScanSchedule {
     newest: Option<WaitingImage>,
     /// Number of failed attempts since the last full scan began.
     failures: usize,
-    /// The image at which this scan starts retrying failed images. Those before it had their turn in the previous scan.
+    /// The first image that this scan may retry. The previous full scan had too many failures and stopped retrying
+    /// here, so this one continues from there.
     retry_from: Option<WaitingImage>,
-    /// The first image that was due for a retry but was skipped because too many attempts had failed.
+    /// The image at which the next full scan resumes its retries. A scan stops retrying failed images after too many
+    /// failures, and this is the first one that it skipped.
     first_skipped: Option<WaitingImage>,
 }
 
@@ -74,7 +76,8 @@ impl ScanSchedule {
         self.incremental_at.min(self.full_scan_at.max(self.full_scan_not_before)).max(self.soonest())
     }
 
-    /// Returns whether a change to the queue would make the next scan start earlier.
+    /// Returns whether to watch the replication queue for changes. That is only useful if a change could bring the next
+    /// scan forward.
     pub(super) fn is_listening(&self) -> bool {
         self.is_finished && self.incremental_at > self.soonest()
     }
@@ -139,7 +142,8 @@ impl ScanSchedule {
         self.failures += 1;
     }
 
-    /// Returns whether a failed image that is due may be retried in this scan.
+    /// Returns whether this scan may retry `image`, whose last attempt failed. A scan stops retrying after too many
+    /// failures. The next full scan continues from the first image that was skipped.
     pub(super) fn may_retry(&mut self, image: &WaitingImage) -> bool {
         if self.failures >= MAX_FAILURES_PER_SCAN {
             // Remember the first skipped image, so that the next full scan resumes its retries there.

@@ -65,9 +65,12 @@ impl EnrolError {
     }
 }
 
-/// Sends a join request to each of `addresses` (`host:port`) in turn until one answers, proving ownership of `key`. The
-/// server is trusted by its authority's fingerprint, which comes from the join token. Cancel safe, but a cancelled
-/// request may have been processed.
+/// Sends a join request to each of `addresses` (`host:port`) in turn, until one answers.
+///
+/// This node identifies itself with `key`. It trusts a server whose certificate authority has the fingerprint
+/// `authority`, which comes from the join token.
+///
+/// Cancel safe, but a cancelled request may have been processed.
 ///
 /// # Errors
 /// The [`EnrolError`] of the last address. An error that every node would repeat is returned immediately.
@@ -83,7 +86,8 @@ pub async fn join(
     try_addresses(addresses, tls, request).await
 }
 
-/// Like [`join`], for a current or former member. The server is trusted if the hash of its public key is in `pins`.
+/// Sends a request from a current or former member, trying each of `addresses` as [`join`] does. The server is trusted
+/// if the hash of its public key is in `pins`.
 ///
 /// # Errors
 /// As [`join`].

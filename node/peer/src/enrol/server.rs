@@ -1,5 +1,7 @@
-//! The server side of enrolment. An unknown client can cause a handshake, one small request and one call to the
-//! handler. All three are rate-limited.
+//! Answers the requests of nodes that want to join the cluster or renew their certificate.
+//!
+//! Anyone can connect, so the work per connection is small: a handshake, one small request and one call to the handler.
+//! All three are rate-limited.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,7 +33,8 @@ const MAX_TRACKED_ADDRESSES: usize = 4096;
 /// How long to wait for the client to close the connection, which it does after reading the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits join requests per address and in total, reserving slots for members.
+/// Limits join requests per address and in total. Existing members send such requests too, to renew an expired
+/// certificate, so some capacity is reserved for them.
 pub(crate) struct JoinRateLimiter {
     in_flight: Arc<AtomicUsize>,
     /// The number of requests from each address, and when its window ends. Members are counted separately from unknown
@@ -74,17 +77,18 @@ impl JoinRateLimiter {
     }
 }
 
-/// Serves the single request of a connection that uses the join ALPN.
+/// Serves a connection that a node opened in order to join or to renew its certificate. It carries a single request.
 ///
 /// # Errors
-/// The [`PeerRefusal`] with which to close the connection.
+/// If the request is refused, returns the [`PeerRefusal`] with which to close the connection.
 pub(crate) async fn answer(
     limiter: &JoinRateLimiter,
     enrol: Option<&Arc<dyn Enrol>>,
     connection: &Connection,
     proven: ProvenIdentity,
 ) -> Result<(), PeerRefusal> {
-    // Convert an IPv4-mapped IPv6 address back to IPv4, because join tokens can be restricted to networks.
+    // A join token may be restricted to an IPv4 network. Convert an IPv4-mapped IPv6 address back to IPv4, so that it
+    // can match.
     let from = connection.remote_address();
     let from = SocketAddr::new(from.ip().to_canonical(), from.port());
     let enrol = enrol.ok_or(PeerRefusal::NoEnrolment)?;

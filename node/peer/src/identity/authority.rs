@@ -38,11 +38,11 @@ pub struct IssuedCertificate {
 }
 
 impl ClusterAuthority {
-    /// Creates a P-256 key and a self-signed certificate that is valid for ten years. `id` makes the name unique among
-    /// the cluster's authorities.
+    /// Creates an authority with a new P-256 key and a self-signed certificate that is valid for ten years. `id`
+    /// becomes part of the certificate's name, to tell the cluster's authorities apart.
     ///
     /// # Errors
-    /// [`IdentityError::Make`].
+    /// [`IdentityError::Make`] if the key or the certificate cannot be generated.
     pub fn create(cluster: ClusterId, id: u64, now: Timestamp) -> Result<Self, IdentityError> {
         Self::create_named(format!("flotilla {cluster} authority {id}"), now)
     }
@@ -95,7 +95,7 @@ impl ClusterAuthority {
     /// Signs `message`. [`is_signed`](super::is_signed) verifies the signature against the authority's certificate.
     ///
     /// # Errors
-    /// [`IdentityError::Make`].
+    /// [`IdentityError::Make`] if the cryptography library fails to sign.
     pub fn sign(&self, message: &[u8]) -> Result<Bytes, IdentityError> {
         self.key.sign(message).map(Bytes::from).map_err(IdentityError::Make)
     }

@@ -18,7 +18,7 @@ impl NodeKey {
     /// Generates a P-256 key without storing it.
     ///
     /// # Errors
-    /// [`IdentityError::Make`].
+    /// [`IdentityError::Make`] if the cryptography library fails.
     pub fn generate() -> Result<Self, IdentityError> {
         KeyPair::generate().map(Self).map_err(IdentityError::Make)
     }
@@ -26,7 +26,8 @@ impl NodeKey {
     /// Loads the key from `folder`, or creates it there. A crash never leaves a partial key file. Does blocking I/O.
     ///
     /// # Errors
-    /// [`IdentityError`]. In particular `Exposed` if other users may have been able to read the key.
+    /// Fails on a disk error or a malformed key file. Fails with [`IdentityError::Exposed`] if other users have access
+    /// to the file.
     pub fn open_or_create(host: &Host, folder: &Path) -> Result<Self, IdentityError> {
         let path = folder.join("key.pem");
         let failed = |operation, path: &Path| {
@@ -58,7 +59,7 @@ impl NodeKey {
     /// Returns a certificate request (DER), which proves that its sender owns the key.
     ///
     /// # Errors
-    /// [`IdentityError::Make`].
+    /// [`IdentityError::Make`] if the request cannot be encoded or signed.
     pub fn request(&self) -> Result<Vec<u8>, IdentityError> {
         let request = CertificateParams::default().serialize_request(&self.0).map_err(IdentityError::Make)?;
         Ok(request.der().to_vec())

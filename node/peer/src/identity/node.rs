@@ -53,7 +53,8 @@ impl NodeIdentity {
     /// Loads the certificates from `folder`. Returns `None` if the node has not joined a cluster. Does blocking I/O.
     ///
     /// # Errors
-    /// [`IdentityError`].
+    /// Fails if the file cannot be read or parsed. Also fails if the node's certificate does not match `key`, or was
+    /// issued by none of the authorities in the file.
     pub fn load(host: &Host, folder: &Path, key: Arc<NodeKey>) -> Result<Option<Self>, IdentityError> {
         let path = folder.join(FILE);
         let Some(content) = read(host, &path)? else { return Ok(None) };

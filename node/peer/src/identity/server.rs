@@ -30,10 +30,10 @@ pub struct ServerCertificate {
 }
 
 impl ServerAuthority {
-    /// Creates a new authority, like [`ClusterAuthority::create`].
+    /// Creates a new certificate authority, like [`ClusterAuthority::create`].
     ///
     /// # Errors
-    /// [`IdentityError::Make`].
+    /// [`IdentityError::Make`] if the key or the certificate cannot be generated.
     pub fn create(cluster: ClusterId, now: Timestamp) -> Result<Self, IdentityError> {
         ClusterAuthority::create_named(format!("flotilla {cluster} authority for clients"), now).map(Self)
     }

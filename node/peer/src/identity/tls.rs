@@ -1,8 +1,8 @@
 //! The configurations for mutual TLS 1.3.
 //!
-//! The handshake itself checks little: only the dialling side verifies the server's authority and cluster. All other
-//! checks follow right after the handshake, when the node records are available and the reason for a refusal can be
-//! sent to the other side.
+//! During the handshake, the client checks the authority and cluster of the server's certificate. All other checks run
+//! right after the handshake. Only then are the node records available, and only then can the other side be told why it
+//! is refused.
 //!
 //! Invariant: sessions are never resumed, so every connection presents and proves its certificate again.
 

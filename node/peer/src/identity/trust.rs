@@ -17,8 +17,8 @@ pub(crate) struct VerifiedCertificate {
     pub(crate) not_after: Timestamp,
 }
 
-/// The contents of a certificate whose issuer was not checked. The handshake shows that the peer owns the key. The
-/// names can only be trusted if the cluster has recorded this key for the named node.
+/// The contents of a certificate whose issuer was not checked. The handshake proves only that the peer owns the key.
+/// Trust `names` only if the cluster has recorded this key for that node.
 pub(crate) struct UnverifiedCertificate {
     pub(crate) names: Option<(ClusterId, NodeId)>,
     pub(crate) spki: [u8; 32],

@@ -17,8 +17,8 @@ use crate::{
     identity::{JOIN_ALPN, VerifiedCertificate},
 };
 
-/// The timeout for the TLS handshake, and again for the membership check and greeting that follow it. The membership
-/// check may spend 2 s catching up with the log.
+/// The timeout for each of the two steps of accepting a connection. The first is the TLS handshake. The second checks
+/// that the peer is a member and exchanges opening messages, and may spend 2 s catching up with the log.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(6);
 const ENROLMENT_WINDOW: u32 = 128 << 10;
 
@@ -46,7 +46,8 @@ fn on_incoming(shared: &Arc<QuicShared>, connections: &mut JoinSet<()>, incoming
         }
         HandshakeDecision::Retry => {
             shared.metrics.address_retries.inc();
-            // This fails if the client was already sent a retry. It will then try again by itself.
+            // Sending a QUIC Retry fails if this client already got one. Ignore that, because the client will try again
+            // by itself.
             drop(incoming.retry());
         }
         HandshakeDecision::Refuse => {

@@ -52,14 +52,15 @@ impl QuicShared {
     /// connection stays open.
     pub(super) fn recheck_admission(&self, connection: &Connection, proof: &VerifiedCertificate) -> bool {
         if self.credentials().trust.is_expired(proof) {
-            // Ask the peer to reconnect, because it may already have a new certificate. If it does not, its next
-            // handshake is refused with the reason.
+            // Ask the peer to reconnect, because it may already have a new certificate. If it still has the expired
+            // one, the next handshake is refused and tells it why.
             connection.close(CLOSE_REDIAL, b"the certificate it was made with ran out");
             return false;
         }
         match self.check_record(proof.node, proof.spki) {
-            // Keep a peer that has become unknown, because installing a snapshot can briefly set this node's state
-            // back. Only a peer that is recorded as gone or with another key is disconnected.
+            // Stay connected to a peer that is missing from the state. While a snapshot is installed, this node's state
+            // can briefly be older than before. Disconnect only if the state says that the peer has left or has another
+            // key.
             Ok(()) | Err(PeerRefusal::Unknown) => true,
             Err(refusal) => {
                 self.refuse_connection(connection, refusal);

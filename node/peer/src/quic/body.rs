@@ -21,9 +21,11 @@ pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 /// The longest time that a body may go without transferring a byte.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of packets that are merged into one chunk. The reader then handles one chunk per 90 KiB (400 KiB with
-/// jumbo frames) instead of one per packet. Merging also copies the data, so that a small packet does not keep a whole
-/// 64 KiB receive buffer allocated.
+/// Maximum number of packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with jumbo
+/// frames.
+///
+/// Merging saves the reader from handling each packet separately. It also copies the data out of the 64 KiB receive
+/// buffer, which one small packet would otherwise keep allocated.
 const MAX_PACKETS_PER_CHUNK: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +64,7 @@ impl SendHalf {
     /// Writes all of `bytes` to the stream.
     ///
     /// # Errors
-    /// `IdleTimeout` after [`BODY_IDLE_TIMEOUT`] without progress, or `Write`.
+    /// `IdleTimeout` after [`BODY_IDLE_TIMEOUT`] without progress. `Write` if the stream or its connection fails.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BodyError> {
         let mut rest = [bytes];
         while !rest[0].is_empty() {
@@ -81,7 +83,7 @@ impl SendHalf {
     /// Sends all of `body` and finishes the stream.
     ///
     /// # Errors
-    /// As [`SendHalf::write`], or `Source`. The stream is then reset.
+    /// Fails like [`SendHalf::write`], or with `Source` if `body` cannot be read. After any error the stream is reset.
     pub(super) async fn send(mut self, body: &mut ByteStream, sent: &Counter) -> Result<(), BodyError> {
         while let Some(chunk) = body.chunk().await {
             let chunk = chunk.map_err(|error| {

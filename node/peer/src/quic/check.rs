@@ -33,7 +33,8 @@ pub struct ConnectivityReport {
     pub rtt: Duration,
     /// The largest UDP payload that got through, in bytes.
     pub mtu: u16,
-    /// The payload size that was attempted. If it exceeds `mtu`, the path or the other node's `peer.mtu` is the limit.
+    /// The UDP payload size that was tried. If `mtu` is smaller, either the network or the other node's `peer.mtu`
+    /// setting does not allow this size.
     pub tried_mtu: u16,
 }
 
@@ -56,8 +57,8 @@ pub enum CheckError {
 /// Tests the connection to the node at `name`. Takes about 2 s if the path does not support the attempted MTU. Cancel
 /// safe.
 ///
-/// The other node's certificate is always verified. Its key is compared with the node's record only if the list of
-/// members is available, which it is not in a command-line tool.
+/// The other node's certificate is always verified. If the list of members is available, the node's key is also
+/// compared with the recorded one. A command-line tool does not have that list.
 pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<ConnectivityReport, CheckError> {
     let unresolved = || CheckError::Resolve(name.to_owned());
     let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;

@@ -47,16 +47,19 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The round-trip time that is assumed before the first response. A lost first packet is resent after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// The initial congestion window in bytes, which is paced over one round trip. With the usual ten packets, a link to
-/// another region would take two more round trips to fill.
+/// How many bytes a new connection may send in its first round trip (the initial congestion window). They are spread
+/// evenly over that time. With the usual ten packets, a connection to another region would need two more round trips to
+/// reach full speed.
 const INITIAL_WINDOW: u64 = 64 << 10;
-/// The stream limit and receive window of an incoming connection until the peer has been admitted and has sent its
-/// first message, the greeting.
+/// An incoming connection may have only this many streams, and only the receive window below, until the peer has been
+/// accepted as a member and has sent its opening message.
 pub(super) const PRE_GREETING_STREAMS: u32 = 1;
 pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 
-/// The flow-control windows and the stream limit of one connection. A peer has at most one connection per class, so
-/// these also bound its memory use and limit it to 256 streams in total.
+/// The flow-control windows and the stream limit of one connection.
+///
+/// A peer has at most one connection for each `Class` of traffic. So these limits also cap the memory that one peer can
+/// use, and allow it 256 streams in total.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) stream_window: u32,
@@ -102,8 +105,9 @@ impl PeerConfig {
         config
     }
 
-    /// Returns the transport settings for dialling with `class`, or for accepting if it is `None`. The receive windows
-    /// limit how much the *other* side may send before it is read.
+    /// Returns the transport settings of a connection. `class` is the traffic class of an outgoing connection, or
+    /// `None` for incoming ones. The receive windows in these settings limit how much unread data the *other* side may
+    /// send.
     pub(super) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
         let mut config = TransportConfig::default();
         let mtu = self.mtu();

@@ -14,14 +14,14 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The minimum round-trip time for tolerating losses. On shorter paths CUBIC recovers quickly anyway, and queueing
-/// delay cannot be told apart from a busy CPU.
+/// Packet loss is tolerated without slowing down only if the round-trip time is at least this long. On shorter paths,
+/// CUBIC recovers quickly anyway. Also, a delay there could come from a busy CPU as well as from congestion.
 const MIN_RTT: Duration = Duration::from_millis(10);
-/// A round trip that exceeds the path's minimum by this factor indicates a queue, and thus congestion. A loss then
-/// makes CUBIC cut its window to 70 %, which still nearly fills the link.
+/// The path counts as congested if a round trip takes this many times its minimum, because packets are then queueing. A
+/// loss is then not tolerated: CUBIC cuts its window to 70 %. That window still nearly fills the link.
 const QUEUEING_RTT_FACTOR: f64 = 1.25;
-/// The loss rate is averaged over about this many recent packets. That is enough to tell 2 % loss (10 ± 2 lost packets)
-/// from 5 % (about 26).
+/// The loss rate is averaged over about this many recent packets. That is enough to tell 2 % loss from 5 %: they lose
+/// about 10 and 26 of these packets.
 const HORIZON_PACKETS: f64 = 512.0;
 
 pub(super) struct LossTolerantConfig {
@@ -37,8 +37,8 @@ struct LossTolerantCubic {
     mtu: u16,
     /// The moving average of the fraction of bytes lost.
     loss_rate: f64,
-    /// The path counts as free of queueing until this time. Each fast round trip extends it, so that a single late
-    /// acknowledgement is not mistaken for a queue.
+    /// Until this time, the network path is assumed to have no queue of packets. Each fast round trip moves this time
+    /// forward. A single late acknowledgement is therefore not mistaken for congestion.
     clear_until: Option<Instant>,
 }
 

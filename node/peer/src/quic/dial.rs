@@ -92,8 +92,8 @@ async fn attempt(
     let connecting = endpoint
         .connect_with(config, address, SERVER_NAME)
         .map_err(|error| DialError::new(format!("cannot dial {address}: {error}")))?;
-    // A close during the handshake is unauthenticated, so it is not treated as a refusal. Anyone who sees the first
-    // packet could have sent it.
+    // If the connection is closed during the handshake, do not conclude that the peer refused this node. Anyone who saw
+    // the first packet could have forged the close message.
     let connection = connecting.await.map_err(|error| DialError::new(format!("{address}: {error}")))?;
     let proof = match shared.admit(&connection).await {
         Ok(proof) if proof.node == node => proof,

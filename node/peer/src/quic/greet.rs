@@ -48,7 +48,8 @@ impl QuicShared {
         }
     }
 
-    /// Checks the peer's greeting. The ids in it are only informational, and must match the certificate.
+    /// Checks the peer's greeting. The node and cluster ids in it are not trusted by themselves, so they must match
+    /// those in the peer's certificate.
     fn check_hello(
         &self,
         context: &ClusterContext,

@@ -1,5 +1,5 @@
-//! Limits incoming handshakes. Each one costs a signature, and its source address may be forged until the sender has
-//! answered a QUIC retry.
+//! Limits incoming handshakes, because this node has to compute a signature for each one. A sender's address may be
+//! forged. It is proven only once the sender has answered a QUIC retry packet.
 
 use std::{
     collections::BTreeMap,
@@ -13,14 +13,14 @@ use tokio::time::Instant;
 
 use super::shared::lock;
 
-/// With this many half-open handshakes, a new sender must first prove its address.
+/// Once this many handshakes are unfinished, a new sender must first prove that its address is not forged.
 const MAX_UNVALIDATED: usize = 64;
 /// Maximum number of half-open handshakes in total.
 const MAX_HALF_OPEN: usize = 256;
 /// Number of half-open slots that are reserved for addresses from which a member has connected.
 const RESERVED_FOR_MEMBERS: usize = 64;
-/// Maximum number of half-open handshakes per address. An attacker can open `MAX_UNVALIDATED` of them with a forged
-/// address, so this limit is higher to leave room for the real owner of the address.
+/// Maximum number of half-open handshakes per address. An attacker who forges an address can open up to
+/// `MAX_UNVALIDATED` handshakes for it. This limit is higher, so that the real owner of the address can still connect.
 const MAX_PER_ADDRESS: usize = 96;
 /// Maximum number of incoming handshakes that quinn queues before they are accepted.
 pub(super) const MAX_QUEUED: usize = 1024;
@@ -33,7 +33,7 @@ pub(super) const MAX_TOTAL_QUEUED_BYTES: u64 = 4 << 20;
 const BURST: f64 = 128.0;
 const PER_SECOND: f64 = 16.0;
 const MAX_TRACKED_ADDRESSES: usize = 4096;
-/// How long an address is remembered as a member's. After that it gets no reserved slots.
+/// After a cluster member connects from an address, that address may use the reserved handshake slots for this long.
 const MEMBER_ADDRESS_TTL: Duration = Duration::from_secs(24 * 3600);
 const MAX_MEMBER_ADDRESSES: usize = 1024;
 
@@ -103,12 +103,12 @@ pub(crate) fn rate_limit_key(from: IpAddr) -> IpAddr {
 }
 
 impl HandshakeLimiter {
-    /// Decides whether to start a handshake. `validated` says whether the sender has answered a retry or presented an
-    /// earlier address token.
+    /// Decides whether to start a handshake. `validated` says whether the sender has proved that it owns its address,
+    /// by answering a QUIC Retry or by presenting a token from an earlier connection.
     pub(super) fn check(&self, from: IpAddr, validated: bool) -> HandshakeDecision {
         let from = rate_limit_key(from);
-        // An unvalidated address may be forged, so send a retry instead of refusing. Otherwise an attacker could lock
-        // out its real owner.
+        // Never refuse an unvalidated address, but ask it to prove itself with a QUIC retry. The address may be forged,
+        // and refusing it would let an attacker lock out its real owner.
         let reject = || if validated { HandshakeDecision::Refuse } else { HandshakeDecision::Retry };
         let limit = match validated {
             false => MAX_UNVALIDATED,

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{Class, Fault, FaultKind, Peer, Request, identity::VerifiedCertificate, metrics::Direction};
 
-/// The close code for a connection that a newer one from the same peer and class has replaced.
+/// The close code for a replaced connection: the same peer has opened a newer one for the same class of traffic.
 pub(super) const CLOSE_REPLACED: VarInt = VarInt::from_u32(5);
 /// The close code that asks a healthy peer to dial again.
 pub(super) const CLOSE_REDIAL: VarInt = VarInt::from_u32(6);
@@ -95,8 +95,8 @@ async fn serve_stream(
             Ok(Err(error)) => return refuse(shared, sending, &error, peer).await,
             Err(_) => return Err(BodyError::IdleTimeout),
         };
-        // Check the peer's membership on every request, not only once a second. Otherwise a node that was just removed
-        // could fetch the new key that was created to lock it out.
+        // Check on every request that the peer is still a member. The periodic check, once a second, is not enough: a
+        // node that was just removed could fetch the new cluster key, which is meant to lock it out.
         if !shared.recheck_admission(&from.connection, &from.proof) {
             return Ok(());
         }

@@ -1,8 +1,8 @@
-//! A task that runs once a second. It checks every open connection, even an idle one, against the current node records
-//! and the certificate's expiry, and updates the path metrics.
+//! A task that checks every open connection once a second, even an idle one. The peer must still match its node record,
+//! and its certificate must not have expired. The task also updates the metrics of the network paths.
 //!
-//! A connection stays open when the authority that issued the peer's certificate is retired, because the peer's key is
-//! still the recorded one. To expel a peer, its node record must change.
+//! Retiring a certificate authority closes no connections, because each peer's key still matches its node record. To
+//! expel a peer, change that record.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

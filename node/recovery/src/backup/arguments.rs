@@ -70,7 +70,7 @@ pub struct RestoreArguments {
     /// Restore the backup taken at this Raft log index, as listed in backup.json; default: the newest backup
     #[arg(long, value_name = "ENTRY")]
     pub(super) at: Option<u64>,
-    /// File with the passphrase that the backup was made with; without it, root gets new keys
+    /// File with the passphrase that the backup was made with; if omitted, the root user gets new access keys
     #[arg(long, value_name = "FILE")]
     pub(super) passphrase_file: Option<PathBuf>,
     /// Empty folder that becomes the first node's data folder (node.data_dir)
@@ -121,8 +121,8 @@ pub(super) fn new_passphrase(file: Option<&Path>) -> Result<Option<Secret>, Back
 pub(super) fn passphrase(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
     let Some(path) = file else { return Ok(None) };
     let passphrase = Passphrase::of(read(path)?.expose());
-    // Accept the passphrase if any of its possible decodings has a valid length. An existing backup may have been made
-    // by a release that counted a byte order mark as part of the passphrase.
+    // Check the length both with and without a byte order mark, and accept either. The backup may come from a release
+    // that treated that mark as part of the passphrase.
     if !passphrase.forms().any(has_valid_length) {
         return Err(BackupError::InvalidPassphrase(path.to_owned()));
     }

@@ -62,16 +62,16 @@ impl<'a> BackupState<'a> {
     /// Starts reading the rows from the beginning.
     ///
     /// # Errors
-    /// [`BackupError::State`].
+    /// [`BackupError::State`] if the file does not start with a readable, valid header.
     pub(super) fn rows(&self) -> Result<StateRows<'_>, BackupError> {
         StateRows::over(&self.file).map_err(|error| self.state_error(error))
     }
 
-    /// Returns the next page of rows, without those that are irrelevant to backups. Returns `None` at the end of the
-    /// file, by which point the entire file has been verified.
+    /// Returns the next page of rows, leaving out rows that are irrelevant to backups. Returns `None` at the end of the
+    /// file. Only then has the entire file been verified.
     ///
     /// # Errors
-    /// [`BackupError::State`].
+    /// [`BackupError::State`] if the file is unreadable or damaged.
     pub(super) fn page(&self, rows: &mut StateRows<'_>) -> Result<Option<Vec<BackupRow>>, BackupError> {
         let Some(page) = rows.page().map_err(|error| self.state_error(error))? else { return Ok(None) };
         let known = page.iter().map(|(table, key, row)| BackupRow::read(*table, key, row));
@@ -83,10 +83,12 @@ impl<'a> BackupState<'a> {
         BackupError::State { path: self.folder.state(self.entry), source }
     }
 
-    /// Reads the entire state, and checks which of its blobs exist in the folder. Does not read the blobs.
+    /// Reads the backup's entire state, and checks which of its blobs exist in the backup folder. Does not read the
+    /// blobs.
     ///
     /// # Errors
-    /// [`BackupError::State`], also if a manifest does not match its digest.
+    /// [`BackupError::State`] if the state cannot be read or is damaged. That includes a manifest that does not match
+    /// its digest.
     pub(super) fn summarize(&self) -> Result<StateSummary, BackupError> {
         let damaged = |what| self.state_error(SnapshotError::Damaged(what));
         let (mut meta, mut settings, mut images, mut blobs) = (None, Settings::default(), 0, BlobCounts::default());

@@ -76,7 +76,8 @@ impl BackupFolder {
     /// Opens an existing backup folder for reading.
     ///
     /// # Errors
-    /// [`BackupError::NoBackup`], [`BackupError::Index`] or [`BackupError::Format`].
+    /// Fails if the folder's index file is missing, cannot be read or parsed, or has a newer format than this program
+    /// knows.
     pub(super) fn open(path: &Path) -> Result<Self, BackupError> {
         Self::read(path)?.ok_or_else(|| BackupError::NoBackup(path.to_owned()))
     }
@@ -176,7 +177,7 @@ impl BackupWriter {
     /// Opens or creates the backup folder of the given cluster, and locks it.
     ///
     /// # Errors
-    /// [`BackupError::OtherCluster`], [`BackupError::InUse`], or a disk error.
+    /// Fails if the folder belongs to another cluster, is already locked, or cannot be read or written.
     pub(super) fn begin(host: &Host, path: &Path, cluster_id: &str, account_id: &str) -> Result<Self, BackupError> {
         host.disk.create_private_dir(path).map_err(BackupError::io("create", path))?;
         let lock_path = path.join("lock");

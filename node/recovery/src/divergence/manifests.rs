@@ -40,7 +40,7 @@ impl ManifestParts {
             _ => return None,
         };
         let bytes = push.bytes.clone().or_else(|| self.assemble(&push.digest, push.len))?;
-        // Skip a manifest that cannot be parsed, because its push was refused too.
+        // Skip a manifest that cannot be parsed. The cluster refused that push, so no image was lost.
         let content = Manifest::parse(Some(&push.media_type.0), &bytes).ok()?;
         Some(LoggedManifest { digest: push.digest, bytes, content })
     }

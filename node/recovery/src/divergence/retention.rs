@@ -25,13 +25,14 @@ use crate::{
 /// How long the layers of lost pushes are kept, counted from when the node set its old Raft log aside. It equals the
 /// period in which deleted images can be restored.
 pub(super) const RETENTION: Duration = UNDELETE_WINDOW;
-/// How often the set of protected layers is recomputed. The set shrinks when the node learns which entries of an old
-/// Raft log are really lost, and when an operator deletes an old log.
+/// How often the list of layers to keep is recomputed. The list shrinks when the node learns that some pushes were not
+/// lost after all, or when an operator deletes an old Raft log.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Protects the layers of pushes that were lost in a disaster recovery from deletion, so that the images can be pushed
-/// again. The pushes are found in the Raft logs that this node recently set aside. Also spawns a task that keeps the
-/// protected set up to date.
+/// Keeps the layers of lost pushes from being deleted, so that the images can be pushed again. A disaster recovery can
+/// lose recent pushes. They are found in the old Raft logs that this node recently set aside.
+///
+/// Also spawns a task that keeps the list of these layers up to date.
 ///
 /// Call this before starting anything that may remove blobs.
 pub async fn retain_replayable_layers(host: &Host, folder: &Path, blobs: &BlobStore) {
@@ -84,8 +85,8 @@ impl LayerRetainer {
     }
 }
 
-/// Returns the layers of all lost pushes in this node's old Raft logs. Returns `None` if no log was set aside within
-/// [`RETENTION`].
+/// Returns the layers of all pushes that were lost in a disaster recovery. They are found in the Raft logs that this
+/// node set aside when it rejoined. Returns `None` if it set no log aside within the last [`RETENTION`].
 fn replayable(
     disk: &Arc<dyn Disk>,
     folder: &Path,
@@ -106,8 +107,8 @@ fn replayable(
     Ok(Some(layers))
 }
 
-/// Adds the layers of the lost pushes in the old Raft log `log` to `layers`. Holds one segment of the log in memory at
-/// a time.
+/// Finds the pushes in the old Raft log `log` that were lost in a disaster recovery, and adds their layers to `layers`.
+/// Only one segment of the log is in memory at a time.
 fn collect(disk: &Arc<dyn Disk>, log: &Path, layers: &mut HashSet<Digest>) -> Result<(), DivergenceError> {
     let promotion = match divergence_point::read(&**disk, log)?.map_or(LogEnding::Unknown, DivergencePoint::ending) {
         // The node was merely absent, so no push was lost: the cluster has all committed entries of this log.

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 pub struct IdentityPolicies {
     /// The texts of the inline policies as sent, by name.
     pub inline: BTreeMap<String, String>,
-    /// ARNs of the attached managed policies: AWS's built-in ones, and this account's, which cannot be deleted while
-    /// attached.
+    /// ARNs of the attached managed policies, whether AWS or this account defines them. A policy cannot be deleted
+    /// while it is attached.
     pub attached: BTreeSet<String>,
 }
 

@@ -1,7 +1,8 @@
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// A request to preview a lifecycle policy. The result is not stored; it is computed from this and the current images.
+/// A stored request to preview a lifecycle policy. The preview's result is not stored. It is computed on demand from
+/// the policy `text` and the repository's current images.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecyclePreview {
     pub repository: Name,

@@ -36,13 +36,13 @@ pub enum PrefetchMode {
 }
 
 impl CacheRulePrefetch {
-    /// Returns the defaults for a rule that has no document.
+    /// Returns the default prefetch settings, for a cache rule that has none stored.
     pub fn new(prefix: Prefix) -> Self {
         Self { prefix, mode: PrefetchMode::default(), pulled: BTreeMap::new() }
     }
 
-    /// Returns whether to prefetch an index's entry for the platform `offered`. `own` is this node's platform. An entry
-    /// without a platform suits every client.
+    /// Returns whether to prefetch one image of a multi-platform index. `offered` is that image's platform; `None`
+    /// suits every client. `own` is this node's platform, which is used if no recent pulls show what clients need.
     pub fn wants(&self, offered: Option<&Platform>, own: &Platform, now: Timestamp) -> bool {
         match (self.mode, offered) {
             (PrefetchMode::None, _) => false,
@@ -61,8 +61,8 @@ impl CacheRulePrefetch {
     /// Records that a client pulled `platform`. If the list is full, the least recently pulled platform is dropped.
     pub fn note_pull(&mut self, platform: &Platform, now: Timestamp) {
         let name = platform.to_string();
-        // Skip attestations, which are listed as `unknown/unknown`. Parsing also limits the length of the name, which
-        // comes from an upstream.
+        // Skip attestations, whose platform is `unknown/unknown`. Also skip names that do not parse: a name comes from
+        // an upstream, and could be of any length.
         if platform.architecture == "unknown" || name.parse::<Platform>().is_err() {
             return;
         }

@@ -7,20 +7,23 @@ use serde::{Deserialize, Serialize};
 /// The disaster recovery settings. By default, changes do not wait for the DR regions.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// If set, a node that has not heard from the disaster recovery regions for this long acknowledges no changes.
-    /// Those regions can then take over the cluster without an operator confirming that the other nodes are off.
+    /// If set, a node stops acknowledging changes when it has not heard from the disaster recovery regions for this
+    /// long. This makes it safe for those regions to take over the cluster. No operator has to confirm that the other
+    /// nodes are off.
     pub lease: Option<Duration>,
-    /// Whether the lease is being removed or lengthened, and the disaster recovery regions may not know that yet.
-    /// Meanwhile nodes still obey the old lease, but a takeover no longer relies on it and needs an operator's
-    /// confirmation.
+    /// Set while `lease` is being removed or lengthened, until the disaster recovery regions have learned of the
+    /// change. Nodes still obey the old lease during that time. A takeover does not rely on it, though, and needs an
+    /// operator's confirmation.
     pub is_ending: bool,
     /// Whether a change is acknowledged only after the disaster recovery regions have it.
     pub sync: bool,
 }
 
 impl Recovery {
-    /// Returns whether acknowledging a change depends on the disaster recovery regions. If so, their nodes must not
-    /// simply be declared lost when they stop responding, because that would remove the guarantee.
+    /// Returns whether a change can be acknowledged only while the disaster recovery regions respond.
+    ///
+    /// If so, a silent node in those regions must not simply be declared lost. The cluster would stop waiting for it,
+    /// which would defeat these settings.
     pub fn requires_dr_regions(&self) -> bool {
         self.lease.is_some() || self.sync
     }

@@ -20,8 +20,10 @@ pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
     /// Plain string prefixes of the repository names to replicate; empty means all repositories.
     pub prefixes: Vec<String>,
-    /// ECR's setting for replicating deletions. Here a deletion always applies to all regions, because they share their
-    /// repositories. Unless this is `true`, deleted images stay restorable for a while instead.
+    /// If `true`, deleted images are gone at once. Otherwise they stay restorable for a while.
+    ///
+    /// In ECR this setting decides whether deletions are replicated. Here they always apply to all regions, because the
+    /// regions share their repositories.
     pub delete_replication: Option<bool>,
 }
 

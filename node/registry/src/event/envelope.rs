@@ -147,7 +147,8 @@ impl Envelope {
 
     /// Creates an event for testing a receiver. `at` makes its id unique.
     pub fn test(registry: &RegistryIdentity, rule: &str, at: Timestamp) -> Self {
-        // Use the upper half of the number range, which real events never reach.
+        // Set the highest bit of the event number. Real events never get that high, so the id cannot collide with
+        // theirs.
         let number = at.0 | 1 << (NUMBER_BITS - 1);
         let detail = Detail::Test(TestDetail { rule_name: rule.to_owned() });
         Self::new(registry, number, at, "Flotilla Test", Vec::new(), detail)

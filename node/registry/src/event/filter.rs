@@ -14,8 +14,8 @@ impl EventRule {
 }
 
 impl EventKind {
-    /// Returns the event's repository, or the blocked reference for a block event. Events with the same key are
-    /// delivered in order.
+    /// Returns the key that orders deliveries: events with the same key are delivered in order. The key is the event's
+    /// repository. For an event about blocking, it is the name of what was blocked.
     pub fn ordering_key(&self) -> &str {
         match self {
             Self::Block { what, .. } => what,

@@ -1,12 +1,13 @@
-//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. Only the first rule that
-//! selects an image can act on it, even if that rule leaves it alone.
+//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. An image belongs to the
+//! first rule that selects it. Later rules cannot act on it, even if the first rule does nothing to it.
 //!
-//! Two kinds of images depend on others. An artifact follows its `subject`: a signature is removed with its image,
-//! never before it. And the children of a manifest list stay as long as the list does.
+//! Two kinds of images depend on others:
+//! - An artifact, such as a signature, is removed together with the image that is its `subject`, and never earlier.
+//! - The children of a manifest list stay as long as the list does.
 //!
-//! Some images are only *parts* of a *parent* image: the children of an index, and artifacts whose tag names an image,
-//! such as `sha256-<hex>.sig`. A cache imports parts after their parent, so they look newer than they are. A part
-//! therefore takes its parent's age, and does not count towards a rule's image count.
+//! Some images are only *parts* of a *parent* image. These are the children of a manifest list, and artifacts whose tag
+//! names an image, such as `sha256-<hex>.sig`. A cache imports parts after their parent, so they look newer than they
+//! are. A part therefore takes its parent's age, and does not count towards a rule's image count.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -26,7 +27,7 @@ pub struct LifecycleImage {
     pub archived_at: Option<Timestamp>,
     /// When the image was last taken out of the archive.
     pub activated_at: Option<Timestamp>,
-    /// The image's subject, which may not be in the repository.
+    /// The image that this one is attached to, for example as its signature. That image need not be in the repository.
     pub subject: Option<Digest>,
     /// The repository's manifest lists that refer to the image.
     pub lists: Vec<Digest>,
@@ -49,11 +50,12 @@ impl LifecyclePolicy {
         decisions
     }
 
-    /// Applies the rules, and returns two lists with one element per image.
+    /// Applies the rules. Returns two lists, each with one element per image:
+    /// 1. The decision for the image.
+    /// 2. The index of another image that must be removed before this one, if any.
     ///
-    /// The first holds the decisions. The second is for artifacts whose tag names an image, such as a signature: it
-    /// holds the index of the image that must be removed first. That is `None` if the rule selects only the artifact
-    /// and not its image.
+    /// The second list is for artifacts such as signatures, whose tag names the image that they belong to. An artifact
+    /// waits for that image, unless the rule selects only the artifact.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -68,8 +70,8 @@ impl LifecyclePolicy {
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
             let mut below_selected = vec![false; images.len()];
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
-            // An image is a part of another one if it depends on a selected image, or is an untagged child of an index.
-            // A tagged child whose index is not selected counts as an independent image.
+            // Images that are only parts of another image are not counted. These are the untagged children of any
+            // index, and all dependents of a selected image. A tagged child of an unselected index does count.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
             let mut counted: Vec<Recency> =
                 selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
@@ -95,11 +97,12 @@ type Recency = (Timestamp, Digest);
 
 /// The dependencies between images, as indexes into the list of images.
 struct Relations {
-    /// Each image's subject, if it is in the repository.
+    /// For each image, the image that its `subject` field names, such as the image that a signature signs. `None` if
+    /// there is no such image in the repository.
     subject_of: Vec<Option<usize>>,
     lists_of: Vec<Vec<usize>>,
-    /// For each image, the image that its tags refer to by digest, as in `sha256-<hex>.sig`, if that one is in the
-    /// repository.
+    /// For each image, the other image that its tag names. For example, the tag `sha256-<hex>.sig` names the image with
+    /// that digest. `None` if the repository has no such image.
     tagged_for: Vec<Option<usize>>,
     /// For each image, the images that depend on it: its artifacts and, for an index, its children.
     dependents: Vec<Vec<usize>>,
@@ -137,9 +140,10 @@ impl Relations {
         }
     }
 
-    /// Returns for each image the age by which it is ranked when it is a part of another image. That is the age of the
-    /// newest image that it belongs to. A child's own age also counts if it has its own tag or was restored from the
-    /// archive.
+    /// Returns the age by which each image is ranked. An image that belongs to other images, such as a child of an
+    /// index, gets the age of the newest of them.
+    ///
+    /// If a child has its own tag or was restored from the archive, it is never ranked older than it really is.
     fn parent_recency(&self, images: &[LifecycleImage]) -> Vec<Recency> {
         let is_parent = |at: &usize| {
             let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();
@@ -173,8 +177,11 @@ impl Relations {
         }
     }
 
-    /// Cancels the action on each image that a surviving image still needs, and each action that would change nothing.
-    /// Keeping one image may in turn keep the images that depend on it.
+    /// Cancels the decision to archive or expire an image in two cases:
+    /// - An image that is kept still needs it.
+    /// - The action would change nothing.
+    ///
+    /// An image that is spared may need further images, so those are checked again.
     fn spare_needed_images(
         &self,
         images: &[LifecycleImage],
@@ -200,8 +207,9 @@ impl LifecycleImage {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
 
-    /// Returns the digest of the image that this artifact's tags refer to, if all of them refer to the same one. Such
-    /// tags have the form `sha256-<hex>` (the referrers tag schema) or `sha256-<hex>.<kind>` (cosign).
+    /// Returns the digest of the image that this artifact belongs to, judging by the artifact's tags. A tag names an
+    /// image if it has the form `sha256-<hex>` or, from cosign, `sha256-<hex>.<kind>`. Returns `None` unless all tags
+    /// name the same image.
     fn named_in_tags(&self) -> Option<Digest> {
         let mut named = self.tags.iter().map(|tag| {
             let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
@@ -241,8 +249,10 @@ impl Threshold {
         matches!(self, Self::SinceArchived(_))
     }
 
-    /// Returns whether the image is old enough for the rule to act on it. `pushed_at` is its push time, or that of the
-    /// image that it is a part of. `rank` is the number of newer images that count towards the rule's limit.
+    /// Returns whether the image is past this age or count limit, so that the rule acts on it.
+    ///
+    /// `pushed_at` is when the image was pushed. If the image is a part of another image, it is when that one was
+    /// pushed. `rank` is the number of newer images that count towards the limit.
     fn is_exceeded(self, image: &LifecycleImage, pushed_at: Timestamp, rank: usize, now: Timestamp) -> bool {
         match self {
             Self::CountMoreThan(count) => rank >= count as usize,

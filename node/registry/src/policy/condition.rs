@@ -92,7 +92,8 @@ impl Condition {
                 _ if self.if_exists => Truth::Yes,
                 Quantifier::All => Truth::Yes,
                 Quantifier::Any => Truth::No,
-                // An absent key equals nothing, so only negated operators hold.
+                // The request lacks the key, so no value can match. Only negated operators such as `StringNotEquals`
+                // are true.
                 Quantifier::One => self.test.is_negated().into(),
             },
             (Lookup::One(value), _) => test(value),

@@ -112,15 +112,16 @@ impl Actions {
 
     /// Returns the action names, or `None` if the element has wildcards or is negated.
     pub(super) fn exact(&self) -> Option<impl Iterator<Item = &str>> {
-        // Wildcards are encoded as bytes that are invalid in UTF-8.
+        // A pattern stores each wildcard as a byte that is invalid in UTF-8. So a pattern that is valid UTF-8 has no
+        // wildcards.
         let are_names = !self.negated && self.patterns.iter().all(|pattern| str::from_utf8(pattern).is_ok());
         are_names.then(|| self.patterns.iter().filter_map(|pattern| str::from_utf8(pattern).ok()))
     }
 }
 
 impl Resources {
-    /// Parses a resource pattern. Regions do not matter in this registry, so the ARN's region is removed. A `*` in the
-    /// region is kept, because it may also match the parts after the region.
+    /// Parses a resource pattern, and removes the region from its ARN because regions do not matter in this registry. A
+    /// `*` in the region is kept, because a wildcard can extend past the region into the rest of the ARN.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
         let reading = PatternSyntax { wildcards: true, variables };
         if text == "*" {

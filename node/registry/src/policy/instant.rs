@@ -24,8 +24,8 @@ pub(super) fn parse(text: &str) -> Option<Timestamp> {
 }
 
 fn date(text: &str) -> Option<i128> {
-    // Treat a `Z` that is followed by an offset as a plus sign. This is not ISO 8601, but stored policies may use it
-    // and must stay valid.
+    // Read a time such as `12:00Z02:00` as `12:00+02:00`. That form is not ISO 8601, but stored policies may use it and
+    // must stay valid.
     let text = if text.ends_with(['Z', 'z']) { text.to_owned() } else { text.replace(['Z', 'z'], "+") };
     // Parts that are left out mean midnight and UTC.
     let mut parsed = Parsed::new().with_hour_24(0)?.with_minute(0)?.with_second(0)?.with_offset_hour(0)?;

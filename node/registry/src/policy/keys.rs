@@ -37,7 +37,7 @@ pub(super) enum Lookup<'r> {
     Unknown,
     Absent,
     One(Value<'r>),
-    /// The names of the request's tags; `aws:TagKeys` is the only multi-valued key.
+    /// The value of `aws:TagKeys`: the names of the request's tags. No other key has several values.
     Names(&'r Tags),
 }
 

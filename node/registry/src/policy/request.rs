@@ -25,8 +25,8 @@ pub struct Request<'a> {
 pub enum ResourceScope {
     /// Exactly the request's resource.
     One,
-    /// At least one resource: the request is allowed if it might be allowed for any resource. For example, a caller who
-    /// may see only some repositories may still request a list.
+    /// The request is allowed if there might be at least one resource for which it is allowed. For example, a caller
+    /// may list repositories even if they may see only some of them.
     Some,
 }
 

@@ -40,8 +40,8 @@ impl Statement {
                     holds == Truth::Yes
                 }
             }
-            // With several resources, an uncertain result counts in the caller's favour, because each resource is
-            // checked individually later.
+            // The question is only whether some resource might be allowed, so a doubt counts in the caller's favour.
+            // Each resource is checked individually later.
             ResourceScope::Some => {
                 if denies {
                     holds == Truth::Yes

@@ -208,7 +208,7 @@ fn put(data: &mut Vec<u8>, offset: usize, bytes: &[u8]) {
 }
 
 impl State {
-    /// Counts a mutating call, and returns an error if the fault applies to it.
+    /// Counts a call that changes the disk. Fails if the injected fault is due at this call.
     fn step(&mut self) -> io::Result<()> {
         self.steps += 1;
         match self.fault {

@@ -27,8 +27,8 @@ pub(super) const MAX_CACHED_EVALUATIONS: usize = 16_384;
 /// How long a policy evaluation stays cached.
 const EVALUATION_TTL: Duration = Duration::from_secs(60);
 
-/// Actions for which root ignores repository and registry policies, so that it can repair a policy that locks everybody
-/// out.
+/// The actions that root may perform whatever the repository and registry policies say. This lets root repair a policy
+/// that locks everybody out.
 const POLICY_REPAIR_ACTIONS: [&str; 6] = [
     "ecr:GetRegistryPolicy",
     "ecr:PutRegistryPolicy",
@@ -52,8 +52,8 @@ pub(super) enum ResolvedPrincipal {
     Unknown,
 }
 
-/// The cached policy results for a list of actions. They are valid until a policy or a repository changes, which
-/// `snapshot` and `repositories_since` detect.
+/// The cached policy results for a list of actions. They are valid until a policy or a repository changes. To detect
+/// that, `snapshot` and `repositories_since` are compared with their current values.
 pub(super) struct CachedEvaluation {
     snapshot: u64,
     repositories_since: LogIndex,
@@ -78,8 +78,9 @@ struct ResourceFacts<'a> {
 }
 
 impl Authorizer<'_> {
-    /// Returns whether the caller is expected to see all or nearly all repositories. A listing then has to read only
-    /// one page of them. This holds for root, from whom only an explicit Deny can hide a repository.
+    /// Returns whether the caller can probably see almost every repository. That is true for root, because only an
+    /// explicit Deny hides a repository from root. A listing uses this to read fewer rows, since few will be filtered
+    /// out.
     pub(crate) fn sees_nearly_all(&self) -> bool {
         matches!(self.resolved, ResolvedPrincipal::Root)
     }
@@ -165,7 +166,8 @@ impl Authorizer<'_> {
                     ..any_resource(ResourceScope::One)
                 }
             }
-            // Listing needs access to only some repositories, because the list is filtered afterwards.
+            // A caller may list repositories if it has access to at least one. The others are removed from the list
+            // later.
             Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
                 let arn = format!("arn:aws:ecr::{account_id}:repository/*");
                 ResourceFacts { arn, tags: None, ..any_resource(ResourceScope::Some) }
@@ -194,8 +196,8 @@ impl Authorizer<'_> {
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
         };
-        // Include the kind of principal. The same ARN can come to mean another kind, such as a newly created robot
-        // account, without any policy change that would invalidate the cache.
+        // Include the kind of principal in the key. An ARN can change its kind, for example when a robot account is
+        // created with that name. No policy changes then, so nothing else would invalidate the cached decision.
         let requester = match &self.resolved {
             ResolvedPrincipal::Root => 0,
             ResolvedPrincipal::Iam(_) => 1,
@@ -278,8 +280,8 @@ impl Authorizer<'_> {
         policy_set.evaluate(&Request { subject, action, resource: &about.arn, context }, about.reach)
     }
 
-    /// Builds the [`Requester`] that describes the caller for a decision on repository `name`, and passes it to
-    /// `about`.
+    /// Calls the closure `about` with a [`Requester`] that describes the caller. `name` is the repository being
+    /// accessed, which matters only for anonymous callers.
     fn with_requester<T>(&self, name: Option<&Name>, about: impl FnOnce(&Requester<'_>) -> T) -> Result<T, StoreError> {
         Ok(match &self.resolved {
             ResolvedPrincipal::Root => about(&Requester::Root),
@@ -305,7 +307,8 @@ impl Authorizer<'_> {
             anonymous_allowed: rules.options(&rule.prefix).anonymous_allowed,
         });
         let tables = self.view.tables();
-        // Skip the lookup if anonymous callers may create repositories, which is the common case.
+        // `exists` only matters if anonymous callers may not create repositories. Usually they may, so the lookup is
+        // skipped.
         let exists = config.create_repositories || tables.repository(name)?.is_some();
         Ok(AnonymousFacts { rule, is_private: tables.is_private(name)?, exists, ..facts })
     }

@@ -27,8 +27,8 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// The action that a pull needs if its cache rule has to create the repository. Robot accounts and anonymous callers
-/// may do this only as part of a pull.
+/// The action of creating a repository. The first pull through a cache rule needs it, because the repository does not
+/// exist yet. Robot accounts and anonymous callers may create repositories only in that way.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
@@ -40,7 +40,8 @@ const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken
 /// only the repositories that it may see.
 const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
-/// Why an action happens.
+/// Whether an action was requested directly or is part of a pull. Only as part of a pull can an action count as an
+/// import from an upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The caller requested this action directly.
@@ -89,8 +90,8 @@ pub(super) struct AccessRequest<'a> {
     pub(super) action: &'a str,
     pub(super) cause: Cause,
     pub(super) on: &'a Resource,
-    /// Whether permission to read a repository under a cache rule also permits imports into it
-    /// (`PULL_THROUGH_IMPORT_PERMISSION`).
+    /// Whether a caller who may read a repository may also fetch into it through its cache rule. This is the account
+    /// setting `PULL_THROUGH_IMPORT_PERMISSION`.
     pub(super) imports_by_rule: bool,
 }
 
@@ -225,9 +226,9 @@ fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Deni
 
 /// Checks that the repository is open to anonymous callers.
 ///
-/// Content that was fetched with an upstream credential may be private, so it stays closed even after its cache rule is
-/// deleted or replaced. It is open only if the repository's current rule has a credential and explicitly allows
-/// anonymous access.
+/// Content that was fetched with an upstream credential may be private. Such a repository is open only if its current
+/// cache rule has a credential and explicitly allows anonymous access. So deleting the rule, or replacing it with one
+/// that has no credential, does not expose the content.
 fn check_open_to_anonymous(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))

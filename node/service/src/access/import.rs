@@ -27,10 +27,10 @@ pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT
 pub enum RequestedContent<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
-    /// A list of tags or referrers. A caller who may not import gets only the stored entries. Unlike for other content,
-    /// this also applies to anonymous callers, who would otherwise be denied.
+    /// A list of tags or referrers. A caller who may not fetch from the upstream gets only the stored entries, even if
+    /// that caller is anonymous. For all other content, such an anonymous caller is denied.
     List,
-    /// No particular content.
+    /// The caller does not specify the content, so the access check considers only the repository.
     Nothing,
 }
 
@@ -75,8 +75,12 @@ impl Access {
         Ok((permit, Target { alias, ..target }))
     }
 
-    /// Returns the repository's alias, such as `hub/library/nginx` for `hub/nginx`. Returns `None` unless the same
-    /// cache rule created that repository and the caller may perform `read` on it.
+    /// Returns the other spelling of a Docker Hub repository, such as `hub/library/nginx` for `hub/nginx`.
+    ///
+    /// Returns `None` unless all of these hold:
+    /// - A repository with that other name exists.
+    /// - The target's cache rule created it.
+    /// - The caller may perform the action `read` on it.
     fn readable_alias(&self, caller: &Caller, read: Action, target: &Target) -> Result<Option<Name>, ServiceError> {
         let view = self.view.load();
         let Some(alias) = view.rules.alias_of(&target.repository) else { return Ok(None) };

@@ -137,11 +137,12 @@ impl PolicyCache {
         });
         let attached = set.attached.iter().filter_map(|arn| {
             let text = match ManagedPolicy::name_in(arn) {
-                // A managed policy cannot be deleted while it is attached.
+                // The lookup always succeeds, because a policy cannot be deleted while it is attached.
                 Some(name) => {
                     snapshot.documents.get::<ManagedPolicy>(name).and_then(ManagedPolicy::text).unwrap_or_default()
                 }
-                // Skip unknown AWS-managed policies: hundreds of them have nothing to do with a registry.
+                // Skip an AWS-managed policy that Flotilla does not know. AWS has hundreds that do not concern a
+                // registry.
                 None => managed::text(arn)?,
             };
             Some((Arc::from(format!("policy {arn}")), self.compile(text, Kind::Identity)))

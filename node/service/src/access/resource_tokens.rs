@@ -48,8 +48,8 @@ impl Access {
         Ok(self.issue(Purpose::Upload, principal_only(caller), UPLOAD_TOKEN_TTL, body)?.token)
     }
 
-    /// Returns the claims stored by [`Access::upload_token`], or `None` if the token is not valid for this caller and
-    /// repository.
+    /// Decrypts a token that [`Access::upload_token`] issued, and returns its contents. Returns `None` if the token is
+    /// not valid for this caller and repository.
     pub(crate) fn open_upload(&self, caller: &Caller, repository: &Name, token: &str) -> Option<UploadClaims> {
         let claims = self.decrypt_claims(Purpose::Upload, token)?;
         let (node, session, of, incarnation) = match claims.body {

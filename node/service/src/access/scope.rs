@@ -62,7 +62,7 @@ impl Grant {
     /// scopes are ignored, as in other registries, because some clients request more than they need.
     ///
     /// # Errors
-    /// [`TooManyScopes`].
+    /// Fails if there are too many scopes, or if their text is too long.
     pub fn parse<'a>(parameters: impl IntoIterator<Item = &'a str>) -> Result<Vec<Self>, TooManyScopes> {
         let (mut grants, mut bytes, mut count) = (Vec::new(), 0, 0);
         for parameter in parameters {

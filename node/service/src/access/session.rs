@@ -32,8 +32,8 @@ impl Access {
         Permit { caller, action }
     }
 
-    /// Returns the identity and the secret for verifying a session's calls. The key id and the token must belong to the
-    /// same session.
+    /// Looks up a temporary session by its access key id and session token. Returns the session's identity, and the
+    /// secret that signs its calls. `id` and `token` must belong to the same session.
     ///
     /// # Errors
     /// [`SignInFailure::Refused`] if the token is invalid or expired, or if its access key or role no longer exists.
@@ -74,7 +74,8 @@ impl Access {
         Ok(SessionKeys { id, secret, token: issued.token, expires_at: issued.expires_at })
     }
 
-    /// Returns the identity that signed the call, on which a new session can be based.
+    /// Returns the identity that signed the call, for use in creating a temporary session. Returns `None` if the caller
+    /// has neither a session nor an active access key.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -95,7 +96,8 @@ impl Access {
         let mut ends_at = signed_in.ends_at;
         if let Some((id, generation)) = &signed_in.key {
             let KeyLookup::Active(active_key) = self.find_key(id).await? else { return Ok(None) };
-            // A role session has a different principal than the key that started it.
+            // The key must belong to the signed-in principal. A role session is exempt, because it acts as the role and
+            // not as the key's owner.
             let principal_matches = role.is_some() || active_key.key.principal == signed_in.principal;
             if active_key.key.generation != *generation || !principal_matches {
                 return Ok(None);

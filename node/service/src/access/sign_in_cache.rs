@@ -14,8 +14,8 @@ use super::{Credential, Scope, SignedIn};
 /// Capacity of the cache, more than the number of clients that pull from one node within a minute.
 const MAX_ENTRIES: usize = 4096;
 
-/// How long an entry is kept. A longer time would gain nothing: any state change invalidates the entry, and even an
-/// idle cluster changes its state about this often.
+/// How long a sign-in is cached. A longer time would not help, because every change to the replicated state invalidates
+/// the cache. Even in an idle cluster, that happens about once a minute.
 const ENTRY_TTL: Duration = Duration::from_secs(60);
 
 /// Tokens with more grants (repository scopes) than this are not cached. They are rare, and their repository names
@@ -62,8 +62,10 @@ impl SignInCache {
         is_valid.then(|| entry.signed_in.clone())
     }
 
-    /// Caches a sign-in as valid at log index `applied`. The index must have been read before the credential was
-    /// verified, or a key that was revoked in between would be cached as valid.
+    /// Caches a sign-in as valid at log index `applied`.
+    ///
+    /// The caller must read that index before it verifies the credential. Otherwise a key that is revoked during the
+    /// verification could be cached as valid.
     pub(super) fn put(&self, cache_key: CacheKey, applied: LogIndex, signed_in: &SignedIn) {
         if matches!(&signed_in.scope, Scope::Only(grants) if grants.len() > MAX_CACHED_GRANTS) {
             return;

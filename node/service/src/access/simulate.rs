@@ -29,8 +29,8 @@ pub enum SimulatedDecision {
 }
 
 impl Access {
-    /// Returns whether the policy in `repository`, which is not stored yet, would prevent the caller from ever
-    /// replacing it.
+    /// Returns whether a new repository policy would lock the caller out, so that they could never change it again.
+    /// `repository` contains the new policy, which is not stored yet.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

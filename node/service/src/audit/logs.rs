@@ -38,8 +38,8 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unwritten {
     pub lines: u64,
-    /// Number of records that were dropped before this write. The `Lost` line that should have reported them could not
-    /// be written either.
+    /// Number of records that had already been dropped before this write. This write should have reported them in a
+    /// `Lost` line, but it failed.
     pub lost_earlier: u64,
 }
 

@@ -29,7 +29,8 @@ pub struct AuditRecord {
     pub source_ip: Option<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// On a summary line, the number of records that it stands for.
+    /// Set if this line summarizes several records that were lost or not logged individually. The value is their
+    /// number.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
 }

@@ -85,7 +85,7 @@ impl Audit {
     /// Returns at most `query.limit` matching records from all nodes, or only from `node` if given.
     ///
     /// # Errors
-    /// `NoNode`, or `Unexpected` if this node's own log cannot be read.
+    /// `NoNode` if `node` is not a member of the cluster. `Unexpected` if this node's own log cannot be read.
     pub async fn list(&self, _: Permit<'_>, query: AuditQuery, node: Option<&str>) -> Result<AuditPage, ServiceError> {
         let mut others = JoinSet::new();
         let (mut page, mut found, mut includes_self) = (AuditPage::default(), Matches::new(), false);

@@ -6,8 +6,8 @@ use flotilla_state::Op;
 
 use super::logs::Log;
 
-/// Returns the resource that `op` changes, such as `repository/team/app` or `cache-rule/hub`. The name is empty for
-/// cluster-wide changes.
+/// Returns the name of the resource that `op` changes, such as `repository/team/app` or `cache-rule/hub`. Returns an
+/// empty string for cluster-wide changes.
 pub fn of(op: &Op) -> String {
     let tagged = |name: &Name, tag: Option<&Tag>| match tag {
         Some(tag) => format!("repository/{name}:{tag}"),
@@ -65,9 +65,8 @@ pub fn of(op: &Op) -> String {
     }
 }
 
-/// For an operation that the node proposes on its own behalf, returns which audit log records it and under which action
-/// name. Returns `None` for routine operations that are not audited, such as updating counters or adding a blob to a
-/// repository.
+/// Returns the audit log and the action name for an operation that the node itself proposes. Returns `None` for routine
+/// operations that are not audited, such as updating counters or adding a blob to a repository.
 pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),

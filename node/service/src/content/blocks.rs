@@ -32,8 +32,8 @@ pub(crate) struct Blocks {
 
 /// All manifests and blobs that the current blocks affect.
 struct BlockedSet {
-    /// The state's documents at the time of the computation. The blocks are stored among them, so the set is outdated
-    /// once they change.
+    /// The records from which this set was computed, which include the blocks. The set is outdated once the state has
+    /// newer ones.
     documents: Arc<Documents>,
     applied: LogIndex,
     computed_at: Timestamp,
@@ -58,10 +58,10 @@ impl Blocks {
         Self { clock, blocked_set: Mutex::default() }
     }
 
-    /// Checks that no block applies to the repository, or to `tag` or `digest` if they are given.
+    /// Checks that no operator has blocked the repository. Also checks `tag` and `digest`, if they are given.
     ///
     /// # Errors
-    /// `Blocked`.
+    /// `Blocked` if any of them is blocked.
     pub(crate) fn check(
         &self,
         view: &View,
@@ -101,7 +101,8 @@ impl Blocks {
             if blocked_set.block_of(view, repository, manifest, false)?.is_none() {
                 continue;
             }
-            // Each repository that has the manifest adds one reference to the blob.
+            // The blob's reference count includes this manifest once for every repository that has it, so count it the
+            // same way.
             let images = tables.manifest(manifest)?.map_or(0, |manifest| manifest.references);
             blocked_references = blocked_references.saturating_add(images);
         }
@@ -127,8 +128,10 @@ impl Blocks {
 }
 
 impl BlockedSet {
-    /// Returns the block that applies to a manifest in this repository. `is_tagged` says that a tag points, or is about
-    /// to point, to the manifest.
+    /// Returns the operator's block that forbids pulling this manifest from this repository, if any.
+    ///
+    /// A manifest can be blocked merely because a blocked index lists it. That block does not apply if the manifest has
+    /// its own tag, or if an unblocked index also lists it. Set `is_tagged` if it has a tag or is about to get one.
     fn block_of(
         &self,
         view: &View,

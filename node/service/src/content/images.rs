@@ -149,7 +149,9 @@ impl Images {
     /// Pulls one image of the target's repository, importing it through the cache rule if it is not stored.
     ///
     /// # Errors
-    /// As [`Pull::manifest`]; `Refused(NoImage)` if tag and digest disagree; `Invalid` if both are missing.
+    /// - `Invalid` if `id` has neither a tag nor a digest.
+    /// - `Refused(NoImage)` if its tag and digest name different images.
+    /// - Any error of [`Pull::manifest`].
     pub async fn get(&self, permit: Permit<'_>, target: &Target, id: &ImageId) -> Result<ImageManifest, ServiceError> {
         let reference = match (&id.tag, &id.digest) {
             (Some(tag), _) => Reference::Tag(tag.clone()),
@@ -169,7 +171,8 @@ impl Images {
     /// Deletes images, and returns one result for each of `ids`, in the same order.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`. A problem with a single id is reported in its result.
+    /// `Refused(NoRepository)` if the repository does not exist. A problem with a single id is reported in that id's
+    /// result instead.
     pub async fn delete(
         &self,
         permit: Permit<'_>,
@@ -184,11 +187,11 @@ impl Images {
 
     /// Deletes a tag or manifest as the OCI distribution API does.
     ///
-    /// [`Images::delete`] refuses to remove the last tag of an image while an index references that image. This
-    /// function removes such a tag, provided that the cluster's state format has reached level 6.
+    /// Unlike [`Images::delete`], this removes an image's last tag even if an index references the image. That needs
+    /// cluster version 6; below it, the two functions follow the same rules.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn delete_reference(
         &self,
         permit: Permit<'_>,
@@ -214,7 +217,7 @@ impl Images {
     /// Lists at most `limit` deleted images that can still be restored, in digest order, starting after `after`.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn deleted(
         &self,
         _: Permit<'_>,
@@ -227,13 +230,15 @@ impl Images {
         Ok(deleted)
     }
 
-    /// Restores a deleted image and gives it `tag`. Without `tag`, the image gets back those of its former tags that
-    /// are still unused.
+    /// Restores a deleted image and gives it `tag`. Without `tag`, the image gets its former tags back, unless they are
+    /// in use again.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`; `Refused(NoImage)` if the image cannot be restored; `Refused(Unlinked)` if something it
-    /// references cannot be restored; `Refused(FrozenTag)` for an immutable tag; `Blocked` if an operator has blocked
-    /// the image or tag.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(NoImage)` if the image cannot be restored.
+    /// - `Refused(Unlinked)` if something that the image references cannot be restored.
+    /// - `Refused(FrozenTag)` if `tag` already exists and is immutable.
+    /// - `Blocked` if an operator has blocked the image or tag.
     pub async fn restore(
         &self,
         permit: Permit<'_>,
@@ -255,7 +260,8 @@ impl Images {
     /// Archives or unarchives an image, and returns its new state. An archived image cannot be pulled.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoImage)`; `NotNow` if an index that is not archived references the image.
+    /// `Refused` if the repository or the image does not exist. Archiving fails with `NotNow` if the image is part of
+    /// an index that is still active.
     pub async fn set_archived(
         &self,
         permit: Permit<'_>,

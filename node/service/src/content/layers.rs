@@ -12,8 +12,8 @@ use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// Maximum number of pages of manifests to scan if only the layers' media types are needed. The scan may stop early,
-/// because media types are optional in the response.
+/// Maximum number of pages of manifests that are searched for the layers' media types. Giving up is harmless, because
+/// media types are optional in the response. The limit does not apply to repositories that use the archive.
 const MEDIA_TYPE_PAGES: usize = 20;
 
 /// A layer or configuration blob that a repository has.
@@ -27,10 +27,10 @@ pub struct StoredLayer {
 }
 
 impl Images {
-    /// Describes the layers among `digests` that the repository has.
+    /// Describes each layer in `digests`. Layers that the repository does not have are left out.
     ///
     /// # Errors
-    /// As [`Images::layer`].
+    /// Fails if the state cannot be read, or if this node cannot catch up with the leader.
     pub async fn layers(
         &self,
         permit: Permit<'_>,

@@ -74,16 +74,20 @@ impl Lifecycle {
         })
     }
 
+    /// Sets a repository's lifecycle policy.
+    ///
     /// # Errors
-    /// As [`Lifecycle::check`]; `Refused(NoRepository)`.
+    /// `Invalid` if `text` is not a valid policy. `Refused(NoRepository)` if the repository does not exist.
     pub async fn put(&self, permit: Permit<'_>, name: &Name, text: String) -> Result<(), ServiceError> {
         self.check(&text)?;
         self.proposer.propose(permit, Op::PutLifecyclePolicy { name: name.clone(), policy: Some(text) }).await?;
         Ok(())
     }
 
+    /// Returns a repository's lifecycle policy, and when it last ran.
+    ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`.
+    /// `Refused(NoRepository)` if the repository does not exist. `Refused(NoLifecyclePolicy)` if it has no policy.
     pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<StoredLifecyclePolicy, ServiceError> {
         let (_, text) = self.stored_policy(name).await?;
         let last_run_at = self.view.load().tables().lifecycle_run(name)?;
@@ -107,7 +111,9 @@ impl Lifecycle {
     /// Stores a policy for previewing and returns its text. Without `text`, the repository's own policy is used.
     ///
     /// # Errors
-    /// As [`Lifecycle::check`]; `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`.
+    /// - `Invalid` if `text` is not a valid policy.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(NoLifecyclePolicy)` if `text` is `None` and the repository has no policy.
     pub async fn preview(&self, permit: Permit<'_>, name: &Name, text: Option<String>) -> Result<String, ServiceError> {
         let (repository, text) = match text {
             Some(text) => {
@@ -122,10 +128,11 @@ impl Lifecycle {
         Ok(text)
     }
 
-    /// Returns the previewed policy and the images that it would affect at present, in digest order.
+    /// Returns the policy that [`Lifecycle::preview`] stored, and the images that it would affect now, in digest order.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoDocument)`.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(NoDocument)` if no preview was stored for it.
     pub async fn preview_result(
         &self,
         permit: Permit<'_>,
@@ -144,8 +151,9 @@ impl Lifecycle {
     /// Runs the lifecycle policy of one repository immediately.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(NoLifecyclePolicy)`; `Refused(Moved)` if the policy changes during the run;
-    /// `Unavailable` while this node's clock is wrong.
+    /// - `Refused(NoRepository)` or `Refused(NoLifecyclePolicy)` if the repository or its policy does not exist.
+    /// - `Refused(Moved)` if the policy changes during the run.
+    /// - `Unavailable` while this node's clock is wrong.
     pub async fn run(&self, _: Permit<'_>, name: &Name) -> Result<LifecycleCounts, ServiceError> {
         let (repository, text) = self.stored_policy(name).await?;
         self.run_policy(&repository, &text, true).await
@@ -222,8 +230,8 @@ impl Lifecycle {
                 }
                 !is_done
             });
-            // Stop when all images are done, or when a pass makes no progress. In the second case, the remaining images
-            // or their indexes have changed since the policy was evaluated.
+            // Stop when all images are done, or when a pass makes no progress. No progress means that the remaining
+            // images, or the indexes that refer to them, have changed since the policy was evaluated.
             if left.is_empty() || left.len() == before {
                 break;
             }

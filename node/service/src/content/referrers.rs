@@ -86,9 +86,11 @@ struct Entry {
 }
 
 impl Images {
-    /// Lists at most `limit` stored referrers of `subject` that pass `filter`, in digest order, starting after `after`.
-    /// Also returns the digest to continue from. The first page begins with the referrers that clients have listed
-    /// under the fallback tag `sha256-<hex>`.
+    /// Returns one page of the stored referrers of `subject`, and the digest after which the next page starts. The page
+    /// has at most `limit` referrers that pass `filter`, in digest order.
+    ///
+    /// Some clients record referrers in an index under the tag `sha256-<hex>` instead. Those referrers come at the
+    /// start of the first page.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

@@ -46,7 +46,7 @@ pub struct RegionBacklog {
     pub has_more: bool,
 }
 
-/// The result of a backfill for one image.
+/// The outcome for one image of a backfill, which replicates images that already exist to a region.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackfillResult {
     pub repository: Name,
@@ -101,10 +101,13 @@ impl Replications {
         Ok(self.host.blocking.run(count).await?)
     }
 
-    /// Starts a backfill, which replicates to `region` the images that are older than its replication rule.
+    /// Starts a backfill: a job that replicates to `region` the images that were pushed before their replication rule
+    /// was created.
     ///
     /// # Errors
-    /// `Invalid` for a region that no rule names, or that has no nodes; `Refused(BackfillRuns)`, `Refused(Limit)`.
+    /// - `Invalid` if no rule replicates to the region, or if it has no nodes.
+    /// - `Refused(BackfillRuns)` if a backfill to the region is already running.
+    /// - `Refused(Limit)` if too many backfills are running, or were started in the last 90 days.
     pub async fn start_backfill(&self, permit: Permit<'_>, region: String) -> Result<Backfill, ServiceError> {
         let invalid = |why: &str| ServiceError::Invalid { member: "destination", why: why.to_owned() };
         let view = self.view.load();
@@ -118,10 +121,11 @@ impl Replications {
         backfill(self.proposer.propose(permit, Op::StartBackfill { region }).await?)
     }
 
-    /// Stops a backfill. Images that were already replicated stay in the region.
+    /// Stops a backfill, which copies existing images to a region. Images that were already copied stay there.
     ///
     /// # Errors
-    /// `Refused(NoBackfill)`, `Refused(BackfillOver)`.
+    /// - `Refused(NoBackfill)` if no backfill has this number.
+    /// - `Refused(BackfillOver)` if it has already finished.
     pub async fn stop_backfill(&self, permit: Permit<'_>, number: u64) -> Result<Backfill, ServiceError> {
         backfill(self.proposer.propose(permit, Op::StopBackfill { number }).await?)
     }

@@ -46,11 +46,12 @@ impl Repositories {
         Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, proposer }
     }
 
-    /// Creates a repository. Templates do not apply, because they are only for repositories that a pull or push
+    /// Creates a repository. Creation templates do not apply here. They are only for repositories that a pull or push
     /// creates.
     ///
     /// # Errors
-    /// `Refused(RepositoryExists)`, `Refused(TooManyTags)`.
+    /// - `Refused(RepositoryExists)` if the name is taken.
+    /// - `Refused(TooManyTags)` if the settings have too many resource tags.
     pub async fn create(&self, permit: Permit<'_>, new: NewRepository) -> Result<Repository, ServiceError> {
         let NewRepository { name, settings } = new;
         self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
@@ -102,8 +103,11 @@ impl Repositories {
         Ok((found, after))
     }
 
+    /// Deletes a repository. With `force`, its images are deleted too.
+    ///
     /// # Errors
-    /// `Refused(NoRepository)`, and without `force` `Refused(RepositoryNotEmpty)`.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(RepositoryNotEmpty)` if it has images and `force` is not set.
     pub async fn delete(&self, permit: Permit<'_>, name: &Name, force: bool) -> Result<Repository, ServiceError> {
         if force {
             self.delete_images_in_batches(name).await?;
@@ -111,8 +115,10 @@ impl Repositories {
         self.change(permit, Op::DeleteRepository { name: name.clone(), force }).await
     }
 
+    /// Sets which of the repository's tags may be overwritten.
+    ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn put_mutability(
         &self,
         permit: Permit<'_>,
@@ -122,8 +128,10 @@ impl Repositories {
         self.change(permit, Op::PutMutability { name: name.clone(), mutability }).await
     }
 
+    /// Changes the repository's scan-on-push setting.
+    ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn put_scan_on_push(
         &self,
         permit: Permit<'_>,
@@ -133,10 +141,11 @@ impl Repositories {
         self.change(permit, Op::PutScanOnPush { name: name.clone(), scan_on_push }).await
     }
 
-    /// Sets and removes resource tags atomically.
+    /// Sets and removes a repository's resource tags atomically.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, `Refused(TooManyTags)`.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(TooManyTags)` if it would end up with more tags than allowed.
     pub async fn tag(
         &self,
         permit: Permit<'_>,
@@ -148,9 +157,11 @@ impl Repositories {
         Ok(())
     }
 
-    /// Deletes the images of a large repository in batches. A single command would block all readers of the state while
-    /// it is applied. Images that an index still references are deleted in the next pass. Images added in the meantime
-    /// are deleted with the repository.
+    /// Empties a large repository in batches, before the repository itself is deleted. Deleting all images in one
+    /// command would block every reader of the state.
+    ///
+    /// This makes several passes, because an image cannot be deleted while an index references it. Any images that
+    /// remain, such as newly added ones, are deleted with the repository.
     async fn delete_images_in_batches(&self, name: &Name) -> Result<(), ServiceError> {
         if self.view.load().tables().images(name, None, DELETE_BATCH_SIZE + 1)?.len() <= DELETE_BATCH_SIZE {
             return Ok(());

@@ -50,8 +50,10 @@ impl PolicyTexts {
         self.put(permit, name, Some(text)).await
     }
 
+    /// Returns the text of a repository's policy.
+    ///
     /// # Errors
-    /// `Refused(NoRepository | NoRepositoryPolicy)`.
+    /// `Refused(NoRepository)` if the repository does not exist, or `Refused(NoRepositoryPolicy)` if it has no policy.
     pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<String, ServiceError> {
         let mut repository = find(&self.view, &self.proposer, name).await?;
         if repository.settings.policy.is_none() {
@@ -105,8 +107,10 @@ impl PolicyTexts {
         Err(Refusal::Moved.into())
     }
 
+    /// Returns the text of the registry policy.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused(NoDocument)` if none is set.
     pub async fn registry(&self, _: Permit<'_>) -> Result<String, ServiceError> {
         let text = || self.view.load().documents.only::<RegistryPolicy>().map(|policy| policy.text.clone());
         if let Some(text) = text() {

@@ -73,7 +73,9 @@ impl Principals {
     /// Creates a robot (a machine account that may only pull) and its first access key.
     ///
     /// # Errors
-    /// `Refused(RobotExists)`, `Refused(Limit)`, or `Invalid` if `expires_at` is in the past.
+    /// - `Refused(RobotExists)` if a robot has this name, or `Refused(DocumentExists)` if a user has it.
+    /// - `Refused(Limit)` if there are too many robots.
+    /// - `Invalid` if `expires_at` is in the past.
     pub async fn create_robot(
         &self,
         permit: Permit<'_>,
@@ -114,10 +116,10 @@ impl Principals {
         Ok(view.tables().robots(after, limit)?.into_iter().map(to_view).collect())
     }
 
-    /// Deletes a robot. Its keys and all their tokens become invalid immediately.
+    /// Deletes a robot, a pull-only machine account. Its keys and all their tokens become invalid immediately.
     ///
     /// # Errors
-    /// `Refused(NoRobot)`.
+    /// `Refused(NoRobot)` if there is no robot with this name.
     pub async fn delete_robot(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         self.proposer.propose(permit, Op::DeleteRobot { name: name.to_owned() }).await?;
         Ok(())
@@ -161,7 +163,7 @@ impl Principals {
     /// Returns an access key and its last recorded use.
     ///
     /// # Errors
-    /// `Refused(NoAccessKey)`.
+    /// `Refused(NoAccessKey)` if no key has this id.
     pub async fn last_use(&self, _: Permit<'_>, id: &str) -> Result<(AccessKey, Option<KeyUse>), ServiceError> {
         let key = self.key(id).await?;
         let key_use = self.view.load().tables().key_use(id)?;
@@ -171,7 +173,8 @@ impl Principals {
     /// Creates an additional access key for a robot, a user or root.
     ///
     /// # Errors
-    /// `Refused(NoRobot)`, `Refused(Limit)`.
+    /// - `Refused(NoRobot)` if there is no such robot or user.
+    /// - `Refused(Limit)` if the principal already has the maximum number of keys.
     pub async fn create_key(&self, permit: Permit<'_>, principal: PrincipalArn) -> Result<NewKey, ServiceError> {
         let (key, new) = self.make_key(principal);
         self.proposer.propose_without_key(permit, Op::PutAccessKey(Box::new(key))).await?;
@@ -181,7 +184,9 @@ impl Principals {
     /// Enables or disables an access key. Either change invalidates the key's existing tokens.
     ///
     /// # Errors
-    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`, or `Refused(Moved)` if the key was changed concurrently.
+    /// - `Refused(NoAccessKey)` if the key does not exist.
+    /// - `Refused(LastRootKey)` if this would disable root's last enabled key.
+    /// - `Refused(Moved)` if the key was changed concurrently.
     pub async fn set_key_enabled(
         &self,
         permit: Permit<'_>,
@@ -200,7 +205,7 @@ impl Principals {
     /// Deletes an access key, which invalidates all of its tokens.
     ///
     /// # Errors
-    /// `Refused(NoAccessKey)`, `Refused(LastRootKey)`.
+    /// `Refused(NoAccessKey)` if the key does not exist, and `Refused(LastRootKey)` if it is root's last enabled key.
     pub async fn delete_key(&self, permit: Permit<'_>, id: &str) -> Result<(), ServiceError> {
         self.proposer.propose(permit, Op::DeleteAccessKey { id: id.to_owned() }).await?;
         Ok(())

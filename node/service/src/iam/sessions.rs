@@ -81,7 +81,8 @@ impl Sessions {
     /// Issues temporary credentials of a role to the caller.
     ///
     /// # Errors
-    /// `Denied`, also if the role does not exist; `Invalid` if the requested duration is too long.
+    /// `Denied` if the caller may not assume the role, or if the role does not exist. `Invalid` if the requested
+    /// duration is too long.
     pub async fn assume_role(
         &self,
         permit: Permit<'_>,

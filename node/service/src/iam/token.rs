@@ -1,6 +1,7 @@
-//! The format of all tokens: claims encrypted with a key derived for the token's purpose. One kind of token can
-//! therefore never be used as another, tokens need no storage, and any node can decrypt a token that another node
-//! issued.
+//! The format of all tokens. A token consists of encrypted claims, so nodes need not store it. Any node can decrypt a
+//! token that another node issued.
+//!
+//! Each kind of token is encrypted with its own derived key, so one kind can never be used as another.
 
 use std::{fmt, sync::Arc};
 
@@ -13,10 +14,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Grant;
 
-/// The version of the claims encoding. Version 1 had no `body`.
+/// The version of the format in which a token's claims are encoded. Version 1 lacks their `body` field.
 const FORMAT: u8 = 2;
 
-/// Maximum size of the decoded claims. It fits an ARN, a key id, four numbers, the maximum number of grants, and a
+/// Maximum size of a token's decoded claims. It leaves room for the fixed fields, the maximum number of grants, and a
 /// session policy.
 const CLAIMS_LIMIT: ByteLen = ByteLen::kib(11);
 
@@ -74,7 +75,7 @@ pub enum Body {
         operation: String,
         after: String,
     },
-    /// The temporary key of a session.
+    /// The access key with which a temporary session signs its requests.
     Keys(SessionKey),
     /// A token that was issued to a temporary session: the session, and the token's actual body.
     OfSession(Box<Session>, Box<Body>),

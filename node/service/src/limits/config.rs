@@ -21,15 +21,15 @@ pub struct LimitsConfig {
     pub principal: CallerLimits,
 }
 
-/// The per-minute limits of one caller. Each value is also the burst size.
+/// The per-minute limits of one caller. A caller may use a whole minute's allowance at once.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct CallerLimits {
-    /// Maximum number of manifests and blobs that a caller may cause to be requested from upstreams. For scale, pulling
-    /// 200 images into a new cluster takes about 2,500. If several callers request the same item, only the first is
+    /// Maximum number of upstream requests for manifests and blobs that one caller may cause. For scale, pulling 200
+    /// images into a new cluster takes about 2,500. If several callers request the same item, only the first is
     /// charged.
     pub misses_per_minute: Rate,
-    /// Pulls from repositories that do not exist yet.
+    /// Maximum number of pulls from repositories that do not exist yet. Such a pull can create the repository.
     pub new_repositories_per_minute: Rate,
     /// Checks of cached tags against their upstream. Above this limit, the cached image is served without a check.
     pub revalidations_per_minute: Rate,

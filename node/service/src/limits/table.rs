@@ -13,7 +13,8 @@ pub(super) type Buckets = [Bucket; Limit::ALL.len()];
 /// Number of shards, each with its own lock.
 const SHARDS: usize = 16;
 
-/// Number of overflow bucket sets per shard, shared by the callers that do not fit into the table.
+/// Number of spare sets of token buckets in each shard. When a shard is full, new callers share these instead of
+/// getting their own.
 const OVERFLOW_BUCKETS: usize = 16;
 
 /// How often a shard drops the entries of callers whose buckets have refilled completely, in nanoseconds. A shard that
@@ -45,8 +46,9 @@ impl Table {
         Self { shards, shard_capacity: capacity.div_ceil(SHARDS), entries }
     }
 
-    /// Calls `change` with the buckets of `key`, which must be a hash that callers cannot choose. This locks one shard,
-    /// and may first remove the shard's unused entries; it waits for nothing else.
+    /// Calls `change` with the rate limit buckets of `key`. `key` must be a hash that clients cannot choose.
+    ///
+    /// This waits only for the lock of one shard. It may first remove that shard's unused entries.
     pub(super) fn with_buckets<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
         let mut shard = self.lock(key);
         let shard = &mut *shard;
@@ -85,7 +87,7 @@ impl Table {
         (0..self.shards.len() as u64).map(|shard| self.lock(shard).own.len()).sum()
     }
 
-    /// Estimates the table's memory use, counting one control byte per hash table slot.
+    /// Estimates the table's memory use. Each `HashMap` slot takes the size of its entry plus one byte of bookkeeping.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         let of = |shard: MutexGuard<'_, Shard>| {

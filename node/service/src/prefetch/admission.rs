@@ -1,5 +1,7 @@
-//! Decides whether a prefetch may ask for one more blob or manifest. A prefetch must not make this node evict anything, and
-//! must not use up the limits that its caller needs for its own pulls.
+//! Decides whether a prefetch may fetch one more blob or manifest.
+//!
+//! A prefetch must not make this node evict anything. It is charged to the client whose pull triggered it, so it must
+//! also leave enough of that client's rate limits for real pulls.
 
 use std::{
     collections::HashMap,
@@ -13,12 +15,13 @@ use flotilla_registry::cache_rule::Target;
 use super::{Prefetch, PrefetchError};
 use crate::Caller;
 
-/// Tracks the prefetch requests that were allowed but have no response yet. The blob store and the rate limits do not
-/// know about their bytes yet, so later checks must add them.
+/// Tracks the prefetch requests that were allowed but have no response yet. The blob store and the rate limits have not
+/// counted their bytes yet. So these bytes are added in when deciding whether to allow the next request.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// Lets only one check run at a time. A request is then counted only after it has passed, and a refused request
-    /// cannot cause the refusal of another.
+    /// Held while a request is checked against the limits, so that checks run one at a time. A request can then be
+    /// counted after it has passed. If it were counted earlier, a request that ends up refused could get another one
+    /// refused.
     check_lock: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }
@@ -64,8 +67,8 @@ impl Drop for Admitted<'_> {
 }
 
 impl Prefetch {
-    /// Admits one request if both the disk and the caller's rate limits have room for it. `size` comes from a manifest
-    /// and is not trusted.
+    /// Lets one prefetch request start, if the disk has room for it and the caller's rate limits allow it. `size` is
+    /// only what a manifest claims, so it may be wrong.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -75,8 +78,8 @@ impl Prefetch {
     ) -> Result<Admitted<'_>, PrefetchError> {
         let (admission, limits) = (&self.admission, self.pull.limits());
         let _guard = admission.check_lock.lock().await;
-        // A blob that this node already has in part needs no additional disk space. It still costs upstream bytes if
-        // the upstream is untrusted, because such an upstream must send a blob to show that it has it.
+        // If this node already has part of the blob, count no disk space for it. Count no upstream bytes either, unless
+        // the upstream is untrusted. An untrusted upstream must send the whole blob to prove that it has it.
         let has_begun = self.blobs.available_len(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {

@@ -22,7 +22,8 @@ pub(super) struct Contents {
 }
 
 impl Prefetch {
-    /// Returns `None` if the repository does not have the image.
+    /// Returns the blobs and child manifests that an image references, or `None` if the repository does not have the
+    /// image.
     pub(super) fn contents(&self, repository: &Name, digest: &Digest) -> Result<Option<Contents>, StoreError> {
         let view = self.view.load();
         let tables = view.tables();
@@ -42,10 +43,11 @@ impl Prefetch {
         Ok(Some(Contents { blobs, children, wanted_children }))
     }
 
-    /// Returns the blobs that an image needs, if the repository has a record (link) for each of them. For an index,
-    /// this covers the children that the cache rule prefetches and those that were imported.
+    /// Returns the blobs that an image needs, if all of them are recorded as belonging to the repository. Returns
+    /// `None` if such a record or a manifest is missing.
     ///
-    /// Returns `None` if a manifest or link is missing, or if no child of an index is wanted or imported.
+    /// For an index, a child image counts only if the cache rule prefetches it or it is already imported. Returns
+    /// `None` if no child counts.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
         let (mut waiting, mut seen, mut blobs) = (vec![*digest], BTreeSet::new(), Vec::new());
         while let Some(digest) = waiting.pop().filter(|_| seen.len() < MAX_MANIFESTS) {

@@ -41,7 +41,8 @@ impl Metrics {
         self.images.get_or_create(&[("state", "incomplete")]).set(incomplete);
     }
 
-    /// Removes the image counts, so that a sum over all nodes includes only the leader's.
+    /// Removes the image counts when this node is not the leader. Only the leader reports them, so that a sum over all
+    /// nodes counts each image once.
     pub(super) fn stop_counting(&self) {
         self.images.clear();
     }

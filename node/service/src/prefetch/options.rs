@@ -40,7 +40,8 @@ impl Prefetch {
     /// Sets a cache rule's prefetch mode.
     ///
     /// # Errors
-    /// `Refused(NoRule)`. Also fails while the cluster's state format is below level 6, which introduced prefetching.
+    /// `Refused(NoRule)` if the rule does not exist. Also fails if the cluster's state format is too old for
+    /// prefetching (below level 6).
     pub async fn set_mode(&self, permit: Permit<'_>, rule: &Prefix, mode: PrefetchMode) -> Result<(), ServiceError> {
         self.change(Some(permit), rule, |document| document.mode = mode).await
     }

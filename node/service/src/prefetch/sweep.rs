@@ -1,8 +1,8 @@
 //! Scans ("sweeps") all cached images, to resume unfinished prefetches and to count the incomplete images.
 //!
 //! Each node sweeps once when it starts, because it may have been stopped in the middle of a prefetch. After that only
-//! the leader sweeps. It picks up prefetches whose node never came back, and those that gave up during a long upstream
-//! outage.
+//! the leader sweeps. The leader resumes prefetches that a lost node left behind, or that gave up during a long
+//! upstream outage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,8 +18,8 @@ use crate::ServiceError;
 /// The shortest pause between two sweeps. A long sweep is followed by a pause of [`PAUSE_FACTOR`] times its duration.
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
-/// The leader does not resume the prefetch of an image that was imported less than this long ago. It leaves that to the
-/// importing node, which knows whose rate limits to charge.
+/// For this long after an import, the leader does not resume the image's prefetch. It leaves the prefetch to the node
+/// that imported the image, because that node knows which caller's rate limits to charge.
 const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// An image's prefetch is resumed only if the image was imported or pulled within this time. Older images are not worth
 /// the upstream's bandwidth.

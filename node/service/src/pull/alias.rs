@@ -1,7 +1,8 @@
-//! Serves `hub/nginx` from `hub/library/nginx`, and the reverse, while the upstream cannot be asked.
+//! Serves an official Docker Hub image under its other name while the upstream cannot be asked. For example, a pull of
+//! `hub/nginx` is served from `hub/library/nginx`, or the reverse.
 //!
-//! The two names are separate repositories with their own policies, but they cache the same repository of Docker Hub.
-//! [`crate::Access::allow_pull`] sets [`Target::alias`] only for a caller who may read both.
+//! Both names cache the same repository of Docker Hub. Here they are separate repositories, each with its own policy.
+//! [`crate::Access::allow_pull`] therefore sets [`Target::alias`] only for a caller who may read both.
 
 use std::time::Duration;
 
@@ -13,8 +14,10 @@ use super::{Pull, context::shares};
 use crate::{RequestedContent, ServiceError};
 
 impl Pull {
-    /// Returns a target for the repository's alias (such as `hub/library/nginx` for `hub/nginx`), if only the alias has
-    /// the requested content. That target has no upstream, so it serves only stored content.
+    /// Returns a target for the repository's alias, if the alias has the requested content and the repository does not.
+    /// For example, `hub/library/nginx` is the alias of `hub/nginx`.
+    ///
+    /// The returned target has no upstream, so it serves only stored content.
     pub(super) fn alias_holding(
         &self,
         target: &Target,
@@ -44,8 +47,11 @@ impl Pull {
         Ok(only_alias_holds.then(local))
     }
 
-    /// Runs `own`, the pull from the requested repository. If its upstream fails or is slow, falls back to `of_alias`,
-    /// the same pull from the repository's alias. An import that `own` started continues in the background.
+    /// Runs a pull, and falls back to the repository's alias if the upstream fails or is slow. An alias is another name
+    /// for the same upstream repository.
+    ///
+    /// `own` pulls from the requested repository, and `of_alias` pulls the same content from the alias. An import that
+    /// `own` has started continues in the background.
     pub(super) async fn own_or_alias<T>(
         &self,
         target: &Target,
@@ -55,8 +61,8 @@ impl Pull {
         let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
         let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
-        // `timeout` polls `own` at least once, even if `wait` is zero. So `own` always gets to check whether an
-        // operator has blocked the requested repository.
+        // `own` must get to check whether an operator has blocked the requested repository. It does so even if `wait`
+        // is zero, because `timeout` polls it at least once.
         let failure = match tokio::time::timeout(wait, &mut own).await {
             Ok(Err(error)) if is_outage(&error) => Some(error),
             Ok(outcome) => return outcome,

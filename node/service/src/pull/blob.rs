@@ -26,8 +26,8 @@ use super::{
 };
 use crate::{Caller, Parts, ServiceError, limits::Payer};
 
-/// How long this node remembers that a repository's upstream has a blob. The repository may serve the blob during that
-/// time, even before this is recorded in the state. It is longer than the download of a large blob takes.
+/// How long this node remembers that a repository's upstream has a blob. Meanwhile the repository may serve the blob,
+/// even if the replicated state does not list it there yet. The time is long enough to download a large blob.
 const PROOF_TTL: Duration = Duration::from_secs(3600);
 
 /// How long a blob length reported by an upstream is cached.
@@ -41,8 +41,9 @@ const MAX_ATTEMPTS: usize = 4;
 /// disk sync and one Raft proposal.
 pub(super) const SHUTDOWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Notes which upstream (`origin`) has shown that it has a blob, and under which version of the cache rule. While both
-/// are unchanged, the repository may serve the blob even before that is recorded in the state.
+/// Evidence that the upstream `origin` has a blob. It lets the repository serve the blob before the replicated state
+/// records that the repository has it. It is valid only while the repository's upstream and the version of its cache
+/// rule stay the same.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
@@ -55,11 +56,11 @@ struct Proven {
 enum ProofResult {
     /// The upstream is trusted, and confirmed that it has the blob.
     Confirmed,
-    /// The upstream is untrusted, so only its bytes count as proof. A download into the store is receiving them from
-    /// this source, and other requests can read along.
+    /// The upstream is untrusted, so it must prove that it has the blob by sending it. It is doing so now, from this
+    /// origin. The bytes are being stored, so other requests can read them as they arrive.
     Delivering(Origin),
-    /// The upstream is untrusted, so only its bytes count as proof, but no download into the store is receiving them.
-    /// One request must first stream the blob from the upstream to its client.
+    /// The upstream is untrusted, so it must prove that it has the blob by sending it. No shared download is doing
+    /// that. One request must therefore stream the blob from the upstream to its own client first.
     MustDeliver,
     Failed(Failure),
 }
@@ -73,22 +74,24 @@ struct ProofTask<'a> {
     priority: Arc<WorkPriority<(Name, Digest)>>,
 }
 
-/// Opens a repository's blobs. If the repository has no link (ownership record) for a blob yet, it first obtains proof
-/// that the repository's upstream has the blob, and then records the link.
+/// Opens blobs for pulls. A repository may serve a blob only if a record, called a *link*, says that it has the blob.
+/// If there is no link yet, this type gets proof that the repository's upstream has the blob, and then records the
+/// link.
 pub(super) struct BlobProver {
     context: Arc<PullContext>,
     provisional: Arc<Provisional>,
     health: Published<Health>,
     proofs: SingleFlight<(Name, Digest), ProofResult>,
-    /// The priority of the upstream requests for each running check in `proofs`.
+    /// `proofs` holds the running checks that an upstream has a blob. This table holds the priority of each check's
+    /// upstream requests.
     proof_priorities: PriorityTable<(Name, Digest)>,
     /// Blobs that will be linked to their repository as soon as their download has finished and matched the digest.
     links: SingleFlight<(Name, Digest), ()>,
-    /// The blobs that this node is downloading from an untrusted upstream to verify that it has them, keyed by host and
-    /// digest.
+    /// This node's running downloads from untrusted upstreams, by host and digest. Such an upstream must send the
+    /// entire blob to prove that it has it.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Blobs that an image of their repository is known to reference. While the cluster's state format is below level
-    /// 6, [`BlobProver::link`] checks for such a reference, and caches the result here.
+    /// Caches which blobs are referenced by an image of their repository. Only clusters with an old state format (below
+    /// level 6) need this; see [`BlobProver::link`].
     named_links: TtlCache<(Name, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
     /// Blob lengths that upstreams reported. Each is stored with the upstream and the cache rule version, and is valid
@@ -172,9 +175,10 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// Opens a blob that is not yet recorded for the repository, after obtaining proof that the repository's upstream
-    /// has it. Concurrent requests share one proof. Returns `None` if the caller should look for the record (link)
-    /// again and retry.
+    /// Opens a blob that is not yet recorded as belonging to the repository. First checks that the repository's
+    /// upstream has the blob. Concurrent requests share that check.
+    ///
+    /// Returns `None` if the caller must start over. By then, another request may have recorded the blob.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -203,20 +207,20 @@ impl BlobProver {
         };
         let result = flight.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
-            // The upstream confirmed the blob under a different cache rule or credential, so that does not count. The
-            // next attempt asks again.
+            // The upstream was asked with a different cache rule or credential than this request uses, so its
+            // confirmation does not count. Try again.
             Some(ProofResult::Confirmed) if !self.is_proven(target, origin, digest) => {}
             Some(ProofResult::Confirmed) => return self.open(caller, wanted).await.map(Some),
             Some(ProofResult::MustDeliver) => {
                 self.context.limits.charge_miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // The shared upstream request failed because of its low priority, and this caller joined too late to raise
-            // it. The next attempt uses this caller's priority.
+            // This request waited for another request's check at the upstream. That check failed because its priority
+            // was too low. Try again with this caller's priority.
             Some(ProofResult::Failed(failure))
                 if failure.is_priority_specific() && wanted.class > Priority::Anonymous => {}
-            // The request that started the shared check came through a loop of caches, or claimed to. This request may
-            // not have, so try again.
+            // The shared check failed because another client's request seemed to be going round a loop of caches. That
+            // says nothing about this request, so try again.
             Some(ProofResult::Failed(failure)) if failure.is_loop() => {}
             Some(ProofResult::Failed(failure)) => return Err(failure),
             Some(ProofResult::Delivering(source)) => {
@@ -231,18 +235,21 @@ impl BlobProver {
                     self.charge_passthrough(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // Nothing was opened, normally because the shared download has already finished. Wait until that
-                // download has granted the repository access to the blob, and then try again.
+                // There is no download to read from, normally because it has already finished. A finished download
+                // records that the repository may serve the blob. Wait for that record, and then try again.
                 self.wait_for_pending_link(target, digest).await;
             }
-            // The shared check ended without a result, so the next attempt starts over.
+            // This request waited for another request's upstream check, which ended without a result. The caller tries
+            // again.
             None => {}
         }
         Ok(None)
     }
 
     /// Opens a blob that is recorded as belonging to the repository. If no node has a copy any more, the blob is
-    /// fetched from the upstream, which may report it as absent. Without an upstream, the blob is reported as lost.
+    /// fetched from the upstream again.
+    ///
+    /// Fails with `Absent` if the upstream no longer has it, and with `Lost` if there is no upstream to ask.
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
         let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
@@ -271,7 +278,8 @@ impl BlobProver {
         Ok(blob)
     }
 
-    /// Charges the caller that started a fetch for the blob's bytes, unless the blob is already complete.
+    /// Counts the blob's size against the rate limit of `payer`, who started the download. A blob that is already
+    /// complete on this node costs nothing.
     fn charge_bytes(&self, payer: &Payer, blob: &Blob) {
         match blob {
             Blob::Local(reader) if reader.completion().is_none() => {}
@@ -287,11 +295,11 @@ impl BlobProver {
         }
     }
 
-    /// Obtains proof that the repository's own upstream has the blob, on behalf of all waiting requests. A successful
-    /// download is such a proof. If the blob is already stored and the upstream is trusted, a HEAD request is enough.
+    /// Checks that the repository's own upstream has the blob. All waiting requests share the result. A successful
+    /// download proves it. If the blob is already stored and the upstream is trusted, a HEAD request is enough.
     ///
-    /// The work runs in its own task, so it completes even if the client disconnects. Returns `None` if another request
-    /// has already proven the blob.
+    /// The check runs in its own task, so it completes even if the client disconnects. Returns the opened blob, or
+    /// `None` if another request has already completed the check.
     async fn prove(
         self: &Arc<Self>,
         task: ProofTask<'_>,
@@ -333,7 +341,7 @@ impl BlobProver {
         wanted: &BlobRequest,
         priority: &WorkPriority<(Name, Digest)>,
     ) -> Result<Option<(ProofResult, Option<Blob>)>, Failure> {
-        // Another request may have proven the blob just before this one claimed the work.
+        // Another request may have finished the same check a moment ago.
         if self.link(&target.repository, &wanted.digest)?.is_some() || self.is_proven(target, origin, &wanted.digest) {
             return Ok(None);
         }
@@ -367,8 +375,8 @@ impl BlobProver {
         Ok(Some((ProofResult::Confirmed, Some(blob))))
     }
 
-    /// Starts or joins the download that shows that the upstream has the blob. The download's priority is raised
-    /// whenever a caller with a higher priority starts to wait for it.
+    /// Downloads the blob to prove that the upstream has it, or joins such a download if one is running. If a more
+    /// urgent request starts to wait for the download, its priority is raised.
     async fn open_as_proof(
         &self,
         wanted: &BlobRequest,
@@ -423,8 +431,9 @@ impl BlobProver {
                 return if linked { self.link(&target.repository, digest)?.ok_or(failure) } else { Err(failure) };
             }
         };
-        // If the host reports no length, use the recorded one, but only for a trusted host. An untrusted host has not
-        // proven that it has the blob, and the answer would reveal what other repositories store.
+        // If the upstream reports no length, fall back to the length in the replicated state. Do this only for a
+        // trusted upstream. An untrusted one could claim any digest, and the answer would reveal which blobs other
+        // repositories store.
         let known = || self.context.view.load().tables().blob(digest).map(|blob| blob.and_then(|blob| blob.size));
         let known =
             if reported.is_none() && self.context.transfer.is_trusted(origin, digest) { known()? } else { None };

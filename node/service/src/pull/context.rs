@@ -1,4 +1,5 @@
-//! The handles and helper queries that all parts of the pull path share. The caches belong to the individual parts.
+//! The handles and helper methods that all the pull code shares. Caches are not kept here, but in the components that
+//! use them.
 
 mod alias;
 mod isolated;
@@ -98,7 +99,7 @@ impl PullContext {
     /// the pull.
     ///
     /// # Errors
-    /// `Blocked`.
+    /// `Blocked` if one of them is blocked.
     pub(super) fn check_blocked(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
         let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
         self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
@@ -118,8 +119,8 @@ impl PullContext {
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
-        // Report a missing repository, with one exception that follows ECR: a caller who may create the repository but
-        // may not import gets "no such image".
+        // If the repository does not exist, say so. There is one exception, as in ECR. A caller who may create the
+        // repository but may not import into it gets "no such image".
         let withheld = target.import_denied.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {
@@ -153,7 +154,8 @@ pub(super) fn unless_offline(view: &View, target: Target) -> Target {
     }
 }
 
-/// Returns a factor between 0.9 and 1.1, which is the same for a given tag on every node.
+/// Returns a factor between 0.9 and 1.1 for a tag's TTL, so that tags do not all expire together. A given tag has the
+/// same factor on every node.
 fn jitter_factor(repository: &Name, tag: &Tag) -> f64 {
     let mut hasher = blake3::Hasher::new();
     for part in [repository.as_str(), ":", tag.as_str()] {

@@ -70,7 +70,7 @@ impl Pull {
     /// Checks that no operator has blocked the reference, or the stored manifest that it resolves to.
     ///
     /// # Errors
-    /// `Blocked`.
+    /// `Blocked` if either one is blocked.
     pub(crate) fn check_stored_not_blocked(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
         self.context.check_blocked(&target.repository, reference)?;
         let view = self.context.view.load();

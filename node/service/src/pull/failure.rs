@@ -15,7 +15,7 @@ pub(super) enum Failure {
     Refused(Refusal),
     /// The content definitely does not exist.
     Absent,
-    /// The rule's filters changed during the pull, and exclude the name.
+    /// The cache rule's allow or deny list changed during the pull, and now excludes the requested name.
     Filtered(Prefix),
     /// The requested name is allowed, but the upstream resolved it to a blocked image.
     Blocked {
@@ -98,8 +98,10 @@ impl Failure {
         matches!(self, Self::Busy | Self::Upstream(UpstreamError::Reserved { .. } | UpstreamError::Busy { .. }))
     }
 
-    /// Returns whether the upstream request was refused because caches are forwarding to each other in a loop. That
-    /// concerns only the request that started the shared work, so other waiting requests may retry.
+    /// Returns whether the upstream request was refused because caches are forwarding it to each other in a loop.
+    ///
+    /// Several client requests may share one upstream request. Only the one that started it is known to be in the loop,
+    /// so the others may retry.
     pub(super) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(UpstreamError::Loop { .. }))
     }

@@ -33,13 +33,14 @@ pub(super) struct ImportBasis {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
-    /// A counter that rises when the tag is deleted. If it changes before the import is applied, the tag may have been
-    /// created and deleted in between, and the import is refused. `None` if the tag exists, or if the cluster's state
-    /// format is too old to have the counter.
+    /// The tag's deletion counter. The import is refused if the counter has changed, so that it cannot bring back a tag
+    /// that was created and deleted meanwhile.
+    ///
+    /// `None` if the tag exists, or if the cluster's version is too old to count deletions.
     pub deletions: Option<u64>,
     pub resolved: ResolvedOrigin,
-    /// Whether a majority of the nodes responded just before this state was read. If not, the import is not proposed,
-    /// because the proposal would only make the client wait for a timeout.
+    /// Whether a majority of the nodes responded just before this state was read. Without a majority the import cannot
+    /// be recorded. It is then not attempted, to spare the client the wait for a timeout.
     pub has_quorum: bool,
 }
 
@@ -65,8 +66,8 @@ impl Importer {
         Self { context, imports_failing: AtomicBool::new(false) }
     }
 
-    /// Reads the current cache rule, repository and tag. The import will succeed only if they are still unchanged when
-    /// it is applied.
+    /// Reads the cache rule, repository and tag on which an import is based. The import is refused if any of them
+    /// changes before it is applied.
     ///
     /// # Errors
     /// `Origin` if the upstream cannot be resolved, and `Filtered` if the rule excludes the name.
@@ -78,7 +79,7 @@ impl Importer {
         if !view.rules.options(&origin.rule).admits(&origin.name) {
             return Err(Failure::Filtered(origin.rule));
         }
-        // Resolve the rule first. If it changes after this point, the import is refused.
+        // Read the rule before the repository and the tag. If the rule changes from here on, the import is refused.
         let resolved = self.context.origins.resolve(&origin)?;
         let repository = tables.repository(&target.repository)?;
         let stored = match tag {
@@ -108,7 +109,8 @@ impl Importer {
     /// Records `image` and points `tag` to it, provided that the state in `read` is still current.
     ///
     /// # Errors
-    /// `Refused`, in particular `Refused(Moved)` if that state has changed; `Blocked`.
+    /// - `Refused(Moved)` if that state has changed, and `Refused` with another reason for any other refusal.
+    /// - `Blocked` if an operator has blocked the image.
     pub(super) async fn import(
         &self,
         target: &Target,
@@ -136,9 +138,9 @@ impl Importer {
             bytes: (fits && !stored).then(|| image.bytes.clone()),
         };
         let mut staged = fits || stored;
-        // An import without inline bytes relies on manifest parts written earlier (`stage`), or on an already stored
-        // manifest. Either can be gone by the time the import is applied. In that case, write the parts again and
-        // retry.
+        // If the import does not carry the manifest's bytes, they must already be in the state: as a stored manifest,
+        // or as parts that `stage` wrote. They may be deleted before the import is applied. In that case, write the
+        // parts and retry.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
                 return Ok(ImportOutcome::NotRecorded);
@@ -173,11 +175,11 @@ impl Importer {
         Some(())
     }
 
-    /// Proposes `op`. Returns `None` if the outcome is unknown; the client is then served although the image may not be
-    /// recorded.
+    /// Proposes `op`, and returns `None` if its outcome is unknown. The client then still gets the image, although the
+    /// import may not be recorded.
     ///
-    /// It is worth waiting for the full proposal timeout. A majority responded a moment ago, so a delay is probably
-    /// just a busy disk or an election.
+    /// This waits for the full proposal timeout. The caller has just reached a majority of the nodes, so a delay is
+    /// probably only a busy disk or an election.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
         let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
@@ -206,11 +208,12 @@ impl Importer {
     }
 }
 
-/// Parses a manifest from an upstream. Its `Content-Type` header may be generic or wrong, so the header is used only if
-/// the body has no `mediaType`.
+/// Parses a manifest from an upstream. The response's `Content-Type` may be generic or wrong, so it is used only if the
+/// body has no `mediaType`.
 ///
-/// One mismatch is still an error: a header that says "index" for an image, or the reverse. Clients interpret such a
-/// manifest differently, and none of them can pull it.
+/// # Errors
+/// Fails if the manifest is invalid. Also fails if `Content-Type` says "index" while the body is an image, or the
+/// reverse. Clients disagree on how to read such a manifest, and none of them can pull it.
 fn parse_fetched(fetched: &FetchedManifest) -> Result<Manifest, InvalidManifest> {
     let by_body = Manifest::parse(None, &fetched.bytes)?;
     let is_image = |label: &MediaType| matches!(&*label.0, MediaType::OCI_MANIFEST | MediaType::DOCKER_MANIFEST);

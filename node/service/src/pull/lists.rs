@@ -31,8 +31,8 @@ use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// A caller that can fall back to stored data waits only a short time for each page of a list. Its total wait is
-/// limited to this many times that wait.
+/// Limits the total wait for a list to this multiple of the wait for one page. It applies only to callers that can fall
+/// back to stored data.
 const MAX_PAGE_WAITS: u32 = 4;
 /// How long a list stays in memory. Whether it is fresh is decided at each use.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -57,10 +57,11 @@ struct List {
 /// How a list request is charged, and how long its caller waits.
 #[derive(Clone, Copy)]
 struct ListOptions {
-    /// Whether the request is charged and prioritized as a revalidation rather than as a miss.
+    /// Whether the request only refreshes data that is already stored. If not, it counts as a cache miss. This decides
+    /// its priority and how it counts against the caller's rate limits.
     is_revalidation: bool,
-    /// How long the caller waits for each page before it gives up and answers from stored data. `None` if it has no
-    /// such data, and so waits for the whole list.
+    /// How long to wait for each page from the upstream before answering from stored data instead. `None` if nothing is
+    /// stored, in which case the caller waits for the whole list.
     page_wait: Option<Duration>,
 }
 
@@ -267,9 +268,10 @@ fn concerns_one_caller(failure: &Failure) -> bool {
     failure.is_priority_specific() || failure.is_loop()
 }
 
-/// Waits for the result of a running list fetch. With `page_wait`, gives up once no page has arrived for that long, so
-/// that a long list is not mistaken for an outage. The time counts from the latest page, so a caller who joins a
-/// stalled fetch gives up at once.
+/// Waits for the result of a running list fetch.
+///
+/// If `page_wait` is set, gives up when no page has arrived for that long. Each page restarts the timer, so that a long
+/// list is not mistaken for an outage. A caller who joins a fetch that has already stalled gives up at once.
 async fn wait_for_list(
     mut progress: watch::Receiver<Option<Progress>>,
     page_wait: Option<Duration>,

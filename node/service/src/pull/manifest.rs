@@ -47,8 +47,8 @@ use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
 const STATUS_OK: u16 = 200;
-/// How often a request retries after the shared fetch that it joined has failed with a cache loop. The loop was on the
-/// path of the request that started the fetch, so a retry may succeed.
+/// Maximum number of retries after joining another request's fetch that failed because caches forwarded it in a loop.
+/// Only that other request went through the loop, so a retry may succeed.
 const MAX_LOOP_RETRIES: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
@@ -75,7 +75,8 @@ pub(super) struct ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// Creates the resolver and starts the task that records its pulls, validations and failures.
+    /// Creates the resolver. Also starts a task that periodically saves pull statistics, tag checks and upstream
+    /// failures to the replicated state.
     pub(super) fn start(
         parts: &Parts,
         context: Arc<PullContext>,
@@ -134,8 +135,8 @@ impl ManifestResolver {
             Reference::Digest(digest) => self.by_digest(caller, target, digest).await,
         };
         let served = served.map_err(|failure| {
-            // Cache these errors like "not found". Docker Hub answers "denied" for a mistyped name, and a retrying
-            // fleet must not cause one upstream request per pull.
+            // Remember these errors for a while, as is done for "not found". Docker Hub answers "denied" for a mistyped
+            // name. Without this, every retry by every client would cause another upstream request.
             if let Failure::Upstream(
                 UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } | UpstreamError::Schema1 { .. },
             ) = &failure
@@ -298,18 +299,20 @@ impl ManifestResolver {
             };
             let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
-                // The work failed because of its low priority, and this caller joined too late to raise it. Retry once.
+                // The shared fetch failed because its priority was too low. This caller may have joined too late to
+                // raise the priority, so retry once.
                 Err(failure) if failure.is_priority_specific() && !is_last => is_last = true,
-                // The shared work failed with a cache loop that another caller's request reported. Any client can forge
-                // such a report in a header, so it must not fail this request. Retry.
+                // This request waited for work that another request had started, and that work failed with a loop of
+                // caches. Retry instead of failing too. Loops are detected from a request header, which the other
+                // client may have forged.
                 Err(failure) if failure.is_loop() && !leads && loop_retries < MAX_LOOP_RETRIES => loop_retries += 1,
                 ended => return ended,
             }
         }
     }
 
-    /// Charges the caller for a miss. If the repository does not exist, also charges for creating it, although the
-    /// upstream may turn out not to have the image.
+    /// Counts a cache miss against the caller's rate limits. If the repository does not exist yet, also counts the
+    /// creation of a repository. That is counted even if the upstream turns out not to have the image.
     fn pay_for_miss(&self, caller: &Caller, target: &Target) -> Result<(), Failure> {
         let makes_repository = self.context.view.load().tables().repository(&target.repository)?.is_none();
         Ok(self.context.limits.charge_miss(&self.context.limits.payer(caller), makes_repository)?)
@@ -358,8 +361,8 @@ impl ManifestResolver {
         self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
     }
 
-    /// Fetches a manifest by digest and imports it. The upstream's response proves that the image belongs to this
-    /// repository.
+    /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. The repository may
+    /// serve the image from then on, because its own upstream has sent it.
     async fn fetch_digest(
         self: &Arc<Self>,
         target: &Target,
@@ -402,9 +405,12 @@ impl ManifestResolver {
         }
     }
 
-    /// Turns an upstream's "not found" into the failure to report. If the read barrier succeeded, that is `Absent`,
-    /// which is cached for a few seconds. Otherwise it is the barrier's error, because the cluster may have an image
-    /// that this node has not seen (invariant 13 in `docs/invariants.md`).
+    /// Chooses the failure to report when the upstream has answered "not found". `barrier` is the result of catching up
+    /// with the leader.
+    ///
+    /// If this node caught up, returns `Absent` and caches that for a few seconds. If not, returns the error in
+    /// `barrier`, because the cluster may have an image that this node has not seen (invariant 13 in
+    /// `docs/invariants.md`).
     fn confirm_absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {
@@ -472,7 +478,8 @@ impl ManifestResolver {
                 bytes
             }
         };
-        // For a stored manifest, `Miss` means that the upstream has just confirmed it.
+        // The manifest was already stored. So `Miss` can only mean that the upstream was asked for this request, and
+        // confirmed it.
         let upstream_status = (freshness == Freshness::Miss).then_some(STATUS_OK);
         let (media_type, source) = (image.media_type, Source::Local);
         Ok(ServedManifest { digest: *digest, media_type, bytes, freshness, source, upstream_status })

@@ -33,8 +33,8 @@ pub(super) struct Metrics {
     /// Pulls per repository. Only present if configured, because one series per repository is expensive.
     repositories: Option<Family<RepositoryLabels, Counter>>,
     pub links_failed: Counter,
-    /// Number of pulled images and blobs that are not yet recorded in the replicated state, including those that are
-    /// waiting for a majority.
+    /// Number of pulled images and blobs that are not yet recorded in the replicated state. This includes those that
+    /// are kept in memory because no majority of the nodes is reachable.
     pub unrecorded: Gauge,
 }
 

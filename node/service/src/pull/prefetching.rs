@@ -12,7 +12,7 @@ use super::{Pull, PullEvent};
 use crate::{Caller, ServiceError, limits::Limits};
 
 impl Pull {
-    /// Returns a receiver for all future events. Only the first subscriber gets any.
+    /// Returns a receiver for future pull events. Call it only once: a second receiver gets no events.
     pub(crate) fn subscribe(&self) -> mpsc::Receiver<PullEvent> {
         self.manifests.subscribe()
     }
@@ -21,9 +21,10 @@ impl Pull {
         &self.context.limits
     }
 
-    /// Returns the caller whose rate limits pay for a resumed prefetch, when it is no longer known who imported the
-    /// image. That is the anonymous caller if anonymous callers can import at all, and otherwise the system. Assuming
-    /// the lowest limits keeps callers from evading theirs by waiting for the prefetch to be resumed.
+    /// Returns the caller to charge for a resumed prefetch whose original caller is no longer known.
+    ///
+    /// This is the anonymous caller, who has the lowest rate limits. Otherwise callers could evade their limits by
+    /// waiting for a prefetch to be resumed. If anonymous callers cannot import at all, the system is charged instead.
     pub(crate) fn unknown_importer(&self) -> Caller {
         let principal = if self.context.limits.allows_anonymous_misses() {
             PrincipalArn::anonymous()

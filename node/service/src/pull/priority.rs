@@ -32,9 +32,10 @@ impl<K: Eq + Hash> Default for PriorityTable<K> {
 }
 
 impl<K: Eq + Hash + Clone> PriorityTable<K> {
-    /// Registers a request that waits for the work on `key`, and raises the work's priority to `priority` if that is
-    /// higher. Call it before starting or joining the work, so that the task doing it sees the priority of every
-    /// waiter.
+    /// Registers a request that waits for the work on `key`. The work runs at the highest priority of all registered
+    /// requests.
+    ///
+    /// Call this before starting or joining the work, so that no request's priority is missed.
     pub(super) fn join(&self, key: &K, priority: Priority) -> Arc<WorkPriority<K>> {
         let mut table = lock(&self.0);
         if let Some(shared) = table.get(key).and_then(Weak::upgrade) {
@@ -53,7 +54,8 @@ impl<K: Eq + Hash + Clone> PriorityTable<K> {
 }
 
 impl<K: Eq + Hash> WorkPriority<K> {
-    /// Returns a handle for upstream requests, which follows later increases of this priority.
+    /// Returns this priority in the form that upstream requests take. If this priority is raised later, the returned
+    /// one rises too.
     pub(super) fn for_upstream(&self) -> SharedPriority {
         SharedPriority::following(&self.priority)
     }
@@ -74,7 +76,8 @@ impl<K: Eq + Hash> WorkPriority<K> {
 impl<K: Eq + Hash> Drop for WorkPriority<K> {
     fn drop(&mut self) {
         let mut table = lock(&self.table);
-        // Remove the entry only if it is dead: a new one may have replaced it.
+        // New work may have replaced this value's entry under the same key. So remove the entry only if nothing uses it
+        // any more.
         if table.get(&self.key).is_some_and(|shared| shared.strong_count() == 0) {
             table.remove(&self.key);
         }

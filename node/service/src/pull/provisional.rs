@@ -28,15 +28,15 @@ use crate::ServiceError;
 
 const MAX_IMAGES: usize = 1_024;
 const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
-/// Maximum number of links (records that a repository has a blob) that are kept in memory until there is a majority.
-/// Each takes a few hundred bytes.
+/// Maximum number of unsaved links in memory. A link records that a repository has a blob, and can only be saved while
+/// the cluster has a majority. Each takes a few hundred bytes.
 const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum attempts to record an image that conflicts with concurrent changes. The limit is needed because no attempt
-/// can succeed if the image's tag has moved in the meantime.
+/// Maximum attempts to record an image when other changes get in the way. Without a limit, an image whose tag has moved
+/// in the meantime would be retried forever.
 const MAX_ATTEMPTS: usize = 3;
 
 /// An image that was fetched from its upstream but not recorded, with everything needed to import it later.
@@ -48,7 +48,7 @@ pub(super) struct ProvisionalImage {
     at: Timestamp,
 }
 
-/// A callback for when the state machine refuses a queued link (the record that a repository has a blob).
+/// A callback that runs if the state machine refuses to record that a repository has a blob.
 type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
 
 /// Queues pulled images and links (records that a repository has a blob) while there is no quorum. A background task
@@ -99,15 +99,16 @@ impl Provisional {
         self.lock().links.front().cloned()
     }
 
-    /// Returns whether all entries are recorded. If so, marks the recorder task as stopped, so that the next entry
-    /// starts a new one.
+    /// Returns whether no images or links are left to record. If so, the task that records them must end, and the next
+    /// one added starts a new task.
     fn is_done(&self) -> bool {
         let mut entries = self.lock();
         entries.has_recorder = !(entries.images.is_empty() && entries.links.is_empty());
         !entries.has_recorder
     }
 
-    /// Keeps an image that was served but could not be recorded. Drops it if the buffer is full.
+    /// Keeps a served image in memory, because it could not be written to the replicated state yet. A background task
+    /// writes it later. If too many images are already waiting, this one is dropped.
     pub(super) fn keep_provisional_image(
         self: &Arc<Self>,
         target: &Target,
@@ -196,7 +197,8 @@ impl Provisional {
         self.context.host.clock.now().since(entry.at) < ttl
     }
 
-    /// Writes all queued images and links to the replicated state. Returns `false` if there is no majority.
+    /// Writes the images and blob records that are queued in memory to the replicated state. Returns `false` if a
+    /// majority of the nodes is not reachable.
     async fn record_provisional(&self) -> bool {
         if self.first_image().is_none() && self.first_link().is_none() {
             return true;
@@ -229,8 +231,8 @@ impl Provisional {
     /// dropped if its repository, rule or tag has changed since it was fetched.
     async fn record_image(&self, entry: &ProvisionalImage) -> bool {
         let (repository, digest) = (&entry.target.repository, entry.image.digest);
-        // Recording one of the image's blobs may create the repository between the read below and the import. The
-        // import is then refused, so read again and retry.
+        // The import is refused if the repository is created just after the read below. That can happen when one of the
+        // image's blobs is recorded at the same time. In that case, read again and retry.
         for _ in 0..MAX_ATTEMPTS {
             let read = match self.refresh_import_basis(entry) {
                 Ok(Some(read)) => read,
@@ -261,8 +263,10 @@ impl Provisional {
         true
     }
 
-    /// Returns the state that the image's import expects, updated with the current repository record. Returns `None` if
-    /// the repository has since been deleted, or replaced by a different one.
+    /// Prepares another attempt to import the image. Returns what the original pull read from the state, but with the
+    /// repository's current record.
+    ///
+    /// Returns `None` if the repository has since been deleted, or replaced by another one of the same name.
     fn refresh_import_basis(&self, entry: &ProvisionalImage) -> Result<Option<ImportBasis>, StoreError> {
         let view = self.context.view.load();
         let repository = view.tables().repository(&entry.target.repository)?;

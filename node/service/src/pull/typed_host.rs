@@ -20,8 +20,8 @@ impl Pull {
     /// Fails if the state cannot be read.
     pub fn is_other_registry(&self, host: &str, name: &Name) -> Result<bool, ServiceError> {
         let view = self.context.view.load();
-        // An Amazon ECR host does not count as public, because this cluster can be configured to answer under that name
-        // (`http.ecr_hosts`).
+        // Amazon ECR is a well-known registry, but it is left out here. An operator can point ECR host names at this
+        // cluster (`http.ecr_hosts`).
         let is_public = upstream::is_built_in(host) && !upstream::HostPattern::Ecr.matches(host);
         if is_public || view.rules.iter().any(|rule| rule.upstream_host == host) {
             return Ok(true);

@@ -44,8 +44,10 @@ pub enum PushError {
     /// An internal error. The text is meant for the log.
     #[error("{0}")]
     Failed(String),
-    /// The node that stores the upload is down. The upload can continue when that node returns. Unlike the other
-    /// errors, this one comes from the forwarding node.
+    /// The node that stores the upload is down. The upload can continue when that node returns.
+    ///
+    /// Other nodes forward upload requests to that node. The forwarding node creates this error itself, whereas it only
+    /// passes on the other errors.
     #[error("the node that owns the upload does not respond")]
     OwnerDown,
     #[error(transparent)]

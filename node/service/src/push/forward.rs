@@ -14,8 +14,8 @@ use super::{
 };
 use crate::{Permit, ServiceError, access::UploadClaims};
 
-/// How long a node must be silent before it counts as down. Being suspected by the failure detector is not enough,
-/// because that also happens briefly while a node reconnects.
+/// How long a node must be silent before it counts as down. The failure detector alone cannot decide this, because it
+/// also briefly suspects a node that is only reconnecting.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an upload's node may be down before the upload is reported as unknown.
 const MAX_DOWNTIME: Duration = Duration::from_secs(120);
@@ -117,8 +117,8 @@ impl Push {
 /// Returns how long a suspect node has been silent, or `None` if the node is not suspect.
 fn silence(health: &Health, node: NodeId, now: Timestamp) -> Option<Duration> {
     let peer = health.get(node).filter(|peer| peer.suspect)?;
-    // If this process has never heard from the node, the real duration is unknown. Use one that makes the node count as
-    // down.
+    // If this process has never heard from the node, it is unknown how long the node has been silent. Return
+    // `SILENCE_TIMEOUT`, so that the node counts as down.
     let last_heard = Some(peer.last_heard).filter(|last_heard| *last_heard > Timestamp::default());
     Some(last_heard.map_or(SILENCE_TIMEOUT, |last_heard| now.since(last_heard)))
 }

@@ -10,8 +10,8 @@ use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
 use super::{Push, PushError};
 use crate::{Permit, ServiceError, warming::warm::wait_until_stored};
 
-/// Maximum attempts to store a manifest. A large manifest is first written to the state in parts, and has to be written
-/// again if they expire before the final command uses them.
+/// Maximum attempts to store a manifest. A large manifest is written in parts, which a final command then assembles. If
+/// the parts expire before that, another attempt is needed.
 const MAX_ATTEMPTS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -39,8 +39,9 @@ impl Push {
     /// Stores a manifest and points its tags to it.
     ///
     /// # Errors
-    /// - [`PushError::BadManifest`] or [`PushError::Mismatch`].
-    /// - `Refused(Unlinked)`, which lists the referenced blobs and images that the repository lacks.
+    /// - [`PushError::BadManifest`] if the manifest is invalid.
+    /// - [`PushError::Mismatch`] if it does not match the given digest.
+    /// - `Refused(Unlinked)` if it refers to blobs or images that the repository lacks. The error lists them.
     /// - `Refused(FrozenTag)` if an immutable tag would move.
     /// - `Blocked` if an operator has blocked the image or one of the tags. A push therefore cannot move a blocked tag.
     pub async fn put_manifest(

@@ -31,8 +31,8 @@ const PART_SIZES_TTL: Duration = Duration::from_secs(3_600);
 /// How long a completed upload is remembered, in case the client repeats its final request.
 const COMPLETED_TTL: Duration = Duration::from_secs(600);
 
-/// Maximum wait for the disaster recovery regions. AWS SDKs time out after a minute. Copies that have started continue
-/// after the timeout.
+/// How long a push waits for its blobs to be copied to the disaster recovery regions. This must be less than the minute
+/// after which AWS SDKs time out. Copies that have started continue after the push stops waiting.
 const DR_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
 pub(super) struct Upload;
@@ -57,8 +57,8 @@ impl Protocol for Upload {
     const CLASS: Class = Class::Bulk;
     /// Long enough to receive a large body and copy it to a second node. A silent peer ends the request much earlier.
     const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
-    /// The receiving node need not first apply the log as far as the sender has. The upload's final proposal is checked
-    /// against the latest state anyway.
+    /// The receiver does not first catch up with the sender's Raft log. It need not, because the change that completes
+    /// the upload is checked against the latest state.
     const AFTER_SEEN: bool = false;
     type Request = UploadRequest;
     type Response = Result<ByteLen, PushError>;
@@ -227,12 +227,13 @@ impl UploadOwner {
         };
         match self.proposer.propose_as_node(Op::PushBlob(Box::new(push))).await {
             Ok(_) => {
-                // Ignore a timeout here: the manifest push waits for these regions again.
+                // Ignore a timeout. When the client pushes the manifest, that push waits again for the disaster
+                // recovery regions to have this blob.
                 let _ = self.wait_for_dr_sync(&[(*digest, size)]).await;
                 Ok(())
             }
-            // `Moved` means that the state conflicts with this push: for example, it has a different length for this
-            // digest.
+            // The push conflicts with what is already recorded. For example, this digest is known with a different
+            // length.
             Err(ServiceError::Refused(Refusal::Moved)) => Err(PushError::Refused(Refusal::Moved)),
             Err(error) => Err(error.into()),
         }

@@ -11,9 +11,10 @@ use super::{Push, PushError};
 use crate::{Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
-    /// Makes sure that the repository exists, and returns its incarnation number, which tells it apart from earlier
-    /// repositories of the same name. A missing repository is created if the caller may create it, and if a creation
-    /// template or the default settings apply.
+    /// Makes sure that the repository exists. A missing one is created if the caller may create it and a creation
+    /// template covers its name.
+    ///
+    /// Returns the repository's incarnation, a number that tells it apart from earlier repositories of the same name.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         let find = || -> Result<Option<u64>, ServiceError> {
             let view = self.view.load();

@@ -13,7 +13,8 @@ use flotilla_state::{Op, Outcome, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Maximum attempts to change a document. An attempt is repeated only if a concurrent change succeeded.
+/// Maximum number of attempts to change a stored document. A retry is needed only if someone else changed it at the
+/// same time.
 const MAX_ATTEMPTS: usize = 8;
 
 #[derive(Clone)]
@@ -76,8 +77,11 @@ impl Configuration {
         remaining.take(limit).map(|(record, stored)| (record.created_at, stored.clone())).collect()
     }
 
+    /// Creates a document.
+    ///
     /// # Errors
-    /// `Refused(DocumentExists)`, `Refused(Limit)`.
+    /// `Refused(DocumentExists)` if it already exists, and `Refused(Limit)` if there are too many documents of its
+    /// kind.
     pub async fn create(&self, permit: Permit<'_>, document: Document) -> Result<DocumentRecord, ServiceError> {
         let op = Op::PutDocument { expect_revision: 0, document: Box::new(document) };
         record(self.proposer.propose(permit, op).await?)
@@ -86,7 +90,8 @@ impl Configuration {
     /// Creates or replaces a document.
     ///
     /// # Errors
-    /// `Refused(Limit)`; `Refused(Moved)` if every attempt conflicts with a concurrent change.
+    /// - `Refused(Limit)` if the document is new and there are already too many of its kind.
+    /// - `Refused(Moved)` if every attempt conflicts with a concurrent change.
     pub async fn put<T: DocumentType + Clone + Into<Document>>(
         &self,
         permit: Permit<'_>,
@@ -96,6 +101,9 @@ impl Configuration {
         self.change(permit, &name, |_: Option<T>| document.clone()).await
     }
 
+    /// Stores the document that `change` returns. `change` gets the current document, if any, and is called again if a
+    /// concurrent change came first.
+    ///
     /// # Errors
     /// As [`Configuration::put`].
     async fn change<T: DocumentType + Clone + Into<Document>>(
@@ -123,7 +131,7 @@ impl Configuration {
     /// Deletes a document and returns it.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused` if the document does not exist, or if it keeps being changed concurrently.
     pub async fn delete<T: DocumentType + Clone>(&self, permit: Permit<'_>, name: &str) -> Result<T, ServiceError> {
         let id = DocumentId::of::<T>(name);
         for _ in 0..MAX_ATTEMPTS {

@@ -24,8 +24,8 @@ use serde::Deserialize;
 pub use self::content::CacheRuleContentUpdate;
 use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
 
-/// The permission needed to attach a secret to a cache rule. It is the permission to read the secret, because pulls
-/// through the rule expose whatever the secret gives access to.
+/// The permission needed to attach a secret to a cache rule. Attaching counts as reading the secret, because anyone who
+/// pulls through the rule gets what the secret gives access to.
 const READ_SECRET: Action = Action("secretsmanager:GetSecretValue");
 
 /// Maximum attempts to change a rule's options while the rule is being changed concurrently.
@@ -107,7 +107,8 @@ impl Rules {
     /// - `UnsupportedUpstream` for a host that is not allowed.
     /// - `Invalid` for fields that contradict each other.
     /// - `Denied` for a secret that the caller may not read.
-    /// - `Refused(RuleExists | NoSecret | SecretDeleted | SecretPinned)`.
+    /// - `Refused` if the prefix already has a rule.
+    /// - `Refused` if the secret is missing, is scheduled for deletion, or belongs to another upstream.
     pub async fn create(&self, permit: Permit<'_>, new: NewCacheRule) -> Result<CacheRule, ServiceError> {
         let options = new.options.clone();
         let rule = self.build_rule(new)?;
@@ -123,12 +124,13 @@ impl Rules {
         }
     }
 
-    /// Returns the initial options of `rule`, which may replace a default rule that `flotilla dev` created with the
-    /// same prefix.
+    /// Returns the initial options of a new rule.
     ///
-    /// If both rules have the same upstream host, `mirror` is carried over. Otherwise clients that use the cluster as a
-    /// registry mirror would silently bypass it. Anonymous access is never carried over, because the new rule may fetch
-    /// private content with a credential.
+    /// The new rule may replace a default rule that `flotilla dev` created with the same prefix. It then inherits the
+    /// `mirror` option, provided that the upstream host is the same. Without that option, clients that use the cluster
+    /// as a registry mirror would silently bypass it.
+    ///
+    /// Anonymous access is never inherited, because the new rule may fetch private content with a credential.
     fn inherited_options(&self, rule: &CacheRule) -> CacheRuleOptions {
         let view = self.view.load();
         let is_replaced = |current: &CacheRule| current.is_default && current.upstream_host == rule.upstream_host;
@@ -162,8 +164,12 @@ impl Rules {
         Ok(rules)
     }
 
+    /// Changes a cache rule's credential or role. An argument of `None` keeps the current value.
+    ///
     /// # Errors
-    /// `Refused(NoRule | NoSecret | SecretDeleted | SecretPinned)`, `Denied` for a secret that the caller may not read.
+    /// - `Refused` if the rule does not exist.
+    /// - `Refused` if the secret does not exist, is scheduled for deletion, or belongs to another upstream.
+    /// - `Denied` if the caller may not read the secret.
     pub async fn update(
         &self,
         permit: Permit<'_>,
@@ -191,8 +197,10 @@ impl Rules {
         rules.into_iter().map(paired).collect()
     }
 
+    /// Changes a cache rule's options. Returns the rule and its new options.
+    ///
     /// # Errors
-    /// `Refused(NoRule)`.
+    /// `Refused(NoRule)` if no rule has this prefix.
     pub async fn update_options(
         &self,
         permit: Permit<'_>,
@@ -225,11 +233,11 @@ impl Rules {
         Err(Refusal::Moved.into())
     }
 
-    /// Deletes a cache rule. Its repositories and images remain and are still served, but cause no more upstream
-    /// requests.
+    /// Deletes a cache rule. Its repositories and images are still served, but the upstream is no longer contacted for
+    /// them.
     ///
     /// # Errors
-    /// `Refused(NoRule)`.
+    /// `Refused(NoRule)` if there is no rule with this prefix.
     pub async fn delete(&self, permit: Permit<'_>, prefix: &Prefix) -> Result<CacheRule, ServiceError> {
         match self.proposer.propose(permit, Op::DeleteCacheRule { prefix: prefix.clone() }).await? {
             Outcome::Rule(rule) => Ok(*rule),
@@ -237,10 +245,11 @@ impl Rules {
         }
     }
 
-    /// Tests the connection to the upstream with the rule's credential. The inner `Err` says which step failed and why.
+    /// Tests the connection to the upstream with the rule's credential. Returns the rule and the result of the test. A
+    /// failed test says which step failed and why.
     ///
     /// # Errors
-    /// `Refused(NoRule)`. An unreachable upstream is reported in the inner result.
+    /// `Refused(NoRule)` if the rule does not exist. A failed test is not an error of this call.
     pub async fn validate(
         &self,
         _: Permit<'_>,
@@ -254,10 +263,10 @@ impl Rules {
         Ok((rule, result))
     }
 
-    /// Shows how `name` resolves, without any network request.
+    /// Shows which repository, cache rule and template a pull of `name` would use. Makes no network request.
     ///
     /// # Errors
-    /// `Unmapped`, or an error if the state cannot be read.
+    /// `Unmapped` if the name maps to no repository. Also fails if the state cannot be read.
     pub fn check(&self, _: Permit<'_>, namespace: Namespace<'_>, name: &Name) -> Result<NameResolution, ServiceError> {
         let view = self.view.load();
         let target = view.rules.map(namespace, name)?;

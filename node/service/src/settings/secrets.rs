@@ -1,5 +1,6 @@
 //! Stores upstream credentials, following the model of AWS Secrets Manager. Values are encrypted before they reach the
-//! log. Only [`Secrets::value`] returns them in plain text; the upstream client decrypts them separately.
+//! Raft log. In this module, only [`Secrets::value`] returns a value in plain text. The code that signs in to upstreams
+//! decrypts the values itself.
 
 mod values;
 
@@ -70,10 +71,12 @@ impl Secrets {
         }
     }
 
-    /// Creates a secret. Returns it with the id of its first version, if a value was given.
+    /// Creates a secret and returns it. If a value was given, also returns the id of the first version.
     ///
     /// # Errors
-    /// `Refused(SecretExists)`, unless the call is a retry; `Refused(SecretDeleted)`, `Invalid`.
+    /// - `Refused(SecretExists)` if the name is taken. A retry with the same token and value succeeds.
+    /// - `Refused(SecretDeleted)` if the name belongs to a secret that is scheduled for deletion.
+    /// - `Invalid` if the value is too large.
     pub async fn create(&self, permit: Permit<'_>, new: NewSecret) -> Result<(Secret, Option<String>), ServiceError> {
         let token = self.token(new.token);
         let now = self.clock.now();
@@ -114,12 +117,13 @@ impl Secrets {
         }
     }
 
-    /// Adds a version with the given `stages`, or with `AWSCURRENT` if there are none. Returns the secret and the
-    /// version id.
+    /// Adds a version of a secret, labelled with `stages`. If `stages` is empty, the label is `AWSCURRENT`. Returns the
+    /// secret and the version id.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `Invalid`, or `SecretRequest` if the token was already used for another
-    /// value.
+    /// - `Refused` if the secret does not exist or is scheduled for deletion.
+    /// - `Invalid` if the value is too large.
+    /// - `SecretRequest` if `token` was already used for another value.
     pub async fn put_value(
         &self,
         permit: Permit<'_>,
@@ -135,8 +139,12 @@ impl Secrets {
         Ok((secret, token))
     }
 
+    /// Changes a secret's description, KMS key id or value. Returns the secret, and the version id if a value was
+    /// given.
+    ///
     /// # Errors
-    /// As [`Secrets::put_value`].
+    /// Fails if the secret does not exist or is scheduled for deletion. Also fails if the value is too large, or if the
+    /// token was already used for another value.
     pub async fn update(
         &self,
         permit: Permit<'_>,
@@ -162,7 +170,9 @@ impl Secrets {
     /// Decrypts the version that matches `version` and `stage`, or the current version if neither is given.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, `Decrypt`.
+    /// - `Refused(NoSecret | SecretDeleted)` if the secret does not exist or is marked as deleted.
+    /// - `NoSecretVersion` if no version matches.
+    /// - `Decrypt` if this node's keyring cannot decrypt the value.
     pub async fn value(
         &self,
         _: Permit<'_>,
@@ -215,11 +225,11 @@ impl Secrets {
         }
     }
 
-    /// Schedules a secret for deletion after `window`, or deletes it immediately if there is no window. Deleting a
-    /// missing secret immediately is not an error, and returns `None`.
+    /// Schedules a secret for deletion after `window`. Without a window, deletes it immediately, and returns `None` if
+    /// it does not exist.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)` for a deletion with a window.
+    /// With a window, fails if the secret does not exist or is already scheduled for deletion.
     pub async fn delete(
         &self,
         permit: Permit<'_>,
@@ -252,14 +262,17 @@ impl Secrets {
     /// Cancels a scheduled deletion.
     ///
     /// # Errors
-    /// `Refused(NoSecret)`.
+    /// `Refused(NoSecret)` if the secret does not exist.
     pub async fn restore(&self, permit: Permit<'_>, id: &str) -> Result<Secret, ServiceError> {
         let change = |secret: &mut Secret| Ok(secret.deletion.take().is_some());
         self.change_any(permit, id, false, change).await
     }
 
+    /// Removes the tags named in `remove` from a secret, and then sets the tags in `put`.
+    ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted | TooManyTags)`.
+    /// Fails if the secret does not exist or is scheduled for deletion. Also fails if it would have too many tags or
+    /// become too large.
     pub async fn tag(
         &self,
         permit: Permit<'_>,
@@ -278,12 +291,13 @@ impl Secrets {
         self.change(permit, id, false, change).await
     }
 
-    /// Moves the staging label `stage` from version `from` to version `to`. Either may be omitted, to only add or only
-    /// remove the label.
+    /// Moves the staging label `stage` from version `from` to version `to`. Omit `from` to only add the label, or `to`
+    /// to only remove it.
     ///
     /// # Errors
-    /// `Refused(NoSecret | SecretDeleted)`, `NoSecretVersion`, or `Invalid` if the label is on another version or no
-    /// version would have `AWSCURRENT`.
+    /// - `Refused(NoSecret | SecretDeleted)` if the secret is missing or scheduled for deletion.
+    /// - `NoSecretVersion` if `from` or `to` does not exist.
+    /// - `Invalid` if the label is on a version other than `from` or `to`, or if the call would remove `AWSCURRENT`.
     pub async fn move_stage(
         &self,
         permit: Permit<'_>,

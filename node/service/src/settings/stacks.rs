@@ -10,8 +10,8 @@ use flotilla_state::{Op, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Maximum total size of the resource strings in one part of a stack. Each part is stored as one record of at most 56
-/// KiB, and the rest is left for encoding overhead.
+/// A stack's list of resources is stored in parts. This is the maximum total size of the strings in one part. It leaves
+/// room for encoding overhead, because each part must fit into a record of 56 KiB.
 const PART_BYTES: usize = 40 << 10;
 
 pub struct Stacks {
@@ -59,7 +59,8 @@ impl Stacks {
     /// Replaces a stack's resources and returns its new version.
     ///
     /// # Errors
-    /// `NotNow` if `expected` is no longer the current version; `Refused(Limit)`.
+    /// - `NotNow` if `expected` is no longer the current version.
+    /// - `Refused(Limit)` if the cluster already stores the maximum number of stack documents.
     pub async fn put(
         &self,
         permit: Permit<'_>,
@@ -82,8 +83,10 @@ impl Stacks {
         Ok(version)
     }
 
+    /// Deletes a stack's record, but not its resources.
+    ///
     /// # Errors
-    /// As [`Stacks::put`].
+    /// `NotNow` if `expected` is no longer the stack's current version.
     pub async fn delete(&self, permit: Permit<'_>, name: &str, expected: u64) -> Result<(), ServiceError> {
         let parts = self.parts_of(name).await?;
         check_version(name, &parts, expected)?;
@@ -136,7 +139,8 @@ impl Part {
     }
 }
 
-/// Returns the stack's version, which is one more than the number of its last part.
+/// Returns the stack's version. A stack is stored as numbered parts, and each update writes new parts with higher
+/// numbers. The version is the next unused number.
 fn version(parts: &[Part]) -> u64 {
     parts.last().map_or(0, |part| part.number.saturating_add(1))
 }
@@ -148,7 +152,8 @@ fn check_version(name: &str, parts: &[Part], expected: u64) -> Result<(), Servic
     Err(ServiceError::NotNow(format!("the stack '{name}' was applied concurrently: apply it again")))
 }
 
-/// Merges the resources of all parts. If a crash left a resource in two parts, the later one wins.
+/// Joins the separately stored parts of a stack into one list of resources. A crash can leave a resource in two parts;
+/// the later part then wins.
 fn merged(parts: Vec<Part>) -> Vec<StackResource> {
     let mut resources = BTreeMap::new();
     for resource in parts.into_iter().flat_map(|part| part.resources) {

@@ -16,8 +16,10 @@ impl Templates {
         Self { view: parts.view.clone(), proposer }
     }
 
+    /// Adds a repository creation template.
+    ///
     /// # Errors
-    /// `Refused(TemplateExists)`.
+    /// `Refused(TemplateExists)` if there is already a template for its prefix.
     pub async fn create(&self, permit: Permit<'_>, template: Template) -> Result<Template, ServiceError> {
         self.change(permit, Op::CreateTemplate(Box::new(template))).await
     }
@@ -26,7 +28,8 @@ impl Templates {
     /// most `limit` templates, starting after `after`.
     ///
     /// # Errors
-    /// [`ServiceError::Unavailable`] if a template is unknown to this node and the read barrier fails.
+    /// Before it skips an unknown prefix, this node catches up with the leader. If that fails, the error is
+    /// [`ServiceError::Unavailable`].
     pub async fn describe(
         &self,
         _: Permit<'_>,
@@ -48,8 +51,10 @@ impl Templates {
         Ok(templates.into_iter().take(limit).cloned().collect())
     }
 
+    /// Changes a template and returns the result.
+    ///
     /// # Errors
-    /// `Refused(TemplateMissing)`.
+    /// `Refused(TemplateMissing)` if no template has this prefix.
     pub async fn update(&self, permit: Permit<'_>, update: TemplateUpdate) -> Result<Template, ServiceError> {
         self.change(permit, Op::UpdateTemplate(Box::new(update))).await
     }
@@ -57,7 +62,7 @@ impl Templates {
     /// Deletes a template and returns it. Repositories that were created from it are not changed.
     ///
     /// # Errors
-    /// `Refused(TemplateMissing)`.
+    /// `Refused(TemplateMissing)` if no template has this prefix.
     pub async fn delete(&self, permit: Permit<'_>, prefix: &Prefix) -> Result<Template, ServiceError> {
         self.change(permit, Op::DeleteTemplate { prefix: prefix.clone() }).await
     }

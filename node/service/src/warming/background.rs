@@ -28,14 +28,14 @@ use tokio::{task::JoinSet, time::Instant};
 use crate::{Access, Caller, Parts, Permit, ServiceError, Warm, WarmProgress, WarmRequest, proposer::Proposer};
 
 const WARM: Action = Action("flotilla:WarmImage");
-/// Number of images fetched at once, the same as the command line uses in the foreground.
+/// Number of images fetched at once. `flotilla cache warm` uses the same number when it runs without `--background`.
 const MAX_CONCURRENT_IMAGES: usize = 3;
 /// How long the leader keeps starting images of a job before it records the job's progress.
 const TIME_PER_STEP: Duration = Duration::from_secs(5);
 /// How long a finished job is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// How much of the size limit of a job's stored record must be free when the job is created. The space is needed later
-/// for the reasons why images failed.
+/// A new job's record must be at least this far below the size limit. That leaves room to add error messages for images
+/// that fail later.
 const SPARE_BYTES: usize = 10 << 10;
 /// Maximum attempts to cancel a job. A running job's progress is written every few seconds, which can conflict with the
 /// cancellation.

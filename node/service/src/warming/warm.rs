@@ -290,8 +290,10 @@ pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &
             drop(reader);
             Ok(is_stored)
         }
-        // The blob is being streamed instead of stored. Either the disk has no room, or the blob is already stored and
-        // an untrusted upstream must send it to show that it has it. In the second case, read the stream to its end.
+        // The blob is streamed instead of stored, for one of two reasons:
+        // - The disk has no room. Give up.
+        // - The blob is already stored, but an untrusted upstream must prove that it has it too. Read the whole stream
+        //   to complete that proof.
         Blob::PassThrough { mut body, .. } => {
             if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
                 return Ok(false);
@@ -329,8 +331,8 @@ fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option
     Ok(Some(wanted))
 }
 
-/// Turns temporary errors (busy, rate-limited, unavailable) into `None`, because repeating the call later continues the
-/// work.
+/// Turns a temporary error (busy, rate-limited, unavailable) into `None`. Such an error does not fail the warming,
+/// because the client's next call continues the work.
 fn none_if_delayed<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, ServiceError> {
     match outcome {
         Ok(value) => Ok(Some(value)),

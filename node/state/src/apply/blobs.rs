@@ -25,7 +25,7 @@ impl Applier<'_, '_> {
             (Some(repository), Some(expected), _) if repository.incarnation == expected => {
                 Destination::Existing(repository)
             }
-            // Another pull through the same rule created the repository in the meantime.
+            // The proposer saw no repository, but another pull through the same cache rule has created it since.
             (Some(repository), None, Some(_)) => Destination::Existing(repository),
             (None, None, Some(origin)) => {
                 let settings = self.settings_from_template(&name)?;
@@ -38,8 +38,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
-        // A digest has exactly one size. If the sizes differ, the proposing node read other content, so record nothing
-        // and make that node retry.
+        // Blobs with the same digest have the same size. A different size means that the proposing node read the wrong
+        // content. Record nothing, and answer `Moved` so that the node retries.
         if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
@@ -52,9 +52,9 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // Remember that this upstream host has sent the blob, so that its answer to a HEAD request can be trusted
-        // later. It must have sent the bytes, because that is required for the first link through any host that is not
-        // built in.
+        // Record that this upstream host has sent the blob. From now on, the host is believed when it answers a HEAD
+        // request for this blob. It has certainly sent the bytes, because nodes require that before they first link a
+        // blob from such a host. Well-known public registries are always believed, and need no record.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }
@@ -72,7 +72,8 @@ pub(super) fn add_copies(placement: &mut Placement, copies: Vec<NodeId>) {
         return;
     }
     match placement {
-        // The nodes that must keep the blob (its owners) already have it, so temporary copies need not be tracked.
+        // The blob has already reached the nodes that must keep it, so there is no need to record which other nodes
+        // have it.
         Placement::Placed => {}
         Placement::Cached => *placement = Placement::Copies(sorted(copies)),
         Placement::Copies(known) => *known = sorted([known.as_slice(), &copies].concat()),

@@ -31,8 +31,8 @@ impl Applier<'_, '_> {
             }
         }
         for (digest, root) in new {
-            // The root hash may arrive before the blob is linked to a repository, so create the blob's record now. If
-            // it is never linked, garbage collection deletes the record and the root hash together.
+            // The root hash may arrive before the blob has a record. Create the record, so that garbage collection can
+            // find the hash: if no repository ever gets the blob, it deletes both together.
             if self.tables().blob(&digest)?.is_none() {
                 self.change_blob(&digest, |_| {})?;
             }
@@ -67,8 +67,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(condemned))
     }
 
-    /// Deletes the records of unreferenced blobs whose grace period is over. A blob that is more than a cached copy
-    /// must first have been condemned (marked for deletion from every disk).
+    /// Deletes the records of unreferenced blobs whose grace period is over. This applies to blobs that are only
+    /// cached, and to blobs that are marked for deletion from every disk (`condemned`). All others are skipped.
     pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, OpError> {
         check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         let mut forgotten = Vec::new();

@@ -24,14 +24,15 @@ use crate::{
 /// operations in flight.
 const MAX_REPLIES: u64 = 1_024;
 
-/// How long the replies to an idle process are kept. By then the process has stopped waiting for them.
+/// How long a node's stored replies are kept after its last operation. They are only needed to answer retries, and the
+/// node stops retrying long before this.
 const REPLIES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long the outcome for an idempotency key is kept. AWS SDKs stop retrying much earlier.
 const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// Maximum number of stored idempotency outcomes; beyond it the oldest are evicted. Only a client that floods the API
-/// can reach this limit, and it then evicts mostly its own outcomes.
+/// Maximum number of outcomes that are stored for idempotency keys. Beyond it, the oldest are deleted. Only a client
+/// that floods the API can reach this limit, and most of the deleted outcomes are then that client's own.
 const MAX_OUTCOMES: u64 = 100_000;
 
 /// Rows read per page.
@@ -48,7 +49,10 @@ impl Applier<'_, '_> {
     /// Checks whether operation `id` is a retry, and returns:
     /// - its stored reply, if it was already applied;
     /// - `StaleOperation`, if it is too old to tell;
-    /// - `None`, if it is new. The replies with sequence numbers below `acked_below` are then deleted.
+    /// - `None`, if it is new.
+    ///
+    /// For a new operation, this also deletes the stored replies that the proposer has already received. Those are the
+    /// ones with sequence numbers below `acked_below`.
     pub(super) fn previous_reply(&mut self, id: OpId, acked_below: u64) -> Result<Option<Reply>, StoreError> {
         let fresh = ProposerSession { boot: id.boot, floor: 0, kept: 0, last_at: self.meta.time };
         let mut process = match self.process(id.node)? {
@@ -66,8 +70,8 @@ impl Applier<'_, '_> {
         if id.seq < process.floor {
             return Ok(Some(Err(Refusal::StaleOperation)));
         }
-        // The proposer cannot have received the reply to this very operation yet, so cap `acked_below` at its sequence
-        // number.
+        // `acked_below` says which replies the proposer has received. That cannot include the reply to this operation,
+        // which is new, so cap the value.
         let acked_below = acked_below.min(id.seq);
         if acked_below > process.floor {
             process = self.raise_floor(id.node, process, Some(acked_below))?;
@@ -88,8 +92,11 @@ impl Applier<'_, '_> {
         self.put(PROCESSES, node_key(id.node), &process)
     }
 
-    /// Deletes a process's replies below sequence number `to`, or all of them if `to` is `None`. Also raises the
-    /// process's `floor`, below which operations are refused, so that a late retry is not applied a second time.
+    /// Deletes the stored replies to the operations of one node process. `to` is the first sequence number to keep, and
+    /// `None` deletes all.
+    ///
+    /// Also raises `process.floor` past the deleted replies. Operations below the floor are refused, so a late retry is
+    /// not applied a second time.
     fn raise_floor(
         &mut self,
         node: NodeId,
@@ -111,8 +118,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Returns one page of the sequence numbers whose replies are stored. Starts at `floor`, to avoid scanning over
-    /// deleted rows.
+    /// Returns one page of the sequence numbers that have a stored reply. The scan starts at `process.floor`, because
+    /// all earlier replies have been deleted.
     fn stored_sequence_numbers(&self, node: NodeId, process: &ProposerSession) -> Result<Vec<u64>, StoreError> {
         let mut prefix = reply_key(OpId { node, boot: process.boot, seq: 0 });
         prefix.truncate(prefix.len() - size_of::<u64>());
@@ -122,8 +129,8 @@ impl Applier<'_, '_> {
         page.iter().map(|(seq, _)| read_number(REPLIES, seq)).collect()
     }
 
-    /// Deletes the stored replies of one process that has long been idle, if there is one. Stopping after one keeps the
-    /// write batch small.
+    /// Finds a node process that has proposed nothing for a long time, and deletes the replies that were stored for its
+    /// retries. Handles at most one process, to keep the write batch small.
     pub(super) fn expire_replies(&mut self) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
@@ -139,7 +146,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Deletes all stored replies of a node's process.
+    /// Deletes the replies that were stored in case `node` retries an operation.
     pub(super) fn forget_replies(&mut self, node: NodeId) -> Result<(), StoreError> {
         let Some(process) = self.process(node)? else { return Ok(()) };
         let process = self.raise_floor(node, process, None)?;

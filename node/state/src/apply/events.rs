@@ -41,8 +41,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Starts a new event rule's delivery position at the end of the event log, so that the rule receives only future
-    /// events.
+    /// Makes a new event rule start at the end of the event log, so that it receives only future events.
     pub(super) fn init_event_position(&mut self, rule: &EventRule) -> Result<(), StoreError> {
         let next = self.tables().event_range()?.next;
         self.put(EVENT_POSITIONS, rule.name.clone().into_bytes(), &next)
@@ -53,7 +52,7 @@ impl Applier<'_, '_> {
         let next = self.tables().event_range()?.next;
         match self.tables().event_position(&id.name)? {
             None => Err(Refusal::NoDocument(id).into()),
-            // The position is already this far, so the report is outdated. It comes from a former or slow leader.
+            // Delivery has already got at least this far. Ignore the report, which comes from a former or slow leader.
             Some(position) if below <= position => Ok(Outcome::Done),
             Some(_) => {
                 self.put(EVENT_POSITIONS, id.name.into_bytes(), &below.min(next))?;

@@ -118,11 +118,11 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Removes the link between repository `name` and a blob, once no image in any repository refers to the blob.
-    /// References are not counted per repository, so any remaining image might be in this one.
+    /// Removes a blob from repository `name`, if no image in any repository refers to the blob. Other repositories
+    /// count because references are not tracked per repository: any remaining image might be in this one.
     ///
-    /// The link of a pushed blob is kept and its time is reset, because a push in progress may rely on it. Garbage
-    /// collection removes that link if no manifest follows.
+    /// A pushed blob stays in the repository, because a push in progress may rely on it. Only the time of its link
+    /// record is reset. Garbage collection removes that link later if no manifest is pushed for the blob.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
@@ -164,9 +164,10 @@ impl Applier<'_, '_> {
         self.remove(MANIFEST_BYTES, digest.key())
     }
 
-    /// Propagates a child's size to the manifest lists that contain it, directly or through nested lists. A list's size
-    /// is that of its largest stored child. The loop ends because a list is visited only while it is smaller than
-    /// `size`.
+    /// Raises the size of each manifest list that contains `child` to at least `size`, because a list's size is that of
+    /// its largest stored child. This includes lists that contain `child` through nested lists.
+    ///
+    /// The loop ends because each list is raised at most once.
     fn raise_list_sizes(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
@@ -197,8 +198,8 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         let unreferenced_since = blob.unreferenced_since.unwrap_or(self.meta.time);
-        // A blob that is referenced again loses its mark for deletion (`condemned`). A node that has already deleted
-        // the bytes fetches them from the upstream.
+        // If the blob is referenced again, cancel its planned deletion (`condemned`). Some nodes may already have
+        // deleted their copy. They fetch it from the upstream again.
         blob.condemned &= !blob.is_referenced();
         blob.unreferenced_since = if blob.is_referenced() { None } else { Some(unreferenced_since) };
         self.put(BLOBS, digest.key(), &blob)

@@ -52,8 +52,8 @@ impl Applier<'_, '_> {
 
     pub(super) fn import_image(&mut self, import: ImportImage) -> Result<Outcome, OpError> {
         let ImportImage { repository: name, expect_incarnation, origin, .. } = &import;
-        // Find the rule that covers the repository now, instead of fetching `origin.rule`. A new rule with a longer
-        // prefix may have mapped the repository to another upstream.
+        // Check that the import's rule is still the one that covers this repository. It is not enough that
+        // `origin.rule` still exists. A new rule with a longer prefix may now map the repository to another upstream.
         let rule = self.tables().covering_rule(name)?;
         let is_expected = |rule: &&CacheRule| rule.prefix == origin.rule && rule.version == import.expect_rule_version;
         if rule.as_ref().filter(is_expected).is_none() {
@@ -101,9 +101,10 @@ impl Applier<'_, '_> {
         Ok(Outcome::Imported { created_repository, incarnation: repository.incarnation, tag_version, moved: true })
     }
 
-    /// Imports a tag that did not exist when the proposing node read the state. Refused if the tag's deletion counter
-    /// is no longer `expect_deletions`: the tag may then have been created and deleted in the meantime, and must not
-    /// come back.
+    /// Imports a tag that was absent when the import was proposed.
+    ///
+    /// Someone may have created and deleted the tag since then, and the import must not bring it back. So the import is
+    /// refused unless the tag's count of deletions is still `expect_deletions`.
     pub(super) fn import_new_tag(&mut self, import: ImportImage, expect_deletions: u64) -> Result<Outcome, OpError> {
         if let Some(update) = &import.tag
             && self.tables().deletions(&import.repository, &update.tag)? != expect_deletions
@@ -125,8 +126,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Finishes an import early if the tag stays where it is, because it already points to `digest` or is immutable.
-    /// Only the tag's validation time is then updated.
+    /// Handles an import that does not move its tag. That happens if the tag already points to `digest`, or is
+    /// immutable. The import then only updates the time at which the tag was last checked.
     ///
     /// Returns `None` if the tag must be created or moved.
     fn revalidate_unmoved_tag(

@@ -48,19 +48,19 @@ impl Applier<'_, '_> {
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         let is_new = self.tables().link(&name, &digest)?.is_none();
-        // Always write the link with the current time, so that garbage collection does not remove it before the
-        // manifest arrives.
+        // Record that the repository has the blob. If it already has, refresh the record's time, so that garbage
+        // collection does not remove it before the client pushes the manifest.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
             if std::mem::take(&mut blob.condemned) {
-                // The blob was marked for deletion, so its old copies are being deleted. Forget them, and keep only the
-                // new `copies`.
+                // The blob was marked for deletion, so its old copies are being deleted. `Cached` clears the record of
+                // where they are. The new copies are added below.
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);
             blob.links = blob.links.saturating_add(u64::from(is_new));
-            // Append, because the first of the regions that keep the blob must remain the one in which it was first
-            // acknowledged.
+            // Add the region at the end. The first entry of `homes` must remain the region that first accepted the
+            // blob.
             if !blob.homes.contains(&home) {
                 blob.homes.push(home);
             }

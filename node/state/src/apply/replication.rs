@@ -28,8 +28,8 @@ use crate::{
 /// Delay before the first retry. It doubles with each attempt.
 const INITIAL_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
-/// Maximum retry delay after a `NotYet` report, which means a passing problem such as an unreachable node. The delay is
-/// short because that node may return at any moment, and retrying is cheap.
+/// Maximum retry delay after a temporary problem (`NotYet`), such as an unreachable node. It is short, because the node
+/// may return at any moment and retrying is cheap.
 const MAX_UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Number of attempts after which a backfill (the replication of existing images) counts an image as failed. They take
 /// about two and a half minutes.
@@ -92,8 +92,8 @@ impl Applier<'_, '_> {
         for region in regions {
             self.enqueue(&region, name, &image, manifest, None)?;
             let mut children = distinct(&manifest.children);
-            // Limit the children queued here, because each needs its manifest read. The region's nodes request the rest
-            // through `replicate_listed`.
+            // Queue only a limited number of child images, because that means reading each one's manifest. The region's
+            // nodes later ask for the rest to be queued; see `replicate_listed`.
             let mut left = MAX_REPLICATIONS;
             while left > 0
                 && let Some(child) = children.pop_first()
@@ -132,9 +132,10 @@ impl Applier<'_, '_> {
         Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
-    /// Queues an image for a region and returns its manifest. Does nothing and returns `None` if the image does not
-    /// exist or already has a replication record. An existing record means that the image's children are taken care of
-    /// too.
+    /// Queues an image for replication to a region, and returns its manifest so that the caller can queue its children.
+    ///
+    /// Does nothing and returns `None` if the image does not exist or was queued before. In the second case the caller
+    /// can skip the children, because the earlier request covers them too.
     fn enqueue_if_new(
         &mut self,
         region: &TargetRegion,
@@ -176,8 +177,8 @@ impl Applier<'_, '_> {
         self.put_replication(name, &image.digest, &region.name, Some(&record))
     }
 
-    /// Adds the region to the `homes` of the manifest's blobs, the regions that must keep them. This lasts even if the
-    /// replication rule is removed.
+    /// Records that `region` must keep all blobs of the manifest. This stays in effect even if the replication rule is
+    /// removed.
     fn add_home_region(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| {
@@ -300,8 +301,8 @@ impl Applier<'_, '_> {
         Ok(newest.map(|(_, tag)| tag))
     }
 
-    /// Records that the region must keep a pushed image's blobs, once replication completes. Queueing the image
-    /// normally records this, but not if the region had no nodes at that time.
+    /// If the image was pushed, records that the region must keep its blobs. Called when the image's replication
+    /// completes. This is normally recorded when the image is queued, but not if the region had no nodes then.
     fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
@@ -368,7 +369,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Backfill(Box::new(self.put_backfill(stopping)?)))
     }
 
-    /// Adds a page of images to a backfill. Images that are already replicated or queued do not count towards it.
+    /// Queues a page of images for a backfill, which is a job that replicates existing images. Images that are already
+    /// replicated or queued are skipped, and are not added to the job's total.
     pub(super) fn extend_backfill(&mut self, page: BackfillPage) -> Result<Outcome, OpError> {
         check_batch_size("images", page.images.len(), MAX_REPLICATIONS)?;
         let stored = self.tables().backfill(page.number)?;

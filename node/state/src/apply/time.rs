@@ -13,8 +13,8 @@ use crate::{CommandBatch, Op, Outcome};
 /// minute, so a larger jump means that the cluster was down or a clock is wrong.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
-/// How far a node's clock may be behind a proposed time and still confirm it. The same tolerance applies when the
-/// leader's clock is compared with the others.
+/// The tolerated difference between clocks. A node can confirm a proposed time even if its own clock is this far
+/// behind. The `consensus` crate uses the same value to judge the leader's clock.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Maximum number of expired rows of one kind that one periodic cleanup deletes. After downtime all rows may have
@@ -39,8 +39,8 @@ impl Applier<'_, '_> {
         Ok(accepted)
     }
 
-    /// Returns whether `clocks` come from a majority of the active and draining nodes, and none is more than
-    /// `CLOCK_SKEW` behind `to`.
+    /// Returns whether the nodes' `clocks` confirm that the time `to` has been reached. They must come from a majority
+    /// of the active and draining nodes. No clock may be more than `CLOCK_SKEW` behind `to`.
     fn majority_confirms(&self, to: Timestamp, clocks: &[(NodeId, Timestamp)]) -> Result<bool, StoreError> {
         if clocks.iter().any(|(_, clock)| to.since(*clock) > CLOCK_SKEW) {
             return Ok(false);

@@ -1,10 +1,11 @@
-//! Keeps deleted images restorable for a while. This applies to images pushed to a repository that replication rules
-//! cover, unless one of those rules replicates deletions.
+//! Keeps deleted images restorable for a while. This applies to pushed images in replicated repositories. It does not
+//! apply if one of the repository's replication rules also replicates deletions.
 //!
-//! To clients, such an image is deleted like any other: its record and its tags are removed, and eventually so are the
-//! links that let the repository serve its blobs. Keeping those links would leave the layers pullable. Instead, each
-//! blob's link count is raised by one, which protects it from garbage collection. A `DeletedImage` record and the
-//! manifest are kept too.
+//! To clients, such an image is deleted like any other. Its record and its tags are removed. Later the repository also
+//! loses its links to the image's blobs, because a link would let clients still pull the blob.
+//!
+//! To protect the blobs from garbage collection, the link count of each is raised by one. The manifest and a
+//! `DeletedImage` record are kept too.
 //!
 //! Invariant: an image is either in its repository or among the deleted images, never both.
 
@@ -130,7 +131,8 @@ impl Applier<'_, '_> {
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
     }
 
-    /// Restores one image, with the tag `wanted` if given, or else with those of its old tags that are not in use.
+    /// Restores one image. It gets the tag `wanted`, if given. Otherwise it gets its old tags back, except those that
+    /// are now in use.
     fn restore_one(&mut self, name: &Name, digest: &Digest, wanted: Option<&Tag>) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         let manifest = self.stored_manifest(&deleted.image)?;

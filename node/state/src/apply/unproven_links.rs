@@ -52,19 +52,18 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether the repository's link to the blob may have been created only because the upstream answered with
-    /// a redirect. Below cluster version 6, that was accepted as proof that the upstream has the blob.
+    /// Returns whether the repository may have been linked to the blob without real proof that its upstream has the
+    /// blob. Below cluster version 6, a mere redirect from the upstream counts as proof.
     ///
-    /// This concerns the links of pull-through repositories, except those of uploads that are waiting for their
-    /// manifest.
+    /// Only pull-through repositories can have such links. A blob that a client uploaded to the repository needs no
+    /// proof, even if its manifest has not arrived yet.
     pub fn may_be_unproven(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let is_cached = self.repository(name)?.is_some_and(|repository| repository.cached_by.is_some());
         let Some(rule) = self.covering_rule(name)? else { return Ok(is_cached) };
         let content = self.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()))?;
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
-        // If a pushed blob has only this one link, it was uploaded here, and cannot have leaked from another
-        // repository.
+        // If the blob was pushed and no other repository has it, it must have been uploaded to this repository.
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

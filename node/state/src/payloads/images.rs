@@ -6,8 +6,10 @@ use flotilla_oci::{Digest, MediaType, Name, Tag};
 use flotilla_registry::cache_rule::Origin;
 use serde::{Deserialize, Serialize};
 
-/// An image to import from an upstream. If the repository must be created, `apply` chooses the template itself, so it
-/// does not matter if the proposing node's templates are out of date.
+/// An image to import from an upstream.
+///
+/// If its repository must be created, the creation template is chosen when this operation is applied. The proposing
+/// node does not choose it, because its templates may be out of date.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportImage {
     pub repository: Name,
@@ -16,13 +18,14 @@ pub struct ImportImage {
     pub expect_incarnation: Option<u64>,
     pub origin: Origin,
     pub expect_rule_version: u64,
-    /// The tag to set, with its version as read before the upstream was asked.
+    /// The tag to set. It includes the version that the tag had before the upstream was asked, so that a concurrent
+    /// change of the tag is detected.
     pub tag: Option<TagUpdate>,
     pub digest: Digest,
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// The complete manifest. `None` if earlier operations sent it in parts, or if it is already stored under this
-    /// digest.
+    /// The manifest's bytes. `None` if they are already in the state: either earlier operations sent them in parts, or
+    /// a manifest with this digest is stored.
     pub bytes: Option<Bytes>,
 }
 
@@ -38,8 +41,8 @@ pub struct TagUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,
-    /// The repository's incarnation as the proposing node read it, to detect that the repository was deleted and
-    /// created again. If this is `None` and `origin` is set, a missing repository is created from its template.
+    /// The repository's incarnation, a number that changes when it is deleted and created again. This is the value that
+    /// the proposing node read. If it is `None` and `origin` is set, a missing repository is created from its template.
     pub expect_incarnation: Option<u64>,
     pub origin: Option<Origin>,
     pub digest: Digest,

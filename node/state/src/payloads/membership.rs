@@ -58,8 +58,8 @@ pub struct JoinRequest {
     pub at: Timestamp,
 }
 
-/// A node to admit to the cluster. `apply` overwrites the node's state, its timestamps and its `placed` field with
-/// their initial values.
+/// A node to admit to the cluster. Some fields are reset to their initial values on admission: the node's state, its
+/// join time, its maintenance time and `member.placed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
     /// SHA-256 of the token's secret; `None` if an operator approved this key pair's request.

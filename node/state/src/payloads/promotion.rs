@@ -11,12 +11,14 @@ pub struct Promotion {
     pub epoch: Epoch,
     /// The promoted node.
     pub node: NodeId,
-    /// The index of the promoted node's last log entry before the promotion. Anything that the other nodes committed
-    /// after that entry is not part of the cluster's history.
+    /// The index at which the promoted node's log ended when it took over the cluster. Later entries that only the
+    /// other nodes had are discarded, even if they were committed.
     pub last: LogIndex,
-    /// The term and leader of the entry at `last`. The index alone is not enough, because the other nodes may have
-    /// committed a different entry there. An entry of theirs is void if it comes from a later leader, or from this
-    /// leader at a higher index.
+    /// The term and leader of the entry at `last`. The index alone does not identify that entry, because the other
+    /// nodes may have committed a different one at the same index.
+    ///
+    /// The cluster discards every entry that a later leader wrote on those nodes. It also discards the entries that
+    /// this leader wrote after `last`.
     pub last_made: (u64, NodeId),
     /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,

@@ -13,7 +13,7 @@ pub struct ReferrerList {
     pub listed_at: Timestamp,
     /// The digest of `index`.
     pub digest: Digest,
-    /// An image index of at most [`flotilla_oci::MANIFEST_LIMIT`].
+    /// The referrers, as an image index. Its size is at most [`flotilla_oci::MANIFEST_LIMIT`].
     pub index: Bytes,
 }
 

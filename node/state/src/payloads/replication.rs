@@ -63,25 +63,28 @@ pub enum ReplicationOutcome {
     Failed(ReplicationFailure),
     /// A transient delay: a node was unreachable, or the image is still being pulled.
     NotYet,
-    /// No rule or backfill needs the image in the region any more. `apply` checks this again.
+    /// No rule or backfill needs the image in the region any more. This is checked again when the report is applied to
+    /// the state.
     Unwanted,
 }
 
-/// More children of a manifest list to replicate with the list, even though they are older than the replication rule.
-/// Queueing a list queues only a limited number of its children, and this operation adds the rest.
+/// Queues more children of a manifest list for replication. Only a limited number are queued together with the list,
+/// and this operation adds the rest. A child is queued even if it is older than the replication rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,
-    /// The list's queue entry, as in [`ReplicationReport::image`].
+    /// The manifest list's own entry in the replication queue, as the proposing node read it. Nothing is queued if the
+    /// list has been queued again since.
     pub list: WaitingImage,
-    /// The repository's incarnation, which changes when it is deleted and created again. Nothing is queued if it no
-    /// longer matches.
+    /// Identifies the repository across deletions: a repository that is deleted and created again gets a new number.
+    /// Nothing is queued if the number has changed.
     pub incarnation: u64,
     /// The children to queue, at most [`MAX_REPLICATIONS`].
     pub images: Vec<Digest>,
 }
 
-/// An on-demand job that replicates existing images, which predate a rule, to a region.
+/// A job that replicates old images to a region. It is started on demand, for images that existed before the
+/// replication rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backfill {
     /// The backfill's id. Later backfills have higher numbers.
@@ -90,8 +93,8 @@ pub struct Backfill {
     pub status: BackfillStatus,
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
-    /// How far the scan for images has come: up to and including this repository, or up to this image in it if there is
-    /// a digest.
+    /// How far the scan for images has come. With a digest, the scan has reached that image of the repository. Without
+    /// one, it has finished the repository.
     pub position: Option<(Name, Option<Digest>)>,
     /// Number of images that the backfill queued. Images already replicated or queued are not counted.
     pub total: u64,
@@ -146,8 +149,10 @@ impl Backfill {
     }
 }
 
-/// Returns the regions that should have the images of `repository`, or of any repository if `None`: those that a
-/// replication rule names, and the disaster recovery regions, which store everything.
+/// Returns the regions that should have the images of `repository`. These are the regions that its replication rules
+/// name, plus the disaster recovery regions, which store everything.
+///
+/// If `repository` is `None`, all replication rules count.
 pub(crate) fn wanted_regions<'a>(
     repository: Option<&Name>,
     account_id: &str,

@@ -55,7 +55,7 @@ impl Tables<'_> {
     }
 
     /// Returns whether the upstream `host` has sent the blob's bytes to any node. This is recorded only for hosts that
-    /// the operator added, not for built-in ones.
+    /// the operator added. Well-known registries such as Docker Hub are trusted without it.
     pub fn was_delivered_by(&self, digest: &Digest, host: &str) -> Result<bool, StoreError> {
         Ok(self.0.get(BLOB_HOSTS, &blob_host_key(digest, host))?.is_some())
     }

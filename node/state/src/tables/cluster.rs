@@ -74,9 +74,10 @@ impl Tables<'_> {
         Ok(nodes.collect())
     }
 
-    /// Returns the hash rings in use with their epochs, oldest first. The first is the last ring whose blobs all
-    /// reached their owners; blobs are still moving for the later ones. Empty until the cluster's initial ring first
-    /// changes.
+    /// Returns the hash rings in use with their epochs, oldest first. For the oldest ring, all blobs are on the right
+    /// nodes. For the newer ones, blobs are still being moved.
+    ///
+    /// The result is empty if the cluster's ring has never changed.
     pub(crate) fn rings(&self) -> Result<Vec<(u64, Vec<RingNode>)>, StoreError> {
         let rows = self.scan_prefix(RINGS, &[], None, usize::MAX)?;
         let ring = |(key, row): &(bytes::Bytes, bytes::Bytes)| {

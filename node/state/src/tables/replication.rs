@@ -15,8 +15,8 @@ use crate::{
 };
 
 impl Tables<'_> {
-    /// Returns an image's replication record for a region. `None` if no rule replicates it there, or it predates the
-    /// rule.
+    /// Returns the record of an image's replication to `region`. Returns `None` if the image was never queued for that
+    /// region, for example because it was pushed before the replication rule was created.
     pub fn replication(
         &self,
         repository: &Name,

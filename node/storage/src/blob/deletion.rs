@@ -17,9 +17,11 @@ pub struct HiddenBlob {
 }
 
 impl BlobStore {
-    /// Replaces the set of blobs that must be kept, such as the layers of pushes that disaster recovery may replay.
-    /// They are never evicted, and garbage collection checks them with [`BlobStore::is_retained`]. The set may include
-    /// absent blobs, and is kept only in memory.
+    /// Replaces the set of blobs that must not be deleted. For example, a disaster recovery can discard recent pushes,
+    /// and their layers are needed to push them again.
+    ///
+    /// Eviction skips these blobs, and garbage collection asks [`BlobStore::is_retained`]. The set is kept only in
+    /// memory. It may include blobs that the store does not have.
     pub fn set_retained(&self, digests: HashSet<Digest>) {
         self.0.table().retained = digests;
     }

@@ -21,7 +21,7 @@ pub enum StorageError {
     /// system.
     #[error("no room for {digest}")]
     Full { digest: Digest },
-    /// Another writer in this process is writing the blob, or the blob is hidden for deletion.
+    /// Another writer in this process is writing the blob, or the blob is about to be deleted.
     #[error("{digest} is being written")]
     Busy { digest: Digest },
     /// The blob is already complete, so there is nothing to write.

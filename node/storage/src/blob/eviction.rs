@@ -1,14 +1,16 @@
-//! Evicts cached blobs. This module evicts ahead of demand, so that downloads rarely wait for space. `on_demand` evicts
-//! for a download that does not fit, and `lru` tracks usage.
+//! Evicts cached blobs ahead of demand, so that downloads rarely wait for space. The submodule `on_demand` evicts for a
+//! download that does not fit, and `lru` tracks usage.
 //!
-//! Edge copies (blobs that other nodes are responsible for keeping) are evicted first, then blobs used once, then the
-//! rest. Within each group the least recently used blob is first.
+//! Blobs are evicted in this order, and within each group the least recently used first:
+//! 1. Edge copies: blobs that other nodes are responsible for keeping.
+//! 2. Blobs that were used once.
+//! 3. All others.
 //!
-//! Invariant: a blob is never evicted while it is being read or written, just after it was used, or if it could not be
-//! fetched again.
+//! Invariant: a blob is evicted only if it can be fetched again. It is never evicted while it is being read or written,
+//! or just after it was used.
 //!
-//! Downloads continue during an eviction, because the eviction lock is released between batches. Only one round's
-//! candidates are in memory at a time.
+//! Eviction works in batches and releases its lock between them, so downloads can continue. Only a limited number of
+//! candidates is in memory at a time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -37,7 +39,7 @@ const MAX_CANDIDATES: usize = 65_536;
 pub struct Watermarks {
     /// Usage above which eviction starts. With 100, blobs are evicted only when a new blob does not fit.
     pub high_percent: u8,
-    /// Usage at which eviction stops. Replication of cached blobs does not fill the store beyond it.
+    /// Usage at which eviction stops. Above it, the store also takes no further replicas of cached blobs.
     pub low_percent: u8,
 }
 
@@ -63,8 +65,8 @@ pub struct EvictionRequest {
     pub selection: Option<BlobSelection>,
     /// Whether to only report what would be evicted, without deleting anything.
     pub is_dry_run: bool,
-    /// Whether to evict only blobs that were used once, as long as any of them remain. Those that are still too recent
-    /// to evict count as remaining. A flood of new blobs then cannot displace blobs that were used repeatedly.
+    /// Whether to protect blobs that were used repeatedly, so that a flood of new blobs cannot displace them. They are
+    /// then kept as long as any blob is left that was used only once, even one that is too recent to evict.
     pub prefers_used_once: bool,
     /// Time after which eviction stops even if the goal is not reached. The first batch is always processed.
     pub time_limit: Duration,
@@ -99,8 +101,8 @@ pub struct EvictionOutcome {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EvictionEnd {
     Reached,
-    /// None of the remaining blobs may be evicted: they must be kept permanently, are in use, or could not be fetched
-    /// again.
+    /// No remaining blob may be evicted. Each one must be kept permanently, is in use, or has no source to fetch it
+    /// from again.
     NothingLeft,
     /// The goal was not reached in time. Another eviction with the same goal continues the work.
     OutOfTime,
@@ -176,7 +178,8 @@ struct Rank {
     digest: Digest,
 }
 
-/// Collects the lowest-ranked blobs among those offered: just enough to free `need_bytes`, and at most `limit`.
+/// Picks the blobs to evict from those that it is given, lowest rank first. It keeps just enough of them to free
+/// `need_bytes`, but no more than `limit` blobs.
 struct Candidates {
     need_bytes: u64,
     limit: usize,
@@ -304,8 +307,8 @@ impl Inner {
         }
     }
 
-    /// Returns the next blobs to evict, in order. Only blobs ranked above `resume_after`, the last candidate of the
-    /// previous round, are considered.
+    /// Returns the next blobs to evict, in order. `resume_after` is the last candidate of the previous round; only
+    /// blobs that come after it are considered.
     fn candidates(
         &self,
         need_bytes: u64,

@@ -18,8 +18,8 @@ use super::{
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
-    /// The blob is being written. Readers may read the first `readable` bytes, which exclude the last piece until the
-    /// digest has matched.
+    /// The blob is being written, and readers may read its first `readable` bytes. The last piece is held back until
+    /// the whole blob has matched its digest.
     Growing {
         readable: u64,
     },
@@ -48,8 +48,8 @@ pub(super) struct OpenBlob {
     /// When this blob was last looked up, as a value of the counter of all lookups. The idle blob with the lowest value
     /// is closed first.
     pub(super) last_lookup: AtomicU64,
-    /// The time of the last use that counted for eviction, copied from the LRU index so that it can be checked without
-    /// locking. 0 until it is known.
+    /// When the blob was last used according to the LRU index, in seconds, or 0 if not known yet. This copy can be read
+    /// without taking the index's lock.
     pub(super) used_s: AtomicU32,
 }
 

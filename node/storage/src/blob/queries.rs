@@ -7,11 +7,13 @@ use flotilla_oci::Digest;
 use super::{BlobLookup, BlobStore, StorageError, store::Inner};
 
 impl BlobStore {
-    /// Returns the complete blobs in at most `limit` slots of the index, starting at slot `from` (0 for the first
-    /// page). Also returns the start of the next page, or `None` after the last page.
+    /// Lists one page of the complete blobs, in no particular order. Does not access the disk.
     ///
-    /// The blobs are unordered. A blob that exists throughout the iteration is returned once, and a blob completed
-    /// meanwhile may be missed. Does not access the disk.
+    /// Pass 0 as `from` for the first page. The second result is the `from` of the next page, or `None` after the last
+    /// page. A page has at most `limit` blobs, and may have fewer even if it is not the last.
+    ///
+    /// A blob that exists during the entire listing appears exactly once. A blob that is completed meanwhile may be
+    /// missed.
     pub fn digests_page(&self, from: usize, limit: usize) -> (Vec<Digest>, Option<usize>) {
         let (entry, next) = self.0.lru().page(from, limit);
         (entry.into_iter().map(|entry| entry.digest).collect(), next)
@@ -88,8 +90,10 @@ impl BlobStore {
         self.0.host.blocking.run(touch).await
     }
 
-    /// Returns whether a replica of `len` bytes fits without evicting anything except blobs that other nodes keep. Part
-    /// of the capacity is left free for client requests.
+    /// Returns whether there is room for a replica of `len` bytes.
+    ///
+    /// Space that is used by copies of blobs that other nodes must keep counts as free, because those can be evicted.
+    /// Part of the capacity is reserved for client requests, and does not count.
     ///
     /// # Errors
     /// Fails on a disk error.

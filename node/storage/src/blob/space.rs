@@ -10,8 +10,8 @@ use crate::metrics::Metrics;
 
 /// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
-/// Maximum percentage of the capacity that replication of cached blobs may fill, even if the eviction thresholds
-/// (watermarks) are higher.
+/// Replicas of cached blobs are accepted only while the store stays within this percentage of its capacity. If the low
+/// eviction watermark is lower, that is the limit instead.
 const MAX_REPLICA_FILL_PERCENT: u8 = 95;
 /// Inodes per blob: one for the data and one for the piece hashes.
 const INODES_PER_BLOB: u64 = 2;
@@ -69,8 +69,8 @@ impl Space {
         self.shortfall(self.used_bytes(), config, usage, len, existing_bytes).is_zero()
     }
 
-    /// Returns how much would have to be evicted from the complete blobs to fit `digest`. Assumes that all other
-    /// partial blobs without a writer are deleted first.
+    /// Returns how much must be evicted to make room for the blob `digest`. The result assumes that abandoned partial
+    /// downloads of other blobs are deleted first.
     pub(super) fn shortfall_without_idle(
         &self,
         config: &BlobConfig,
@@ -95,9 +95,10 @@ impl Space {
         self.shortfall(self.used_bytes().saturating_sub(freed_bytes), config, usage, len, existing_bytes)
     }
 
-    /// Returns how much would have to be evicted to fit a replica of `len` bytes while leaving room for client
-    /// requests. Usage must stay below the low watermark, at which eviction stops. Otherwise eviction and repair would
-    /// keep deleting and copying the same blobs.
+    /// Returns how much would have to be evicted to fit a replica of `len` bytes.
+    ///
+    /// A replica may fill the store only up to the low watermark, where eviction stops. This leaves room for client
+    /// requests. It also keeps repair from copying back the blobs that eviction has just deleted.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
         let room =

@@ -22,8 +22,8 @@ use super::{
 };
 use crate::metrics::Metrics;
 
-/// How long [`BlobStore::open_with_background_scan`] waits for the scan. This is enough for ten thousand blobs, and no
-/// reasonable wait would be enough for a million.
+/// How long [`BlobStore::open_with_background_scan`] waits before it leaves the scan to the background. About ten
+/// thousand blobs can be scanned in this time. Very large stores would take too long to wait for anyway.
 const SCAN_WAIT: Duration = Duration::from_millis(200);
 /// The scan moves to the background only after it has counted more than this many blobs. A smaller store is always
 /// scanned fully before it opens, however slow the disk is.
@@ -138,8 +138,8 @@ impl Inner {
 
     /// Adds the scanned blobs to the LRU index, most recently used first.
     pub(super) fn index_scanned(&self, mut found: Vec<ScannedBlob>) {
-        // Block eviction meanwhile. The most recently used blobs are added first, so with an incomplete index it would
-        // evict exactly those.
+        // Block eviction until the index is complete. The most recently used blobs are added first, so an earlier
+        // eviction would see only those and delete them.
         let _eviction_lock = self.eviction_lock();
         found.sort_by_key(|(_, _, _, used_s)| *used_s);
         for last in found.rchunks(INDEX_BATCH_SIZE) {
@@ -153,8 +153,10 @@ impl Inner {
         self.metrics.set_protected(protected_bytes);
     }
 
-    /// Adds a blob to the space accounting after its files were renamed into place. The caller must hold the blob's
-    /// stripe lock.
+    /// Adds a newly completed blob to the used space. Does nothing if the startup scan has not reached the blob's
+    /// folder, because the scan will count it.
+    ///
+    /// Call this after renaming the blob's files into place, while holding the blob's lock (`lock_stripe`).
     pub(super) fn count_added(&self, digest: &Digest, len: u64) {
         if self.is_counted(digest) {
             let mut space = self.space();
@@ -163,8 +165,8 @@ impl Inner {
         }
     }
 
-    /// Removes a complete blob from the space accounting after its file was deleted or moved. The caller must hold the
-    /// blob's stripe lock.
+    /// Subtracts a complete blob from the used space, after its file was deleted or moved. The caller must hold the
+    /// lock from `lock_stripe` for this blob.
     pub(super) fn count_removed(&self, digest: &Digest, len: u64) {
         if self.is_counted(digest) {
             let mut space = self.space();

@@ -71,12 +71,12 @@ use crate::metrics::Metrics;
 /// Number of locks for operations on blob files. Each blob uses one of them, its *stripe lock*, chosen by its hash.
 /// Blobs with different locks do not wait for each other.
 const STRIPES: usize = 64;
-/// How long a new writer waits for the previous writer's last write or sync. That can take seconds on a busy disk, and
-/// giving up fails the request for the blob.
+/// How long a blob's new writer waits for the previous writer to finish its last write or sync. The wait is long
+/// because a busy disk can take seconds, and a timeout fails the request.
 const PREVIOUS_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new writer waits if the blob is hidden pending deletion, until it is deleted or visible again.
+/// A blob is hidden while the node decides whether to delete it. This is how long a new writer waits for that decision.
 const HIDDEN_BLOB_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a new writer checks whether the blob is still hidden.
+/// How often a waiting writer checks whether the node has decided to delete or keep a hidden blob.
 const HIDDEN_BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -88,8 +88,8 @@ pub struct BlobConfig {
     pub max_bytes: ByteLen,
     /// Free space that the store leaves on the file system for other users.
     pub reserve: ByteLen,
-    /// How long after a piece matched its BLAKE3 hash it is verified only with cheap CRC-32 checksums. The next read
-    /// after that checks the hash again.
+    /// How often reads check a piece of a blob against its BLAKE3 hash. In between, they use only cheap CRC-32
+    /// checksums.
     pub verify_interval: Duration,
     /// Window within which repeated reads of a blob count as a single use when deciding what to evict.
     pub reuse_after: Duration,
@@ -129,8 +129,8 @@ pub(super) struct Inner {
     pub(super) buffers: BufferPool,
     table: Mutex<BlobTable>,
     stripes: [Mutex<()>; STRIPES],
-    /// Whether the startup scan has added each folder to `space`, indexed by the first byte of the hash. Accessed under
-    /// that folder's stripe lock.
+    /// For each blob folder, whether the startup scan has counted it in `space`. The index is the first byte of the
+    /// blobs' hashes. Access an entry only while holding the folder's lock in `stripes`.
     pub(super) counted: [AtomicBool; 256],
     space: Mutex<Space>,
     lru: Mutex<SegmentedLru>,
@@ -186,11 +186,15 @@ impl BlobStore {
         self.0.host.blocking.run(move || inner.load(&digest)).await
     }
 
-    /// Starts writing a blob of `len` bytes. An earlier partial file is hashed again (at about 1 GB/s) and resumed. If
-    /// there is no room, evicts cached blobs that are in less demand than this one (see `eviction/lru.rs`).
+    /// Starts writing a blob of `len` bytes. If a partial file exists, hashes it again (at about 1 GB/s) and continues
+    /// at its end. If there is no room, evicts cached blobs that are in less demand than this one (see
+    /// `eviction/lru.rs`).
     ///
     /// # Errors
-    /// [`StorageError::Full`], [`StorageError::Busy`], [`StorageError::AlreadyComplete`], or a disk error.
+    /// - [`StorageError::Full`] if eviction cannot make enough room.
+    /// - [`StorageError::Busy`] if the blob is being written or deleted.
+    /// - [`StorageError::AlreadyComplete`] if the blob is already stored.
+    /// - An I/O error if the disk fails.
     pub async fn begin(&self, digest: &Digest, len: ByteLen) -> Result<PartialWriter, StorageError> {
         // A writer that was just dropped may still have a write in flight.
         let previous_writer = self.0.failed_writer_of(digest);
@@ -312,7 +316,7 @@ impl Inner {
         self.lock_stripe_for_byte(first_byte(digest))
     }
 
-    /// Locks the stripe of all blobs whose hash begins with `byte`. Those blobs share one folder.
+    /// Takes the lock that guards the files of all blobs whose hash begins with `byte`. Those blobs share one folder.
     pub(super) fn lock_stripe_for_byte(&self, byte: u8) -> MutexGuard<'_, ()> {
         lock(&self.stripes[usize::from(byte) % STRIPES])
     }

@@ -56,7 +56,8 @@ impl BlobTable {
         self.open.values().filter(|blob| blob.is_pinned() || !blob.is_complete()).map(|blob| blob.digest).collect()
     }
 
-    /// Removes `blob`'s entry unless another instance has replaced it. Returns whether it was removed.
+    /// Removes `blob` from the table, and returns whether it did. If the table now has a different `OpenBlob` for the
+    /// same digest, that one stays.
     pub(super) fn remove_if_current(&mut self, blob: &Arc<OpenBlob>) -> bool {
         let is_current = self.open.get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));
         if is_current {

@@ -103,7 +103,9 @@ impl BlobStore {
     /// Starts an upload of unknown length.
     ///
     /// # Errors
-    /// [`UploadError::TooMany`], [`UploadError::Full`], or a disk error.
+    /// - [`UploadError::TooMany`] if too many uploads are open.
+    /// - [`UploadError::Full`] if there is no room, even after eviction.
+    /// - A disk error if the upload's file cannot be created.
     pub async fn start_upload(&self) -> Result<UploadId, UploadError> {
         if self.0.uploads().sessions.len() >= MAX_SESSIONS {
             return Err(UploadError::TooMany);
@@ -119,7 +121,9 @@ impl BlobStore {
     /// Locks an upload for one request, and waits until the bytes of earlier requests are written.
     ///
     /// # Errors
-    /// [`UploadError::Unknown`], [`UploadError::Busy`], or the error of a failed earlier write.
+    /// - [`UploadError::Unknown`] if there is no such upload.
+    /// - [`UploadError::Busy`] if another request keeps it locked for too long.
+    /// - The error of an earlier write, if one failed.
     pub async fn upload(&self, id: UploadId) -> Result<Upload, UploadError> {
         let session = self.0.uploads().sessions.get(&id).cloned().ok_or(UploadError::Unknown)?;
         let locked = tokio::time::timeout(SESSION_LOCK_TIMEOUT, session.state.clone().lock_owned()).await;

@@ -10,9 +10,10 @@ use flotilla_runtime::Disk;
 
 use super::{LogError, Slot, segment, segments_in, slots::Slots};
 
-/// Reads a log that is no longer written, one segment at a time. It never changes the files. Where
-/// [`super::SegmentLog::open`] would remove half-written or purged entries, this only skips them. Its methods do
-/// blocking I/O.
+/// Reads a log that is no longer written, one segment at a time. Its methods do blocking I/O.
+///
+/// Unlike [`super::SegmentLog::open`], it never changes the files. It skips half-written and purged entries instead of
+/// removing them.
 pub struct LogReader {
     disk: Arc<dyn Disk>,
     slots: Slots,

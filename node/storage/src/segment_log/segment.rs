@@ -31,7 +31,7 @@ pub(super) struct Segment {
     path: PathBuf,
     file: Arc<dyn File>,
     first: LogIndex,
-    /// The file offset of each record. The segment's size bounds their number.
+    /// The file offset of each record. The list stays small, because a segment's size is limited.
     offsets: Vec<u64>,
     len_bytes: u64,
 }
@@ -133,8 +133,8 @@ fn scan(path: &Path, bytes: &[u8], first: LogIndex, last: bool) -> Result<Scan, 
     Ok(scan)
 }
 
-/// Reads all entries of a segment without modifying its file, skipping a torn append. Loads the entire file into
-/// memory.
+/// Reads all entries of a segment, loading the entire file into memory. A half-written entry that a crash left at the
+/// end is skipped. The file is not modified.
 pub(super) fn entries(
     disk: &dyn Disk,
     path: &Path,
@@ -195,8 +195,8 @@ impl Segment {
         let bytes = usize::try_from(len).map_err(|_| corrupt(0, "file is too large to load into memory"))?;
         let bytes = read_all(&*file, 0, bytes).map_err(io_error("read", path))?;
         if bytes.get(..HEADER_BYTES) != Some(&header(first)) {
-            // The header is synced before any record is written, so this is an interrupted creation and no entry is
-            // lost.
+            // If the last segment has at most a partial header, its creation was interrupted. Removing it loses no
+            // entry, because records are written only after the header is synced.
             if last && bytes.len() <= HEADER_BYTES {
                 disk.remove(path).map_err(io_error("remove", path))?;
                 return Ok(None);
@@ -210,8 +210,9 @@ impl Segment {
             file.set_len(offset as u64).map_err(io_error("cut", path))?;
         }
         if last {
-            // The last batch may exist only in the page cache, because its sync may have failed or never started. After
-            // a failed sync, another sync succeeds without writing anything, so write the bytes again first.
+            // The last batch may not be on disk yet, because its sync may have failed or never started. Syncing again
+            // is not enough: after a failed sync, the kernel reports success without writing anything. So write the
+            // bytes again first.
             let last_batch = bytes.get(batch..offset).unwrap_or_default();
             file.write_at(batch as u64, last_batch).map_err(io_error("write", path))?;
             file.sync().map_err(io_error("sync", path))?;
@@ -304,9 +305,10 @@ impl Segment {
     }
 }
 
-/// Returns whether a valid record from a later append follows the damage at `offset`. An append starts only after the
-/// previous one was synced. So in that case the damage affects acknowledged data, and is not just a write that a crash
-/// interrupted.
+/// Returns whether a valid record from a later append follows the damage at `offset`.
+///
+/// If so, the damaged data had been synced and acknowledged, because an append starts only after the previous one was
+/// synced. The damage then cannot be just a write that a crash interrupted.
 fn has_later_batch(bytes: &[u8], offset: usize) -> bool {
     let Some(rest) = bytes.get(offset..) else { return false };
     let marks = rest.windows(RECORD_MARKER.len()).enumerate().filter(|(_, window)| *window == RECORD_MARKER);

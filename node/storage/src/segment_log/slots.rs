@@ -18,7 +18,8 @@ pub(super) struct Slots {
     dir: PathBuf,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
-    /// The last purged index, and the value of [`Slot::Purged`].
+    /// The index of the last entry that was purged from the log, and the bytes that the caller stored in
+    /// [`Slot::Purged`].
     purged: Option<(Option<LogIndex>, Bytes)>,
 }
 

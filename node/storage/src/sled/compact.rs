@@ -16,8 +16,10 @@ use sled::{Batch, Db};
 
 use super::{io_error, open_db, side_files, sled_error};
 
-/// The conditions for compaction: the store must exceed `disk_bytes`, and be more than `times_live` times its live
-/// data. In one measurement, 475 MiB on disk with 30 MiB of live data were compacted in 0.7 s.
+/// When to compact the store. Its size on disk must exceed both `disk_bytes` and `times_live` × the size of its live
+/// data.
+///
+/// Compaction is quick: a store of 475 MiB with 30 MiB of live data took 0.7 s.
 #[derive(Clone, Copy)]
 pub(super) struct Threshold {
     pub(super) disk_bytes: u64,

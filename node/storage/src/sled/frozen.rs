@@ -21,7 +21,8 @@ pub(super) struct BeforeImages(Mutex<State>);
 struct State {
     rows: BTreeMap<(Table, Vec<u8>), Option<Bytes>>,
     bytes: usize,
-    /// Whether the saved values exceeded their memory limit and were discarded, which makes the snapshot unreadable.
+    /// Whether the old values in `rows` were discarded because they took too much memory. The snapshot that needs them
+    /// can then no longer be read.
     overflowed: bool,
 }
 
@@ -86,8 +87,8 @@ impl Rows for FrozenView {
         let mut tree = rows::walk(&self.inner.db, table, from).peekable();
         let mut page = Page::new(limit);
         while !page.is_full() {
-            // Merge the saved old values with the live rows. Both are sorted by key. If both have the same key, the
-            // saved value wins.
+            // Merge the live rows with `images`, the old values of rows that changed after this view was frozen. Both
+            // are sorted by key. If both have the same key, the old value wins.
             let image_first = match (images.peek(), tree.peek()) {
                 (Some((image, _)), Some(Ok((row, _)))) if image.as_slice() == row.as_ref() => {
                     tree.next();

@@ -1,12 +1,13 @@
-//! Tracks the size of the live data in a counter stored with the rows. Summing millions of rows would add seconds to
-//! each start.
+//! Keeps the total size of all keys and values in a counter in the database. Without the counter, each start would
+//! spend seconds adding up millions of rows.
 
 use flotilla_base::store::StoreError;
 use sled::{Batch, Db};
 
 use super::sled_error;
 
-/// The counter's key. It sorts before all rows, which puts it next to other rows that change with every write.
+/// The counter's key. Every write changes the counter, so the key sorts first, next to the bookkeeping rows that every
+/// write changes too.
 pub(super) const KEY: [u8; 1] = [0];
 
 /// Returns the approximate total size of all keys and values.

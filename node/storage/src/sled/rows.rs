@@ -1,9 +1,13 @@
-//! Encodes rows in the sled tree.
+//! Encodes rows in the sled tree. There are two kinds of entries:
 //!
-//! Each row has a *head* at the key `0, table, key`, so heads sort in the order that the `Store` contract requires. A
-//! short value is stored in the head, after a tag byte. A long value is split into pieces at `1, table, key length,
-//! key, piece number`, and the head stores its length. Including the key length keeps the pieces of different keys
-//! apart.
+//! - Every row has a *head*, at the key `0, table, key`. Heads therefore sort in the order that `Store` requires. A
+//!   head
+//!
+//! has a tag byte, followed by the value if it is short, or else by its length.
+//! - A long value is split into *pieces*, at the keys `1, table, key length, key, piece number`. The key length keeps
+//!   the
+//!
+//! pieces of different rows apart.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_base::store::{Page, Row, StoreError, Table};
@@ -11,7 +15,7 @@ use sled::{Batch, Db, IVec};
 
 use super::sled_error;
 
-/// Maximum size of one stored piece of a value. sled reclaims the space of small items only.
+/// Long values are split into pieces of at most this size, because sled does not reclaim the disk space of large items.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
 
 const HEAD: u8 = 0;
@@ -72,8 +76,10 @@ pub(super) fn get(db: &Db, table: Table, key: &[u8]) -> Result<Option<Bytes>, St
     head.map(|head| value(db, table, key, &head)).transpose()
 }
 
-/// Iterates lazily over the rows of `table`, starting at `from`. Yields each key with its head, the entry that holds a
-/// short value or the length of a split one. The caller must hold the tree's lock while iterating.
+/// Iterates lazily over the rows of `table`, starting at `from`. The caller must hold the tree's lock while iterating.
+///
+/// Yields each key with its *head*. For a short value, the head contains the value. A long value is stored in pieces,
+/// and its head contains only the length.
 pub(super) fn walk<'a>(
     db: &'a Db,
     table: Table,
@@ -98,8 +104,10 @@ pub(super) fn page(db: &Db, table: Table, from: &[u8], limit: usize) -> Result<V
     Ok(page.into_rows())
 }
 
-/// Adds operations to `batch` that set `key` to `new`, or delete the key if `new` is `None`. They also remove any
-/// leftover pieces of the old value. Returns the length of the old value.
+/// Adds operations to `batch` that set `key` to `new`, or delete the key if `new` is `None`. Returns the length of the
+/// old value.
+///
+/// Long values are stored in several pieces. Pieces of the old value that are not overwritten are deleted.
 pub(super) fn change(
     db: &Db,
     batch: &mut Batch,

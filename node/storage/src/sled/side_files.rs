@@ -1,5 +1,8 @@
-//! The files below `blobs/` in which sled keeps pages that are too large for its log. sled syncs neither them nor their folder,
-//! so a power loss can leave its log pointing at a file that is missing or empty.
+//! Syncs and hashes sled's side files. sled stores a page that is too large for its log in a separate file below
+//! `blobs/`.
+//!
+//! sled does not sync these files or their folder. After a power loss, its log could therefore point to a missing or
+//! empty file.
 
 use std::{
     fs::{self, File},
@@ -14,7 +17,7 @@ pub(super) fn sync(store: &Path) -> io::Result<()> {
     File::open(store.join(FOLDER))?.sync_all()
 }
 
-/// Hashes the names and contents of all side files.
+/// Hashes the names and contents of the files in which sled keeps its large pages.
 pub(super) fn fingerprint(store: &Path) -> io::Result<[u8; 32]> {
     let mut all = blake3::Hasher::new();
     for_each(store, |path, file| {
@@ -32,7 +35,7 @@ fn for_each(store: &Path, mut visit: impl FnMut(&Path, File) -> io::Result<()>) 
     for path in paths {
         match File::open(&path) {
             Ok(file) => visit(&path, file)?,
-            // sled deletes replaced pages in the background.
+            // The file may be gone by now, because sled deletes outdated files in the background.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

@@ -58,7 +58,7 @@ pub(crate) enum Frame {
     BlobHead(BlobHead),
     /// The BLAKE3 hash of each 1 MiB piece of a complete blob.
     Pieces(Vec<[u8; 32]>),
-    /// The next bytes of the blob. This may be only part of a data frame.
+    /// The next bytes of the blob. One data frame on the wire may be split into several of these values.
     Data(Bytes),
     End(End),
 }

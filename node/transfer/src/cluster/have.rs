@@ -39,8 +39,9 @@ impl Holder {
 }
 
 impl Cluster {
-    /// Returns the nodes that may have the blob: those to which a current or earlier hash ring points, plus those
-    /// listed in the blob's record. Nodes that have left the cluster are excluded, because they would never answer.
+    /// Returns the nodes that may have the blob. These are the nodes that the current or an earlier hash ring assigns
+    /// it to, and those listed in its record. Nodes that have left the cluster are excluded, because they would never
+    /// answer.
     pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
@@ -55,12 +56,12 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the other nodes that store `digest`, best first: complete copies before partial ones, then this region
-    /// before others, then by round-trip time. Cancel safe.
+    /// Returns the other nodes that store `digest`, best first. They are sorted by completeness of their copy, then
+    /// with this region first, then by round-trip time. Cancel safe.
     ///
-    /// Nodes that are suspected to be down are not asked. A slow node may still have the blob, so it is waited for up
-    /// to its idle timeout, unless another node has reported a complete copy. Giving up earlier could download a stored
-    /// blob again, or fail to serve it. Other regions are not waited for if this region has the blob.
+    /// Nodes that are suspected to be down are not asked. Until some node reports a complete copy, slow nodes get their
+    /// full idle timeout to answer. Giving up earlier could miss a stored blob, which would then be downloaded again or
+    /// not served. If this region has the blob, answers from other regions are not awaited.
     pub(crate) async fn holders(&self, digest: &Digest) -> Vec<Holder> {
         if self.is_alone() {
             return Vec::new();

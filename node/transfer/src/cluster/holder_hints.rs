@@ -1,8 +1,8 @@
-//! Locates blobs before they are requested. A client that fetches a manifest will request its blobs next, so this node
-//! asks each other node about all of them in one request while the client is still reading.
+//! Finds out in advance which nodes have an image's blobs. A client that fetches a manifest will request its blobs
+//! next. So this node looks them all up right away, with one request to each other node.
 //!
-//! Invariant: the result is only a hint, used once, for which node to try first. If that node no longer has the blob,
-//! it says so and the normal lookup follows.
+//! Invariant: a result is only a hint about which node to try first, and is used once. If that node no longer has the
+//! blob, the normal lookup follows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,8 +47,8 @@ impl Cluster {
         (!self.is_suspect(holder)).then_some(holder)
     }
 
-    /// Like [`Cluster::take_hint`], but only if the hinted node is in this region. Only one node per region copies a
-    /// blob from another region, so that the blob travels between regions once.
+    /// Like [`Cluster::take_hint`], but ignores a hint that points to another region. A blob should travel between
+    /// regions only once, so only one node per region fetches it from outside.
     pub(crate) fn take_hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         if self.is_in_region(holder) { self.take_hint(digest) } else { None }
@@ -59,7 +59,8 @@ impl Cluster {
         self.hints.holders.put(*digest, holder, HINT_TTL);
     }
 
-    /// Like [`Cluster::holders`], but returns only the hinted node if there is a hint.
+    /// Returns the nodes that probably have the blob. If a recent lookup left a hint, returns only that node. Otherwise
+    /// asks the other nodes with [`Cluster::holders`].
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.take_hint(digest) {
             // The length and the BLAKE3 hash (`root`) are placeholders. The real values arrive with the node's

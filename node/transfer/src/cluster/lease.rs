@@ -1,13 +1,14 @@
 //! Acquires and renews leases. A lease is the right to ask an upstream for something on behalf of the cluster. See
 //! `docs/protocols.md#fills`.
 //!
-//! The hash ring names the nodes that vote on each lease, its *members*. A lease is granted when a majority of them
-//! agree in one round of requests. It stays valid until shortly before the members may expire it. A background task
-//! renews it until the guard is dropped.
+//! For each lease, the hash ring picks the nodes that vote on it, called its *members*. The lease is granted when a
+//! majority of them agree in one round of requests. The holder treats it as expired slightly earlier than the members
+//! do. A background task renews it until its guard is dropped.
 //!
-//! Invariant: a claim id that was released, lost or abandoned is never used again.
+//! Each attempt to get a lease is a *claim*, and has an id. Invariant: once a claim is released, lost or abandoned, its
+//! id is never used again.
 //!
-//! The only node of a cluster grants leases to itself, and keeps them however late it renews.
+//! In a single-node cluster, the node grants leases to itself. It does not lose them by renewing late.
 
 use std::{
     sync::{
@@ -42,10 +43,11 @@ const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The delay before asking for a lease again after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const RETRY_JITTER: Duration = Duration::from_millis(200);
-/// How long to wait for this node's hash ring to be updated, after another node has reported a newer one.
+/// How long to try for a majority of votes before continuing without a lease. Without this limit, voters that answer
+/// but never grant the lease could block a client forever.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to try for a majority of votes before continuing without a lease. This limit applies even if the voting
-/// nodes look healthy, or if they answer but cannot grant the lease.
+/// The longest time to try for a majority of votes. After that, this node continues without a lease, whatever the
+/// reason for the delay.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
@@ -62,8 +64,8 @@ enum RoundResult {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// This other claim wins. Either a majority has granted it the lease, or it is still collecting votes and takes
-    /// precedence because its id is lower.
+    /// Another claim, with this id, wins. Either a majority has already granted it the lease, or both claims are still
+    /// collecting votes and the other one has the lower id.
     HeldBy(ClaimId),
     Split,
     /// A voting node has a newer version (epoch) of the hash ring, given here. The voters may have changed, so the
@@ -114,7 +116,8 @@ impl MajorityLease {
                     attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
                     attempt.back_off().await;
                 }
-                // `HeldBy` here is an earlier attempt of this node, whose release is still in flight.
+                // Here `HeldBy` names an earlier claim of this node. That claim was released, but the voters have not
+                // heard so yet.
                 RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
@@ -127,7 +130,8 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One attempt to hold a lease under one claim id. Dropping it releases any votes that it has received.
+/// One attempt to get a lease, which a majority of the voting nodes must grant. Dropping it gives back the votes
+/// received so far.
 struct ClaimAttempt {
     cluster: Cluster,
     key: LeaseKey,
@@ -205,8 +209,10 @@ impl ClaimAttempt {
         self.tally(sent, renew, members.len(), &received)
     }
 
-    /// Computes the result of a voting round from the answers so far. A renewal needs only a majority of grants. It
-    /// succeeds even if one node has expired the lease because it missed an earlier renewal.
+    /// Computes the result of a voting round from the answers so far. The lease is granted if a majority agrees.
+    ///
+    /// A new claim fails if any voter says that its id has expired. A renewal ignores that answer, because the voter
+    /// may just have missed an earlier renewal.
     fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -240,9 +246,10 @@ impl ClaimAttempt {
         }
     }
 
-    /// Returns whether to continue without a lease, because a majority of the voting nodes is unreachable or has not
-    /// granted it for too long. Otherwise, voters whose hash ring differs from this node's could block a client
-    /// forever.
+    /// Returns whether to stop trying for the lease and continue without it. There are two cases:
+    /// - A majority of the voting nodes is unreachable.
+    /// - The attempt has taken too long. Voters with a different hash ring may never grant the lease, and must not
+    ///   block a client forever.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -264,8 +271,10 @@ impl ClaimAttempt {
         tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// Starts the renewal task and returns the lease's guard. `sent` is when the successful request was sent, or `None`
-    /// if no majority granted the lease.
+    /// Starts the renewal task and returns the lease's guard.
+    ///
+    /// `sent` is when this node sent the request that a majority granted. It is `None` if the work goes ahead without a
+    /// majority.
     fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
         let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
@@ -364,8 +373,10 @@ impl LeaseGuard for MajorityLeaseGuard {
     }
 }
 
-/// Renews the lease until the guard is dropped or the lease is lost. If the work started without a majority, this keeps
-/// asking for one, and gives up as soon as another node holds the lease.
+/// Renews the lease until the guard is dropped or the lease is lost.
+///
+/// The work may have started without a lease, because no majority granted one. This loop then keeps asking for the
+/// lease, and gives up as soon as another node holds it.
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,
@@ -391,7 +402,8 @@ async fn renew_loop(
             round = attempt.round(renew) => round,
         };
         match round {
-            // A renewal only counts while the lease is still valid. After that the claim id must not be used again.
+            // Accept a renewal only if the lease has not expired meanwhile. An expired lease must never be resumed
+            // under the same claim id.
             RoundResult::Granted { sent, .. } if state.is_valid() => {
                 state.extend(sent);
                 state.ungoverned.store(false, Ordering::Release);

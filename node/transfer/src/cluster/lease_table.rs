@@ -23,13 +23,14 @@ use super::{
 };
 use crate::LeaseKey;
 
-/// How long a granted lease lasts, counted from when this node receives the claim. The holder stops using it earlier,
-/// [`super::lease::HOLDER_VALIDITY`] after sending the claim. That margin allows the two clocks to differ in speed by a
-/// tenth.
+/// How long a lease lasts, counted from when this node receives the request for it. The node that holds the lease gives
+/// it up sooner, after [`super::lease::HOLDER_VALIDITY`]. This margin is enough even if one node's clock runs 10 %
+/// faster than the other's.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WARM_UP: Duration = LEASE_TTL;
 
-/// How long a key's last holder and expired claim ids are remembered. This is longer than any message stays in flight.
+/// How long the table remembers who last held a lease, and which claims have expired. No message is in flight for this
+/// long, so a delayed claim is still recognised as expired.
 const HISTORY_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of expired claim ids remembered per key.
 const MAX_EXPIRED_IDS: usize = 4;
@@ -42,7 +43,8 @@ pub(crate) struct LeaseTable {
     started: Instant,
     map: ClusterMap,
     /// Recently replaced cluster maps, each with the time when it was replaced. They show whether this node has only
-    /// just become a voter for a key.
+    /// just become a voter for a key. If so, it waits before granting that lease, because the former voters may have
+    /// granted one that is still valid.
     previous_maps: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
@@ -58,14 +60,16 @@ pub(crate) struct LeaseRules {
 
 struct Slot {
     held: Option<(ClaimId, Instant)>,
-    /// The node that last finished the work for this key, and until when it is reported to new holders.
+    /// The last node that held this lease and finished its work, and when to forget it. Until then, a new holder is
+    /// told about that node, because it has the result.
     last_holder: Option<(NodeId, Instant)>,
     expired_ids: VecDeque<ClaimId>,
     keep_until: Instant,
 }
 
 impl Slot {
-    /// Expires the lease, the last holder and the remembered claim ids if their time is over.
+    /// Drops whatever has expired by `now`: the lease itself, the record of its last holder, and the ids of earlier
+    /// claims.
     fn expire(&mut self, now: Instant) {
         if let Some((fill_id, expires)) = self.held
             && expires <= now
@@ -126,8 +130,11 @@ impl LeaseTable {
         self.slots.len()
     }
 
-    /// Updates the table's hash ring. If this node becomes a voter for a key, it grants no new lease for that key until
-    /// [`WARM_UP`] after this call. Call this soon after a ring change, to keep that pause short.
+    /// Updates the hash ring, which decides which nodes vote on the lease for each key.
+    ///
+    /// The new ring may make this node a voter for further keys. Leases from their former voters may still be valid, so
+    /// this node grants none for those keys for [`WARM_UP`]. That pause starts with this call, so make it soon after a
+    /// ring change.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
         if map.epoch() == self.map.epoch() {
             return;
@@ -152,9 +159,9 @@ impl LeaseTable {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // This node voted for the claim earlier, but the claim is not a renewal, so it never reached a
-                // majority. The ring change may have removed the voters that refused it. Repeating the vote could then
-                // give it a majority while another claim still holds the lease.
+                // While warming up, do not even repeat an earlier vote. This claim is not a renewal, so it never won a
+                // majority, and another claim may hold the lease. If the voters have changed, those that refused this
+                // claim may be gone. Repeating the vote could then give the lease a second holder.
                 Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + LEASE_TTL));
@@ -175,7 +182,8 @@ impl LeaseTable {
         ClaimAnswer::Ok { last_holder: slot.last_holder() }
     }
 
-    /// Releases a lease. The release may arrive before its claim, so the claim id is marked as expired either way.
+    /// Releases a lease. The claim's id is marked as expired even if this node has not seen that claim. A claim that
+    /// arrives after its own release is then refused.
     pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
         let Some(slot) = self.slot(&release.key, now) else { return };
         slot.expire(now);
@@ -187,8 +195,8 @@ impl LeaseTable {
 
     fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
-        // The only node of a cluster can grant leases right after a restart. Any earlier lease was held by its own
-        // previous process, which has ended.
+        // After a restart, a node normally waits before it grants leases, because earlier ones may still be valid. A
+        // single node need not wait: only its own previous process could have held a lease.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
         // Also pause new grants when the number of voters has shrunk, because the former voters may have granted a

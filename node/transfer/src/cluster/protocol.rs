@@ -16,7 +16,8 @@ use crate::LeaseKey;
 /// In a split vote the lower id wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClaimId {
-    /// A random number that is compared first, so that the same node does not always win.
+    /// A random number that decides between competing claims: the lower one wins. It is compared before `node`, so that
+    /// the same node does not always win.
     pub priority: u64,
     pub node: NodeId,
     /// A random number chosen when the node's process starts.
@@ -47,7 +48,8 @@ pub(crate) struct ClaimRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Ok {
-        /// The node that recently completed the download or import that this lease protects, if any. It has the result.
+        /// The node that recently held this lease and finished its download or import, if any. The requester can get
+        /// the result from that node.
         last_holder: Option<NodeId>,
     },
     HeldBy {
@@ -60,8 +62,8 @@ pub(crate) enum ClaimAnswer {
     /// The answering node's hash ring is older than the requester's.
     Behind,
     NotMember,
-    /// The answering node has only just started or become a voter for this key. It grants nothing yet, because an
-    /// earlier grant that it does not know of may still be valid.
+    /// The answering node cannot grant this lease yet. It has only just started, or only just become one of the nodes
+    /// that vote on this lease. An earlier grant may still be valid without this node knowing of it.
     WarmingUp,
     /// The claim id was released or has expired.
     IdExpired,
@@ -129,8 +131,8 @@ impl Protocol for Have {
     type Response = Vec<Holding>;
 }
 
-/// Request for the bytes of a blob, starting at offset `from`. The response is sent immediately, and the frames in its
-/// body report the progress and outcome.
+/// Request for the bytes of a blob, starting at offset `from`. The receiver answers at once, even if it does not have
+/// the blob yet. The response body then reports progress and the outcome.
 pub(crate) struct Want;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -151,30 +153,33 @@ pub(crate) struct WantRequest {
 /// is waiting for the blob on the requesting node.
 pub(crate) const MAX_ORIGINS: usize = 64;
 
-/// How the receiving node should serve a `Want` request. The modes ensure that a node only waits for a download on a
-/// node that is closer to an upstream, so two nodes never wait for each other.
+/// How a node should answer another node's request for a blob (a `Want` request).
+///
+/// The modes prevent deadlock. A node may only wait for a download on a node that is closer to an upstream, so two
+/// nodes never wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
-    /// Fetch the blob from any source. The requester has chosen the receiver as the node that fetches this blob for
-    /// their region.
+    /// Fetch the blob from any source. One node fetches each blob for a whole region, and the requester has chosen the
+    /// receiver as that node.
     Lead,
     /// Send what is available, without starting a download. In order of preference, that is:
     /// - the complete blob;
     /// - the bytes of a running download as they arrive, if it holds the lease (the right to ask the upstream);
     /// - the bytes stored so far.
     Copy,
-    /// Send the complete blob, or the bytes of any running download as they arrive. Used by a node that must keep a
-    /// copy, after the receiver has notified it of the download.
+    /// Send the complete blob, or the bytes of any running download as they arrive. A node that starts a download
+    /// notifies the nodes that must keep a copy, and they then ask it in this mode.
     Follow,
-    /// Like `Copy`, but rate-limited, for a copy that no client is waiting for. Nodes that do not support level 5 of
-    /// the state format do not know this mode.
+    /// Like `Copy`, but rate-limited. Used when no client is waiting for the blob. Only nodes that support cluster
+    /// version 5 or later understand this mode.
     CopySlowly { bytes_per_second: ByteLen },
-    /// Send only bytes that the receiver got from the one upstream repository in `origins`. That upstream has yet to
-    /// prove that it has the blob, so a copy from another source must not be used. Nodes that do not support level 6 of
-    /// the state format do not know this mode.
+    /// Send only bytes that came from one particular upstream repository, the only entry in `origins`. The requester
+    /// needs proof that this upstream has the blob, so a copy from another source must not be used.
+    ///
+    /// This mode was added in version (level) 6 of the state format. Older nodes do not know it.
     FromOrigin,
-    /// Like `FromOrigin`, but the receiver fetches the blob from that upstream if necessary. Nodes that do not support
-    /// level 6 of the state format do not know this mode.
+    /// Like `FromOrigin`, but if necessary the receiver first fetches the blob from the upstream in `origins`. Only
+    /// nodes that support version 6 of the state format know this mode.
     LeadFromOrigin,
 }
 
@@ -193,14 +198,16 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // The receiver need not catch up with the requester's log first, because serving a stored blob needs no cache rule.
-    // If it has to fetch the blob, it catches up then, and sends keep-alives meanwhile.
+    // Serve the request at once, even if the receiver's log is behind the requester's. Sending a stored blob does not
+    // depend on the latest cache rules. Fetching from an upstream does, so in that case the receiver catches up first,
+    // and sends keep-alives while it waits.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();
 }
 
-/// Tells a node that must keep a blob (an owner) to copy it from the sender, which has it or is fetching it.
+/// Asks the receiver to copy a blob from the sender, because the receiver is one of the nodes that must keep it. The
+/// sender has the blob or is still fetching it.
 pub(crate) struct Attach;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -215,6 +222,6 @@ impl Protocol for Attach {
     const DEADLINE: Duration = Duration::from_secs(3);
     const AFTER_SEEN: bool = false;
     type Request = AttachRequest;
-    /// Whether the owner has the blob or is copying it.
+    /// Whether the receiving node has the blob or is copying it.
     type Response = bool;
 }

@@ -1,17 +1,19 @@
-//! The only code path that permanently deletes blobs from this node. It hides a blob, waits until the local state is up
-//! to date, decides from that state, and then unlinks the file. Eviction is separate and only removes cached blobs. See
+//! Permanently deletes blobs from this node. No other code does that; eviction only removes cached blobs. See
 //! `docs/protocols.md#deleting-a-blob`.
 //!
-//! A *durable* blob is one that must be kept permanently, and a blob's *owners* are the nodes to which the hash ring
-//! assigns it. Invariant: a copy that the cluster relies on is never deleted. These blobs are kept:
-//! - a blob that a repository refers to, unless it is durable and stored on other nodes;
-//! - a blob that this node owns, or whose record lists this node as a copy;
-//! - a durable blob while this node is joining;
-//! - a durable blob until every owner has verified its own copy. After the blob is hidden here, each owner must also
-//!   confirm that it still has it.
+//! A deletion first hides the blob from readers. It then waits until the local state is up to date, decides from that
+//! state, and unlinks the file.
 //!
-//! A copy of a blob that only other regions must store is not deleted here. Like a cached blob, it stays until its
-//! space is needed.
+//! Invariant: a copy that the cluster relies on is never deleted. A *durable* blob is one that must be kept
+//! permanently. A blob's *owners* are the nodes to which the hash ring assigns it. This node keeps a blob if:
+//! - a repository refers to it, unless it is durable and stored on other nodes;
+//! - this node owns it, or its record says that this node has a copy;
+//! - it is durable, and this node is still joining;
+//! - it is durable, and some owner has not confirmed its own copy. Each owner must first verify its copy, and then
+//!   confirm it again once the blob is hidden here.
+//!
+//! A blob that only other regions must store is not deleted here either. Like a cached blob, it stays until its space
+//! is needed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -30,7 +32,7 @@ use super::{
 };
 use crate::Transfer;
 
-/// Maximum number of blobs in one removal batch. A batch shares one read barrier.
+/// Maximum number of blobs that are deleted in one batch. The node catches up with the leader once per batch.
 pub const MAX_REMOVAL_BATCH: usize = MAX_HAVE_DIGESTS;
 
 /// A read barrier. The caller supplies it, because this crate does not depend on consensus.
@@ -51,8 +53,7 @@ pub trait RemovalBarrier: Send + Sync {
 pub enum Surplus {
     /// Nothing needs the blob: its record in the replicated state is deleted, or marked for deletion.
     Unreferenced,
-    /// This region must store the blob, but the current hash ring and all earlier rings still in use assign it to other
-    /// nodes.
+    /// The blob now belongs on other nodes of this region. No hash ring that is still in use assigns it to this node.
     Moved,
 }
 
@@ -71,7 +72,8 @@ pub enum Removal {
     Absent,
     /// The blob is being read or written.
     InUse,
-    /// The blob is unreferenced, but it was stored or used too recently, or disaster recovery still retains it.
+    /// Nothing refers to the blob, but it is too early to delete it. It was stored or used recently, or is still kept
+    /// for disaster recovery.
     TooRecent,
     /// The cluster relies on this copy.
     Needed,
@@ -88,8 +90,10 @@ enum RemovalDecision {
 }
 
 impl Transfer {
-    /// Checks up to `limit` local blobs, starting at position `from` (0 is the first), and returns the ones that the
-    /// local state allows deleting. This is cheap: it contacts no node and reads no blob.
+    /// Finds blobs on this node that may be deleted, judging only by its copy of the replicated state. This is cheap:
+    /// it contacts no node and reads no blob.
+    ///
+    /// It skips the first `from` blobs, and checks at most `limit`.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -101,8 +105,8 @@ impl Transfer {
         for digest in held {
             let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // Skip blobs that disaster recovery retains. Trying to remove them would only hide them from readers for a
-            // moment.
+            // Skip blobs that are kept for replaying pushes that disaster recovery discarded. An attempt to remove one
+            // would be refused, but would briefly hide it from readers.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -124,12 +128,14 @@ impl Transfer {
         }
     }
 
-    /// Deletes each of the first [`MAX_REMOVAL_BATCH`] blobs that is safe to delete, and returns their outcomes in
-    /// order. Cancel safe: blobs that were not deleted yet are kept.
+    /// Deletes the given blobs from this node where that is safe, and returns one outcome per blob, in order. Only the
+    /// first [`MAX_REMOVAL_BATCH`] digests are handled.
+    ///
+    /// Cancel safe: blobs that were not deleted yet are kept.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
-        // Have the other nodes verify their copies before this node hides its own. A node that finds its copy damaged
-        // may need this one for repair.
+        // Have the other nodes verify their copies first. If one of them is damaged, its repair may need this node's
+        // copy. That copy becomes unreadable below, when it is hidden for deletion.
         let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<HiddenBlob, Removal>> = Vec::new();
         for digest in digests {
@@ -167,8 +173,11 @@ impl Transfer {
         removals
     }
 
-    /// For each blob that has moved to other nodes, asks the nodes that must keep it to verify their copies. Maps the
-    /// blob to those nodes, or to `None` if any of them has no intact copy.
+    /// Checks that other nodes have intact copies of blobs that this node no longer has to keep. Only blobs that were
+    /// reassigned to other nodes are checked.
+    ///
+    /// The result maps each such blob to the nodes that must now keep it. The value is `None` unless all of them
+    /// confirmed an intact copy.
     async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
         let cluster = &self.core.cluster;
         let mut verified = BTreeMap::new();
@@ -206,15 +215,16 @@ impl Transfer {
         Ok((leaving, decision))
     }
 
-    /// Returns whether the blob must be kept although the replicated state has no record of it. The store retains such
-    /// blobs so that pushes discarded by disaster recovery can be replayed. If the blob has a record, the record
-    /// decides.
+    /// Returns whether the blob is kept only because disaster recovery discarded its push, so that the push can be
+    /// repeated. This applies only to blobs that have no record in the replicated state.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
         record.is_none() && self.core.blobs.is_retained(digest)
     }
 
-    /// Asks which other nodes have the blobs that are marked `DeleteIfStoredOn`. Call this after hiding the blobs.
-    /// Otherwise two nodes could each see the other's copy, and both delete theirs.
+    /// For each blob that may only be deleted if other nodes have it (`DeleteIfStoredOn`), asks which nodes do.
+    ///
+    /// First hide this node's copies from lookups. Otherwise two nodes could each see the other's copy, and both delete
+    /// their own.
     async fn held_by_owners(
         &self,
         decisions: &[Result<(HiddenBlob, RemovalDecision), Removal>],
@@ -244,8 +254,8 @@ async fn remove(leaving: HiddenBlob) -> Removal {
 struct BlobPlacement<'a> {
     map: &'a ClusterMap,
     node: NodeId,
-    /// Whether this node is joining the cluster. The ring assigns it no blobs yet, but its copy of a blob may be one of
-    /// only two, and may be assigned to it soon.
+    /// Whether this node is still joining the cluster. It then keeps its blobs, although the ring assigns it none yet.
+    /// Its copy may be one of only two, and the ring may soon assign the blob to it.
     is_joining: bool,
     digest: &'a Digest,
 }
@@ -256,8 +266,8 @@ impl<'a> BlobPlacement<'a> {
         Self { map: &view.cluster.map, node, is_joining, digest }
     }
 
-    /// Returns why the blob may be deleted, or `None` if it must stay. A cached blob that is still referenced always
-    /// stays, until eviction needs its space.
+    /// Returns why the blob may be deleted, or `None` if it must stay. A cached blob that is still referenced gives
+    /// `None`, because only eviction removes such blobs.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
@@ -269,8 +279,8 @@ impl<'a> BlobPlacement<'a> {
 
     fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
         if !is_state_current {
-            // The local state may be outdated, because the read barrier failed. Delete a blob only if it is merely
-            // cached and the ring assigns it to other nodes.
+            // This node could not catch up with the leader, so its state may be outdated. Delete only a cached blob
+            // that the hash ring assigns to other nodes.
             let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
             return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
         }

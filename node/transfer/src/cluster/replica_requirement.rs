@@ -1,8 +1,9 @@
-//! Pure functions that decide which regions must store replicas of a blob.
+//! Pure functions that decide which regions must store copies of a blob.
 //!
-//! Invariant: a durable (permanently kept) blob is required on at least two nodes, if the cluster has two. Normally its
-//! *home regions*, which its record names, store it. If they have fewer than two nodes in total, every region must
-//! store it.
+//! Invariant: a permanently kept (durable) blob must be stored on at least two nodes, if the cluster has two.
+//!
+//! The blob's record names the regions that normally store it, its *home regions*. If those have fewer than two nodes
+//! in total, every region must store the blob.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -14,8 +15,8 @@ use super::blob_key;
 /// Number of replicas of a permanently kept blob in each region that must store it, if the region has that many nodes.
 pub const DURABLE_COPIES: usize = 3;
 
-/// Minimum total number of nodes in the regions that are meant to keep a blob. With fewer, losing one node could lose
-/// the blob, so every region must store it.
+/// Minimum number of nodes that a blob's home regions must have together. The home regions are those that keep the blob
+/// permanently. With fewer nodes, one failure could lose the blob, so all regions keep it instead.
 const MIN_HOME_NODES: usize = 2;
 
 /// Whether, and for how long, a region must store a blob.
@@ -23,7 +24,8 @@ const MIN_HOME_NODES: usize = 2;
 pub enum ReplicaRequirement {
     /// This region must store the blob permanently. These replicas are never evicted.
     Durable,
-    /// The region is for disaster recovery, so it stores every blob of the cluster while it has room.
+    /// The region is for disaster recovery, so it also stores cached blobs that none of its clients requested, as long
+    /// as it has room.
     DisasterRecovery,
     /// The region stores the blob only after one of its clients requested it. These copies can be evicted, because the
     /// blob can be fetched again.
@@ -67,9 +69,10 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         && replica_requirement(map, region, record) != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` must keep the blob as one of its home regions. The homes are the regions that the record
-/// names or, if it names none, the regions of its recorded copies. If the homes have too few nodes, every region counts
-/// as a home.
+/// Returns whether `region` is a home of the blob, that is, a region that must keep it.
+///
+/// The blob's record names its homes. If it names none, the homes are the regions of its recorded copies. If the homes
+/// together have too few nodes, every region counts as a home.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),

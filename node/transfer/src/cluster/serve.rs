@@ -32,8 +32,8 @@ use crate::{
 /// The interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long another node's request to copy a blob waits for the local download to get its lease (the right to ask the
-/// upstream).
+/// How long another node's request for a blob waits for a download on this node. It waits either for the download to
+/// get its lease (the right to ask the upstream), or for the download to end.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that is asked to fetch a blob may take to apply the log up to the requester's index.
@@ -120,8 +120,8 @@ impl Serve<Attach> for Transfer {
         }
         if let flotilla_runtime::Flight::Lead(lead) = core.fills.claim(request.digest) {
             let fill = Arc::new(Fill::new(request.digest, Some(request.len), None));
-            // Start above the lowest priority. It would be sent to other nodes, and those that do not support level 6
-            // of the state format cannot decode it.
+            // Avoid the lowest priority, `Background`. The priority is sent to other nodes, and nodes of older releases
+            // cannot decode that one.
             fill.raise_priority(Priority::Anonymous);
             lead.publish(fill.clone());
             core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
@@ -137,7 +137,8 @@ impl Serve<Want> for Transfer {
         }
         let mut keep_alives = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         keep_alives.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A rate-limited copy can take hours and no client waits for it, so it does not delay this node's shutdown.
+        // An obligation makes this node's shutdown wait for the response. Rate-limited copies get none, because they
+        // can take hours and no client waits for them.
         let obligation =
             (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.begin_obligation());
         let opening = Box::pin(open(self, from, request));
@@ -235,8 +236,8 @@ impl OpenedBlob {
     fn end_after_success(&self) -> End {
         match (self.until, self.reader.root()) {
             (Some(_), _) => End::Incomplete,
-            // The digest has matched, or the last piece would not have been readable. The blob's BLAKE3 hash (`root`)
-            // may still be missing while the file is being renamed.
+            // The blob matches its digest, because its last piece becomes readable only after that check. Its BLAKE3
+            // hash (`root`) may not be available yet. Zeros are fine then, because receivers ignore this field.
             (None, root) => End::Complete { root: root.unwrap_or_default() },
         }
     }
@@ -247,8 +248,8 @@ impl OpenedBlob {
     }
 }
 
-/// Returns the next chunk, after waiting for the rate limit. The caller keeps sending keep-alives meanwhile. Cancel
-/// safe.
+/// Waits for the rate limit, and then returns the next chunk. Cancel safe, so the caller can interrupt the wait to send
+/// a keep-alive message.
 async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Option<Result<Bytes, StorageError>> {
     let Some(throttle) = throttle else { return reader.chunk().await };
     throttle.wait_until_free().await;
@@ -259,9 +260,10 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
     chunk
 }
 
-/// Resolves when the download that this response forwards loses its lease (the right to ask the upstream). The response
-/// must end then. Otherwise the download could switch to copying from the requester, and the two nodes would wait for
-/// each other. Cancel safe.
+/// Waits until this node's download loses its lease, which is the right to ask the upstream for the blob. Cancel safe.
+///
+/// The caller must then stop forwarding the download to the other node. Without the lease, this node may start to copy
+/// the blob from that same node, and the two would wait for each other.
 async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     if let Some(lease_status) = leased
         && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
@@ -271,8 +273,9 @@ async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     std::future::pending::<()>().await;
 }
 
-/// Returns why the download failed for each of `origins` (upstream repositories). Returns `None` unless the download
-/// ran out of sources and all of these origins failed.
+/// Returns the reason why the download failed at each of the upstream repositories in `origins`.
+///
+/// Returns `None` if the download has not run out of sources, or if one of these repositories has not failed.
 fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
     if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
         return None;
@@ -306,11 +309,12 @@ async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Resu
     }
 }
 
-/// Checks that this node's complete copy may be sent. If the request accepts bytes from only one upstream repository,
-/// that repository must have recently sent the blob to this node.
+/// Checks that this node may send its complete copy of the blob. Some requests are meant to prove that an untrusted
+/// upstream repository has the blob. For those, this node must have recently received the blob from that repository.
 async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
     let Some(origin) = bound_origin(request)? else { return Ok(()) };
-    // Wait for the download to end. It adds the blob to `delivered` a moment after the blob is complete.
+    // If a download from that upstream is still running, wait for it to end. The blob is added to `delivered`, which is
+    // checked below, only a moment after it is complete.
     if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
     {
         let mut stage = fill.stage();
@@ -319,7 +323,8 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the only upstream repository whose bytes the requester may get, or `None` if any source is allowed.
+/// Returns the upstream repository from which the blob must have come, if the request accepts only that one source.
+/// Returns `None` if any source will do.
 fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
@@ -328,8 +333,8 @@ fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     }
 }
 
-/// Serves a request that accepts bytes from only one upstream repository. Sends the blob only if that repository is
-/// sending it to this node, or has just done so.
+/// Serves a request that is meant to prove that an untrusted upstream repository has the blob. Only bytes from that
+/// repository count. So the blob is sent only if this node is downloading it from there, or has just done so.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<OpenedBlob, End> {
     let (core, only) = (&transfer.core, bound_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
@@ -345,8 +350,8 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
 }
 
-/// Opens a running download for another node, for as long as the download holds its lease (the right to ask the
-/// upstream). Returns `None` if it does not hold the lease or is ending.
+/// Lets another node read from a download that is running on this node. This is allowed only while the download holds
+/// the lease, which is the right to ask the upstream. Returns `None` if the download has no lease or is ending.
 async fn follow_lease_holder(
     transfer: &Transfer,
     fill: Arc<Fill>,
@@ -412,8 +417,10 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
 
 type Flight = watch::Receiver<Option<Arc<Fill>>>;
 
-/// Waits until the download (`follow`) has bytes or has failed, and opens the blob for another node. Returns `None` if
-/// this download cannot serve that node, in which case the caller may retry.
+/// Opens a blob that this node is downloading, in order to send it to another node. First waits until the download has
+/// bytes or has failed.
+///
+/// Returns `None` if this download cannot serve the request. The caller may then retry.
 async fn open_from_fill(
     transfer: &Transfer,
     follow: Follower,
@@ -446,8 +453,9 @@ async fn open_from_fill(
     }
 }
 
-/// Serves a copy request for a blob that is not complete here. If the running download holds the lease (the right to
-/// ask the upstream), its bytes are forwarded as they arrive. Otherwise only the bytes stored so far are sent.
+/// Serves another node's request to copy a blob that is not complete here. Usually only the bytes stored so far are
+/// sent. But if this node is the one that fetches the blob from the upstream for the cluster, the bytes are forwarded
+/// as they arrive.
 async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     if let Some(flight) = core.fills.follow(&request.digest)

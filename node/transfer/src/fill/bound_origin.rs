@@ -1,5 +1,6 @@
-//! Finds the upstream repository from which an untrusted host is currently sending a blob. Requests for that host's
-//! other repositories can then share the download.
+//! Looks up which upstream repository a running blob download comes from, if the upstream host is untrusted.
+//!
+//! This lets requests for other repositories on the same host share that download.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,8 +12,8 @@ use flotilla_runtime::ByteStream;
 
 use crate::Transfer;
 
-/// Asks a node which untrusted upstream repository its download of a blob is restricted to. Nodes that do not support
-/// level 6 of the state format do not know this message.
+/// Asks a node whether it is downloading a blob from an untrusted upstream, and from which repository there. Only nodes
+/// that support version 6 of the state format understand this message.
 pub(crate) struct FillOrigin;
 
 impl Protocol for FillOrigin {
@@ -31,10 +32,10 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Returns the untrusted upstream repository from which the blob is being downloaded, if it is on the same host as
-    /// `origin`.
+    /// Looks for a running download of the blob from an untrusted upstream, and returns the repository that it reads
+    /// from. Returns `None` unless that repository is on the same host as `origin`.
     ///
-    /// Checks this node first, then the node `other`. If `other` is `None`, asks the node that fetches the blob for
+    /// Looks on this node first, then on the node `other`. By default, `other` is the node that fetches the blob for
     /// this region.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;

@@ -31,11 +31,13 @@ pub(crate) struct FillRequest<'a> {
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
     pub class: Priority,
-    /// The untrusted upstream repository that the bytes must come from, if any.
+    /// If set, the bytes must come from this upstream repository. That is how an untrusted upstream proves that it has
+    /// the blob.
     pub bound_origin: Option<&'a Origin>,
     /// How this node gets the blob, if this request is the one that starts the download.
     pub role: FillRole,
-    /// A rate limit in bytes per second, for a copy that no client is waiting for.
+    /// If set, the bytes must come from this upstream repository. It is not trusted, so it has to prove that it has the
+    /// blob by sending it.
     pub rate_limit: Option<ByteLen>,
 }
 
@@ -102,8 +104,9 @@ impl Transfer {
                 let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
                     return Ok(None);
                 };
-                // Read the priority again, because it may have risen before other requests could find this download.
-                // They pass on any later increase through `raise_priority`.
+                // Read the priority again. A more urgent request may have arrived before this download was published
+                // above, and could not raise its priority then. From now on, such requests call `raise_priority`
+                // themselves.
                 fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                 core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                 Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -120,9 +123,9 @@ impl Transfer {
                         .as_ref()
                         .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
                 {
-                    // The running download comes from an untrusted host that this request does not use. Until the
-                    // digest has matched, only that host's repositories may get those bytes, so this request cannot
-                    // join.
+                    // This request cannot join the running download, which comes from an untrusted host that is not one
+                    // of its upstreams. Until the digest has matched, the bytes may only go to repositories that pull
+                    // from that host.
                     if request.origins.is_empty() && core.cluster.is_alone() {
                         return Err(TransferError::Busy);
                     }

@@ -33,7 +33,8 @@ impl SourceDownload {
         }
     }
 
-    /// Returns the blob's BLAKE3 hash from the replicated state, if every incoming piece is verified against it.
+    /// Returns the BLAKE3 hash against which the incoming pieces are verified, or `None` if they are not verified one
+    /// by one. The hash comes from the replicated state.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
             Self::Origin(_) => None,

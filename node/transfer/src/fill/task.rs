@@ -31,20 +31,23 @@ use crate::{
 /// yet.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum that an upstream must send per [`PROGRESS_WINDOW`], including the wait for its headers. If it is slower,
-/// the download switches to an untried upstream, so that a client is not held up by another client's upstream.
+/// The minimum that an upstream must send per [`PROGRESS_WINDOW`]. The wait for its headers counts towards that time.
+///
+/// Clients that want the same blob share one download, even if they pull from different upstreams. If the current
+/// upstream is too slow, the download switches to one that it has not tried yet.
 const MIN_PROGRESS: ByteLen = ByteLen::kib(320);
 const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 
 /// The delay before retrying when the node that holds the lease (the right to ask the upstream) has sent nothing.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Maximum number of times that a download restricted to an untrusted upstream asks another node to relay that
-/// upstream's bytes.
+/// A download that must get its bytes from one untrusted upstream can ask another node to relay them. This is the
+/// maximum number of such requests per download.
 const MAX_RELAYS: usize = 3;
 
-/// How long this node remembers that an untrusted upstream has sent a blob, so that other nodes may copy it as proof.
-/// The replicated state records the proof long before this time is over.
+/// How long this node remembers that an untrusted upstream has sent it a blob. During that time, other nodes may copy
+/// the blob from here instead of making that upstream send it again. The replicated state records that the upstream has
+/// the blob long before the time is over.
 const DELIVERED_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of nodes that may send corrupt bytes before the download fails.
@@ -104,12 +107,13 @@ enum FillError {
 /// This node's role in a download, which determines where it gets the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillRole {
-    /// This node must keep the blob, and copies it from the given node, which announced it with an `Attach` message.
+    /// This node must keep the blob, and copies it from the given node. That node has sent an `Attach` message to
+    /// announce the blob.
     Attached(NodeId),
-    /// This node lacks its replica and copies it from the given nodes, which have the complete blob. It contacts no
-    /// upstream unless a client joins.
+    /// This node should have a copy of the blob but lacks it. It copies the blob from the given nodes, which have all
+    /// of it. An upstream is contacted only if a client starts waiting for this download.
     Replica(Owners),
-    /// This node requests the blob from its region head, the node that fetches it for the whole region.
+    /// This node gets the blob from the one node that fetches it for the whole region.
     Requester,
     /// This node fetches the blob itself, from any node that has it or from an upstream.
     Fetcher,
@@ -134,14 +138,16 @@ struct FillTask<'a> {
     corrupt_peers: Vec<NodeId>,
     /// Nodes that have some or all of the blob, in the order in which to try them.
     holders: Vec<Holder>,
-    /// Nodes whose complete copy was already requested while this node did not hold the lease (the right to ask the
-    /// upstream). Each is tried only once in this way.
+    /// Nodes that were already asked for their complete copy. Copying from a node needs no lease (the right to ask the
+    /// upstream), but each node gets only one such try.
     tried_without_lease: Vec<NodeId>,
     /// Whether a node that was asked to fetch the blob has reported that the upstreams failed.
     head_reported_failure: bool,
-    /// Whether the search for nodes that have the blob has been repeated as a last resort.
+    /// Whether the other nodes have been searched for the blob a second time. That is the last step before the blob is
+    /// reported as missing.
     lookup_repeated: bool,
-    /// The nodes of [`FillRole::Replica`] that have not been tried yet.
+    /// When this node is restoring its own copy ([`FillRole::Replica`]): the nodes that have the blob and have not been
+    /// tried yet.
     replicas: Vec<NodeId>,
     lease: Option<Box<dyn LeaseGuard>>,
     /// The sources that have contributed bytes to the partial file.
@@ -151,8 +157,8 @@ struct FillTask<'a> {
     header_timer: Pin<Box<tokio::time::Sleep>>,
     header_timer_pending: bool,
     owners_notified: bool,
-    /// Number of times that another node was asked to relay an untrusted upstream's bytes. It is limited to
-    /// [`MAX_RELAYS`].
+    /// How often this download has asked another node to pass on the blob from an untrusted upstream. [`MAX_RELAYS`] is
+    /// the limit.
     relays: usize,
 }
 
@@ -171,8 +177,8 @@ impl<'a> FillTask<'a> {
             FillRole::Replica(holders) => holders.as_slice().to_vec(),
             _ => Vec::new(),
         };
-        // While the cluster's state format is below level 6, other nodes cannot fetch from an untrusted upstream on
-        // this node's behalf.
+        // This node must itself fetch a blob that has to come from one untrusted upstream. Asking another node to do so
+        // is only possible from version 6 of the state format.
         let must_fetch = fill.bound_origin.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
         Self {
             core,
@@ -209,8 +215,8 @@ impl<'a> FillTask<'a> {
         ended
     }
 
-    /// Reads from sources until the blob is complete. If a writer is left in `writer`, it is intact and the caller must
-    /// close it.
+    /// Reads from one source after another until the blob is complete. If `writer` is still `Some` afterwards, it is
+    /// usable, and the caller must close it.
     async fn fetch(
         &mut self,
         writer: &mut Option<PartialWriter>,
@@ -258,8 +264,8 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Makes the completed blob known: marks the lease as done, records the blob's BLAKE3 hash, and notifies the other
-    /// nodes that must keep a copy.
+    /// Tells the cluster that the download is complete. Where needed, this marks the download's lease as done, records
+    /// the blob's BLAKE3 hash, and asks other nodes to copy the blob.
     fn on_complete(&mut self, reader: &BlobReader) {
         if let Some(origin) = &self.fill.bound_origin {
             self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_TTL);
@@ -287,8 +293,8 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Handles a digest mismatch by marking every source of the bytes as bad. Returns `Ok` if the download can try
-    /// again, which requires that none of the bytes came directly from an upstream.
+    /// Handles a digest mismatch by marking every source of the bytes as bad. Returns `Ok` if the download may try
+    /// again. It may not if any bytes came directly from an upstream, or if too many nodes have sent wrong bytes.
     fn on_mismatch(&mut self, error: TransferError) -> Result<(), FillError> {
         tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "discarded a blob that does not match its digest");
         let mut of_origin = false;
@@ -339,8 +345,8 @@ impl<'a> FillTask<'a> {
                 }
                 Ok(Some(writer))
             }
-            // The blob was completed meanwhile from another source, so it does not prove that this untrusted upstream
-            // has it.
+            // This download must prove that an untrusted upstream has the blob. A copy that came from another source is
+            // no such proof, so stream the blob from the upstream without storing it.
             Err(StorageError::AlreadyComplete { .. }) if self.fill.bound_origin.is_some() => {
                 Err(FillError::PassThrough(PassThroughReason::Unproven))
             }

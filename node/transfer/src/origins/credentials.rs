@@ -65,8 +65,9 @@ impl CredentialCache {
         Self { keyring, decrypted: Mutex::default() }
     }
 
-    /// Returns the upstream host and credential for `rule`. If the secret has a new value, the previous account's
-    /// client and tokens are dropped.
+    /// Returns the upstream host and the credential for `rule`.
+    ///
+    /// If the rule's secret has changed, this also discards the upstream client and the tokens that used the old value.
     pub(crate) fn account(
         &self,
         view: &View,

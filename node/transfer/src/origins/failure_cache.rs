@@ -12,7 +12,7 @@ use crate::TransferError;
 /// request.
 pub(crate) struct FailureCache(TtlCache<(Digest, Origin), (TransferError, Instant)>);
 
-/// Maximum number of cached failures (about 1 MiB). That is enough even if all blobs of a whole page of images fail.
+/// Maximum number of cached failures. They take about 1 MiB, and cover the blobs of many images failing at once.
 const CAPACITY: usize = 4_096;
 
 /// How long a missing blob or a denied request is cached. This is short, because the blob may be pushed right after the
@@ -35,8 +35,10 @@ impl Default for FailureCache {
 }
 
 impl FailureCache {
-    /// Returns the cached failure, if any. The `retry_after` of a throttling error is reduced by the time that has
-    /// passed, because another node would count it from when it receives the error.
+    /// Returns the cached failure, if any.
+    ///
+    /// For a throttling error, `retry_after` is the time that still remains. The error may be forwarded to another
+    /// node, which would otherwise wait for the full time again.
     pub(crate) fn get(&self, digest: &Digest, origin: &Origin) -> Option<TransferError> {
         let (error, since) = self.0.get(&(*digest, origin.clone()))?;
         let TransferError::Upstream(upstream) = &error else { return Some(error) };
@@ -45,8 +47,8 @@ impl FailureCache {
         Some(TransferError::Upstream(Arc::new(UpstreamError::Throttled { host: host.clone(), retry_after })))
     }
 
-    /// Caches `error` for as long as a retry would probably repeat it. Failures that are not about this blob are left
-    /// to the circuit breaker.
+    /// Caches `error`, for as long as a retry would probably fail in the same way. General failures of the upstream,
+    /// such as timeouts, are not cached. The circuit breaker handles those.
     pub(crate) fn remember(&self, digest: &Digest, origin: &Origin, error: &TransferError) {
         let lifetime = match error {
             TransferError::NotFound(_) => NOT_FOUND_TTL,

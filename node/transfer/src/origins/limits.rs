@@ -15,14 +15,15 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a pass-through download waits for a slot. This is two [`SPEED_WINDOW`]s, the time it takes to detect a slow
-/// client.
+/// How long a download that streams straight to a client waits for a free slot. Slow clients lose their slots, but
+/// detecting one takes two [`SPEED_WINDOW`]s, so the wait is that long.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The minimum number of bytes per second that a client must read while other clients wait for its slot.
+/// The slowest rate, in bytes per second, at which a client may read a blob that is streamed straight from the
+/// upstream. It is enforced only while other clients are waiting for a download slot.
 const MIN_CLIENT_RATE: ByteLen = ByteLen::kib(64);
-/// The period over which a client's speed is measured. It is long enough that pausing to unpack a layer does not count
-/// as slow. The first window is not checked.
+/// A client's speed is measured over windows of this length. A window is long enough that a client does not seem slow
+/// when it pauses to unpack a layer. A client is never judged by its first window.
 const SPEED_WINDOW: Duration = Duration::from_secs(30);
 
 /// The upstream host that an origin resolves to.
@@ -81,11 +82,11 @@ impl Drop for FillSlot {
     }
 }
 
-/// Limits, per upstream, the downloads that stream to a client without being stored. The limit is below the upstream's
-/// concurrency limit, so downloads into the store always have room.
+/// Limits the *pass-through* downloads from each upstream: those that stream to a client without being stored. They may
+/// use only part of the upstream's concurrency limit, so downloads that are stored always have room.
 ///
-/// Anonymous callers have an even lower limit. Otherwise they could hold all of these slots while they queue for the
-/// upstream.
+/// Anonymous callers may use only half of the pass-through slots. Otherwise they could hold all of them while waiting
+/// for the upstream.
 #[derive(Default)]
 pub(crate) struct PassThroughLimiter(Mutex<HashMap<String, Weak<HostSlots>>>);
 
@@ -94,9 +95,9 @@ struct HostSlots {
     anonymous: Arc<Semaphore>,
 }
 
-/// A slot that is held for the duration of a pass-through download.
+/// Permission to stream one blob from an upstream to a client without storing it. It is held until the download ends.
 pub(crate) struct PassThroughSlot {
-    /// Keeps the upstream's entry in the limiter alive during the download.
+    /// Keeps the upstream's semaphores alive during the download. The limiter itself only has a weak reference to them.
     slots: Arc<HostSlots>,
     #[expect(dead_code, reason = "held, not read")]
     all: OwnedSemaphorePermit,
@@ -109,8 +110,8 @@ impl HostSlots {
         Self { all: of(passes), anonymous: of(passes / 2) }
     }
 
-    /// Waits for a slot. An anonymous caller first waits for the `anonymous` semaphore, so that it does not occupy one
-    /// of the shared slots meanwhile.
+    /// Waits for a slot. Anonymous and background callers need a permit from both semaphores. They take `anonymous`
+    /// first, so that they do not block a slot in `all` while they wait.
     async fn acquire(self: Arc<Self>, class: Priority) -> Option<PassThroughSlot> {
         let anonymous = match class {
             Priority::Anonymous | Priority::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),
@@ -156,7 +157,8 @@ impl PassThroughSlot {
     }
 }
 
-/// Measures how fast a client reads a pass-through download. Time spent waiting for the upstream is not counted.
+/// Measures how fast a client reads a blob that is streamed to it without being stored. Time spent waiting for the
+/// upstream is not counted.
 pub(crate) struct ClientSpeedMonitor {
     slot: PassThroughSlot,
     last_sent_at: Option<Instant>,
@@ -176,8 +178,10 @@ impl ClientSpeedMonitor {
         self.last_sent_at = Some(Instant::now());
     }
 
-    /// Returns whether the client must give up its slot to waiting clients. Call this each time the client asks for
-    /// more bytes. A client that stops reading altogether is disconnected by the listener instead.
+    /// Returns whether the client reads so slowly that it must give up its download slot to a waiting client. Call this
+    /// each time the client asks for more bytes.
+    ///
+    /// This cannot detect a client that stops reading altogether. The HTTP server disconnects such a client.
     pub(crate) fn is_too_slow(&mut self) -> bool {
         let Some(handed) = self.last_sent_at.take() else { return false };
         self.waited = self.waited.saturating_add(handed.elapsed());

@@ -86,8 +86,8 @@ impl ResumedRead {
             }
         }
         self.is_last_source = true;
-        // No other node has the blob. Opening it downloads it from the upstream, unless repair has replaced the local
-        // copy by now.
+        // No other node has the blob, so open it in the usual way. That downloads it from the upstream, unless the
+        // damaged local copy has been repaired by now.
         let transfer = Arc::new(Transfer { core: self.core.clone() });
         match transfer.open(&self.wanted).await? {
             Blob::Local(reader) => {
@@ -116,8 +116,8 @@ impl ResumedRead {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // The priority has no effect, because no upstream is contacted. Avoid the lowest one, which nodes cannot
-            // decode unless they support level 6 of the state format.
+            // Any priority would do, because no upstream is contacted. But older releases (cluster version below 6)
+            // cannot decode the lowest one.
             class: Priority::Authenticated,
             from,
             mode: WantMode::Copy,

@@ -1,6 +1,7 @@
-//! Counts the copies of a large number of blobs across nodes. Unlike a `Have` request, this opens no blobs. Opening
-//! them would cost two disk reads per blob. It would also displace the files that clients are pulling from the cache of
-//! open files.
+//! Counts how many nodes have a copy of each blob, for large numbers of blobs.
+//!
+//! This opens no blob files, unlike the `Have` request. Opening them would cost two disk reads per blob. It would also
+//! push the blobs that clients are pulling out of the cache of open files.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,7 +16,7 @@ use crate::Transfer;
 /// Maximum number of digests in one request (33 KiB).
 const MAX_DIGESTS_PER_REQUEST: usize = 1_024;
 
-/// Request for the length of each listed blob that the other node stores completely.
+/// Asks another node for the lengths of the listed blobs. The node reports only blobs that it has completely.
 pub(crate) struct Lengths;
 
 impl Protocol for Lengths {
@@ -43,8 +44,8 @@ impl Serve<Lengths> for Transfer {
 }
 
 impl Transfer {
-    /// Returns, for each of `blobs` in order, the `nodes` that have a file for it. If the blob's length is given, the
-    /// file must have that length. `nodes` may include this node.
+    /// Finds out which of `nodes` have each of `blobs`, and returns one list of nodes per blob. If a blob's length is
+    /// given, a file with another length does not count. `nodes` may include this node.
     ///
     /// A node that does not answer within 5 s is removed from `nodes`, so the caller waits for it only once. Cancel
     /// safe.

@@ -20,8 +20,10 @@ use crate::{
 };
 
 impl Transfer {
-    /// Returns, for each of `digests` in order, the other nodes that have the complete blob. Asks the nodes to which a
-    /// current or earlier hash ring points, and those listed in the blob's record. Cancel safe.
+    /// Finds out which other nodes have each blob in full. The results are in the order of `digests`. Cancel safe.
+    ///
+    /// Only the likely nodes are asked: those chosen by the current or an earlier hash ring, and those listed in the
+    /// blob's record.
     pub async fn survey(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::ReadSet).await
     }
@@ -89,7 +91,8 @@ impl Transfer {
         Ok(self.core.blobs.is_complete(digest).await?)
     }
 
-    /// Returns whether a replica of `len` bytes fits on this node without evicting blobs that clients rely on.
+    /// Returns whether a replica of `len` bytes fits on this node. Only blobs that other nodes keep may be evicted to
+    /// make room for it.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -113,8 +116,8 @@ impl Transfer {
         {
             cluster.add_hint(digest, *nearest);
             match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
-                // The node that fetches for this region only asks the nodes that the hash rings name, so it may have
-                // missed `holders`. Try them directly.
+                // The request went through the node that fetches this blob for the whole region. That node looks only
+                // where the hash rings place the blob, so it may have missed `holders`. Ask them directly.
                 Err(TransferError::NotFound(_)) => {}
                 taken => return taken,
             }
@@ -122,10 +125,11 @@ impl Transfer {
         self.copy_from_holders(digest, len, holders, false, None).await
     }
 
-    /// Like [`Transfer::replicate`], but copies directly from `holders`, even in another region.
+    /// Copies the blob directly from one of `holders`. Unlike [`Transfer::replicate`], it does so even if they are in
+    /// another region.
     ///
-    /// With `with_owners`, the other nodes of this region that must keep the blob copy it from this node at the same
-    /// time. `rate_limit` is in bytes per second, and applies while no client is waiting.
+    /// If `with_owners` is set, the blob is also passed on as it arrives, to the other nodes of this region that must
+    /// keep it. `rate_limit` is in bytes per second. It is lifted when a client waits for the blob.
     pub(crate) async fn copy_from_holders(
         &self,
         digest: &Digest,
@@ -138,9 +142,11 @@ impl Transfer {
         self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
     }
 
-    /// Copies a blob that the replicated state may not know, such as a layer of a push that disaster recovery
-    /// discarded. Also restarts the grace period that protects the blob from garbage collection. Returns its length, or
-    /// `None` if no reachable node has it. Cancel safe.
+    /// Copies a blob from other nodes, even if the replicated state has no record of it. An example is a layer whose
+    /// push was lost in a disaster recovery.
+    ///
+    /// Returns the blob's length, or `None` if no reachable node has it. Also restarts the grace period that protects
+    /// the blob from garbage collection. Cancel safe.
     ///
     /// # Errors
     /// As [`Transfer::replicate`].
@@ -174,8 +180,8 @@ impl Transfer {
             if let Some(mut flight) = core.fills.follow(digest)
                 && core.fill_of(digest).is_some_and(|fill| fill.bound_origin.is_some())
             {
-                // The running download is restricted to an untrusted upstream, so this copy cannot join it. A replica
-                // is no reason to interrupt it, so wait for it to end.
+                // The running download accepts bytes only from one untrusted upstream, but this copy reads from other
+                // nodes. So it cannot join that download. The copy is not urgent, so wait for the download to end.
                 while flight.changed().await.is_ok() {}
                 continue;
             }
@@ -207,7 +213,8 @@ impl Transfer {
                 }
                 FillStage::Failed(Some(error)) => return Err(error),
                 FillStage::Failed(None) if joined.started => return Err(TransferError::NotFound(*digest)),
-                // Another request started that download, with its own sources. Try again.
+                // The download that this request joined did not store the blob. Try again, because whoever started it
+                // may have used other sources.
                 FillStage::Failed(None) | FillStage::Paused | FillStage::Deciding | FillStage::Streaming => {}
             }
         }

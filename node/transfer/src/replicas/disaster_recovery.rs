@@ -58,8 +58,8 @@ impl Transfer {
         true
     }
 
-    /// Copies one blob to one region. The second node copies from the first, so the blob travels between regions only
-    /// once.
+    /// Copies one blob to enough nodes of one region, and returns whether that succeeded. Once one node there has the
+    /// blob, the others copy it from that node. The blob thus travels between regions only once.
     async fn copy_to_region(&self, copy_jobs: &RegionCopy) -> bool {
         let RegionCopy { region, digest, len, holders } = copy_jobs;
         let cluster = &self.core.cluster;
@@ -67,7 +67,7 @@ impl Transfer {
         let copies = nodes.map.copies(region, COPIES);
         let is_there = |node: &NodeId| nodes.map.region_of(*node) == Some(region.as_str());
         let (mut in_region, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
-        // Skip nodes that are suspected to be down. If such a node must keep the blob, it copies it when it returns.
+        // Skip nodes that are suspected to be down. A skipped node that must keep the blob fetches it once it is back.
         for node in nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).iter() {
             if in_region.len() >= copies {
                 break;

@@ -14,12 +14,11 @@ use crate::{
 
 /// Decides from the replicated state which blobs may be evicted. A blob may be evicted only if it could be fetched
 /// again:
-/// - A durable (permanently kept) blob qualifies if other regions store it and have verified their copies.
-/// - A cached blob qualifies unless it belongs to a repository without an upstream.
+/// - A blob that is kept permanently qualifies if other regions store it and have verified their copies.
+/// - A cached blob qualifies if all of its repositories still have an upstream.
 ///
-/// A repository only gets cached blobs through a cache rule. So it only loses its upstream when that rule is deleted,
-/// goes offline or filters it out. The list of such repositories is therefore cached until the rules, documents or
-/// settings change.
+/// A repository loses its upstream only when its cache rule is deleted, goes offline or filters the repository out. So
+/// the list of repositories without an upstream is recomputed only when the rules, documents or settings change.
 pub struct EvictionPolicy {
     view: Published<View>,
     /// The node whose disk this policy applies to. Its copies of blobs that the hash ring assigns to other nodes are
@@ -63,15 +62,17 @@ impl EvictionPolicy {
         Self { node: Some(node), ..self }
     }
 
-    /// Prevents eviction of blobs that the local state does not know, until the node has caught up with the log. They
-    /// may have been pushed just before the node stopped.
+    /// Keeps blobs without a record from being evicted until `caught_up` is `true`. Such a blob may have been pushed
+    /// just before a restart, so that its record is in a log entry that this node has not applied yet.
     #[must_use]
     pub fn with_caught_up(self, caught_up: Published<bool>) -> Self {
         Self { caught_up: Some(caught_up), ..self }
     }
 
-    /// Returns the queue of blobs whose copies on other nodes must be verified before eviction. Pass it to
-    /// [`crate::Transfer::confirm_handovers`], or no pushed blob is ever evicted.
+    /// Returns the queue of blobs that can be evicted only after other nodes have verified their own copies.
+    ///
+    /// The caller must pass the queue to [`crate::Transfer::confirm_handovers`], which requests those checks. Otherwise
+    /// no pushed blob is ever evicted.
     pub fn handovers(&self) -> Arc<Handovers> {
         self.handovers.clone()
     }
@@ -134,8 +135,8 @@ impl Evictable for EvictionPolicy {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
         let view = self.view.load();
-        // Evict nothing while the node is joining. A returning node has missing or outdated records at first, and may
-        // have blobs that the responsible nodes lack.
+        // Evict nothing while the node is joining. If it is rejoining, it may still have blobs that no other node has.
+        // Its records are missing or outdated at first, so it cannot tell which blobs those are.
         let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
         if !self.node.is_none_or(has_joined) {
             return vec![false; digests.len()];

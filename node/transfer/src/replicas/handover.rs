@@ -19,25 +19,31 @@ use crate::{Transfer, keepers};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
-/// Maximum number of blobs whose existing replicas are being verified in the background because they were pushed again.
+/// When a stored blob is pushed again, its existing replicas are verified in the background. This is the maximum number
+/// of such blobs at a time.
 const MAX_REPEATED_PUSHES: usize = 64;
-/// How long a successful verification is reused. After an image was rolled out, many nodes evict the same blobs, and
-/// one verification then serves them all.
+/// How long a successful verification of a replica is reused. After a rollout, many nodes want to evict the same blobs,
+/// and each asks for the replicas to be verified first. One verification then answers all of them.
 const VERIFICATION_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of cached verifications, and also of blobs waiting for verification.
 const MAX_BLOBS: usize = 16_384;
-/// Number of blobs to verify before eviction may reconsider them. The batch is small, so that the first verifications
-/// have not expired by then.
+/// Number of blobs that are verified before eviction is tried again. It is small, because a verification expires, and
+/// the first one must still be valid when the batch ends.
 const BATCH_SIZE: usize = 64;
-/// Number of verified replicas on other nodes that are required to evict a copy. If all replicas were required, one
-/// node being down would stop eviction in other regions, and their disks would fill up.
+/// A local copy may be evicted once this many other nodes have verified theirs. Requiring all of them would be too
+/// strict: one node being down would stop eviction in other regions, and their disks would fill up.
 const COPIES_FOR_EVICTION: usize = 2;
-/// The delay before verification starts. The eviction that queued the blobs is about to mark them as unevictable, and a
-/// successful verification clears that mark. The delay keeps those two steps in order.
+/// How long to wait before verifying queued blobs. The order of two steps matters:
+/// 1. Eviction queues a blob for verification, and then marks it as unevictable.
+/// 2. A successful verification clears that mark.
+///
+/// Without the delay, the mark could be cleared before it is set.
 const START_DELAY: Duration = Duration::from_millis(100);
 
-/// Request to read a blob and report whether it is present and intact. Nodes that do not support level 7 of the state
-/// format do not know this message, so their copies never count as verified.
+/// Asks another node to read its copy of a blob, and to report whether the copy exists and is intact.
+///
+/// Older releases, which support only cluster versions below 7, do not know this request. Their copies never count as
+/// verified.
 pub(crate) struct Verify;
 
 impl Protocol for Verify {
@@ -46,8 +52,8 @@ impl Protocol for Verify {
     /// Long enough for a large blob on a slow disk. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
-    /// The blob, and the version (epoch) of the requester's hash ring. A ring change makes nodes delete replicas for
-    /// good, so a result cached under an earlier version is not reused.
+    /// The blob, and the version (epoch) of the requester's hash ring. The receiver caches a successful check under
+    /// both. After a ring change, nodes delete their replicas permanently, so the blob must be checked afresh.
     type Request = (Digest, u64);
     type Response = bool;
 }

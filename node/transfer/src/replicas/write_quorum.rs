@@ -21,7 +21,8 @@ use crate::{
 const WRITE_QUORUM: usize = 2;
 /// Maximum number of nodes that are asked, one after another, to store a copy.
 const MAX_NODES_TRIED: usize = 4;
-/// How long a new copy is kept open. An open blob is not evicted, which gives the requester time to record it.
+/// How long a newly copied blob is held open to protect it from eviction. This gives the node that asked for the copy
+/// time to record it in the replicated state.
 const PIN_DURATION: Duration = Duration::from_secs(10);
 
 /// The result of asking a node to store a blob.
@@ -36,8 +37,9 @@ pub enum StoreOutcome {
     Unreachable,
 }
 
-/// Request to copy a blob. The response is sent when the copy is complete. Also used to distribute an image before it
-/// is pulled.
+/// Asks another node to fetch and store a copy of a blob. The node responds when its copy is complete.
+///
+/// This is also how an image is distributed to the nodes before anyone pulls it.
 struct StoreCopy;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -45,8 +47,9 @@ struct StoreCopyRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// Whether the other nodes of the region that must keep the blob should get it too. If it comes from another
-    /// region, they copy it while it arrives, so all finish together.
+    /// Whether the receiver also tells the other nodes that must keep the blob in its region to copy it. This applies
+    /// only if the blob comes from another region. Those nodes copy it while it is still arriving, so all finish
+    /// together.
     with_owners: bool,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     rate_limit: Option<ByteLen>,
@@ -55,8 +58,9 @@ struct StoreCopyRequest {
 impl Protocol for StoreCopy {
     const KIND: Kind = Kind(0x0206);
     const CLASS: Class = Class::Control;
-    /// Long enough to copy a large blob at the rate that `replication.bandwidth` allows. If the call timed out, the
-    /// retry would have to queue for that bandwidth again. If the node dies, the call fails immediately.
+    /// Long enough to copy a large blob at the rate that `replication.bandwidth` allows. A timeout would only send the
+    /// blob to the back of the queue for that bandwidth. The long deadline does not hide a dead node, because the call
+    /// then fails immediately.
     const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
     const AFTER_SEEN: bool = false;
     type Request = StoreCopyRequest;
@@ -65,12 +69,15 @@ impl Protocol for StoreCopy {
 }
 
 impl Transfer {
-    /// Ensures that two nodes, including this one, store the complete blob, and returns the nodes that do. One node is
-    /// enough if there are no others, or if all others are still joining. Returns `None` if no other node could store a
-    /// copy. Cancel safe: running copies may continue.
+    /// Ensures that this node and one other node store the complete blob. Returns the nodes that store it, or `None` if
+    /// no other node could store a copy.
+    ///
+    /// This node alone is enough if there are no other nodes, or if they are all still joining.
+    ///
+    /// Cancel safe, but copying that has started may continue.
     ///
     /// # Errors
-    /// [`TransferError::NotFound`] if no node has the blob, or the local store's error.
+    /// [`TransferError::NotFound`] if no node has the blob. Also fails if the local store does.
     pub async fn reach_write_quorum(
         &self,
         digest: &Digest,
@@ -118,9 +125,12 @@ impl Transfer {
         Ok(is_only_one.then_some(copies))
     }
 
-    /// Asks `node`, which may be this node, to copy a blob from the first of `holders` that sends it. If the blob comes
-    /// from another region, `node` also tells the other nodes of its region that must keep the blob to copy it. A
-    /// started copy continues for a while if this future is dropped.
+    /// Asks `node` to copy a blob from one of `holders`, which are tried in order. `node` may be this node.
+    ///
+    /// If the blob comes from another region, more nodes in the region of `node` may need a copy. `node` tells them to
+    /// fetch one.
+    ///
+    /// If this future is dropped, a copy that has started continues for a while.
     pub async fn store_on(&self, node: NodeId, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> StoreOutcome {
         let holders = holders.to_vec();
         self.request_copy(
@@ -130,10 +140,11 @@ impl Transfer {
         .await
     }
 
-    /// Like [`Transfer::store_on`], but limited to `bytes_per_second` until a client waits for the blob.
+    /// Like [`Transfer::store_on`], but the copy is limited to `bytes_per_second`. The limit is lifted as soon as a
+    /// client waits for the blob.
     ///
-    /// No other nodes are told to copy the blob meanwhile. They would not know about the limit, so they could not lift
-    /// it for their own clients.
+    /// Only `node` copies the blob. If other nodes copied from it at the same time, they would be slowed down by a
+    /// limit that they do not know about. They could then not lift it for their own clients.
     pub async fn store_throttled_on(
         &self,
         node: NodeId,
@@ -174,8 +185,10 @@ impl Transfer {
         }
     }
 
-    /// Returns whether this node does the work on `digest` that is needed only once per region. That falls to the first
-    /// node in the region's ring order that is not suspected to be down.
+    /// Returns whether this node is responsible for `digest` in its region. Work that is needed only once per region,
+    /// such as replicating an image, is done by that node.
+    ///
+    /// It is the first node for `digest` on the region's hash ring, skipping nodes that are suspected to be down.
     pub fn leads_region(&self, digest: &Digest) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
@@ -195,7 +208,7 @@ impl Transfer {
         let StoreCopyRequest { digest, len, holders, with_owners, rate_limit } = request;
         let blobs = &self.core.blobs;
         let kept = match blobs.touch(digest).await {
-            // The blob is being written or deleted. The copy below waits for either to finish.
+            // The blob is being written or deleted. Treat it as absent: `copy_from_holders` waits until that is over.
             Err(StorageError::Busy { .. }) => None,
             kept => kept?,
         };

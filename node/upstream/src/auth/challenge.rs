@@ -47,8 +47,8 @@ pub(crate) fn pull_scope(name: &Name) -> String {
     format!("repository:{name}:pull")
 }
 
-/// Returns the scopes that a Bearer challenge names, separated by spaces and without the actions that change a
-/// repository. Returns `None` if there are none, or if the result is just the usual [`pull_scope`].
+/// Returns the scopes that a Bearer challenge asks for, separated by spaces. Actions that change a repository, such as
+/// `push`, are left out. Returns `None` if the result is empty, too long, or just the usual [`pull_scope`].
 pub(crate) fn other_scope(headers: &HeaderMap, name: &Name) -> Option<String> {
     let raw = parse_all(headers);
     let named = raw.iter().filter(|raw| raw.scheme == "bearer").find_map(|raw| raw.get("scope"))?;
@@ -128,7 +128,7 @@ impl<'a> Cursor<'a> {
         self.0.strip_prefix(c).map(|rest| self.0 = rest).is_some()
     }
 
-    /// Skips the token68 data of schemes that have no parameters, such as `Negotiate`.
+    /// Skips the Base64-like string (a `token68`) that some schemes have instead of parameters, as in `Negotiate YII=`.
     fn skip_token68(&mut self) {
         let mut ahead = Cursor(self.0);
         ahead.skip(|c| c.is_ascii_alphanumeric() || "-._~+/".contains(c));
@@ -142,7 +142,8 @@ impl<'a> Cursor<'a> {
     /// Reads a parameter value. Returns `None` for an unterminated quoted string.
     fn value(&mut self) -> Option<String> {
         if !self.eat('"') {
-            // Accept more than a token, because some registries do not quote their realm's URL.
+            // Accept more characters than HTTP allows in an unquoted value, because some registries do not quote the
+            // realm's URL.
             return Some(self.take(|c| c != ',' && c != '"' && !is_space(c)).to_owned());
         }
         let mut value = String::new();

@@ -40,8 +40,8 @@ pub(crate) struct EcrEndpoint {
 }
 
 impl EcrEndpoint {
-    /// Returns the configured endpoint, or the default one for `<account>.dkr.ecr.<region>.amazonaws.com`. Returns
-    /// `None` for any other host.
+    /// Returns the ECR API endpoint for the registry `host`. A `configured` URL always wins. Otherwise `host` must have
+    /// the form `<account>.dkr.ecr.<region>.amazonaws.com`, or the result is `None`.
     pub(crate) fn of(host: &str, configured: Option<&Url>) -> Option<Self> {
         let region = region(host);
         let url = match (configured, region) {
@@ -99,8 +99,8 @@ impl Session {
             method: Method::POST,
             url: &endpoint.url,
             origin: &endpoint.origin,
-            // The endpoint's host is trusted like one that the operator named: it is either configured, or derived from
-            // the upstream's name.
+            // Trust the endpoint as if the operator had named it. It comes either from the configuration or from the
+            // upstream's own host name.
             named_by: NamedBy::Operator,
             headers: head.headers,
         };

@@ -14,8 +14,11 @@ const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
     ("docker.elastic.co", "docker-auth.elastic.co"),
 ];
 
-/// Checks that the token service `realm` may receive the credential for the upstream `host`, which is reached at
-/// `base`. Returns who counts as having named the service, which decides whether its address may be private.
+/// Checks that the token service `realm` may receive the credential for the upstream `host`. `base` is the upstream's
+/// address.
+///
+/// Returns who chose this token service: the operator or the upstream. That decides whether the service may have a
+/// private IP address.
 ///
 /// # Errors
 /// Returns the reason if the service may not receive the credential.
@@ -38,8 +41,8 @@ pub(crate) fn check_realm(
     if !realm.https {
         return Err(BlockReason::RealmPlain);
     }
-    // Allow other ports of the upstream's own host: the operator named that host, and it receives the credential
-    // anyway.
+    // Allow a token service on the upstream's own host, even on another port. The operator chose that host, and it
+    // receives the credential anyway.
     if realm.matches_authority(host) || realm.host == base.host {
         return Ok(NamedBy::Operator);
     }

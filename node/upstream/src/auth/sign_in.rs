@@ -1,4 +1,4 @@
-//! Sends a request to one host and answers that host's challenges.
+//! Sends a request to one host, and signs in if that host asks for authentication.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ const PING_PAUSE: Duration = Duration::from_secs(60);
 pub(crate) type AuthorizedResponse = (UpstreamResponse, Option<Authorization>);
 
 impl Session {
-    /// Sends a request to the upstream itself, authenticated in the way that worked before.
+    /// Sends a request to the upstream registry. If an earlier request has shown how to authenticate there, that method
+    /// is tried first.
     pub(crate) async fn send_to_upstream(
         &self,
         ask: &RegistryRequest,
@@ -53,7 +54,8 @@ impl Session {
         self.send_to_hop(ask, hop, Some(learned), Some(granted)).await
     }
 
-    /// Sends a request to `hop`, and repeats it as long as a new token or challenge may lead to a better response.
+    /// Sends a request to `hop`. If it is refused, authenticates again and retries, a limited number of times. A retry
+    /// happens only if the refused token was a cached one, or if the server's authentication challenge has changed.
     pub(crate) async fn send_to_hop(
         &self,
         ask: &RegistryRequest,
@@ -67,8 +69,8 @@ impl Session {
             let answer =
                 self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
             if !is_refusal(answer.status, authorization.as_ref()) {
-                // The request was accepted, so remember the scope that the challenge asked for. A scope that has not
-                // worked is never stored.
+                // Remember the token scope that the upstream asked for. Do so only now that the request was accepted,
+                // so that a scope that does not work is never stored.
                 if let Some(learned) = learned.filter(|learned| learned.scope.is_some() && hop.redirects == 0) {
                     self.learn(name, learned);
                 }
@@ -81,12 +83,12 @@ impl Session {
                 }
                 _ => false,
             };
-            // Note the scope that the challenge asks for. It can differ from the usual one, because a host behind a
-            // redirect or a proxy may know the repository under another name.
+            // The challenge may ask for a token scope other than this repository's name. That happens when a redirect
+            // target or a proxy knows the repository under another name.
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
-                // A cached token was rejected, so get a new one in the same way as before. Do so even if the new
-                // challenge is Basic, because that is how Harbor answers an expired token.
+                // A cached token was rejected, so get a new token in the same way as before. This applies even if the
+                // upstream now asks for Basic authentication, because Harbor does that when a token has expired.
                 Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
                     old.clone()
                 }
@@ -115,7 +117,8 @@ impl Session {
         }
     }
 
-    /// Returns whether signing in might give a better response, even though this one has no usable challenge.
+    /// Returns whether the request might succeed after signing in. This is for responses without a usable
+    /// `WWW-Authenticate` challenge, which do not clearly ask for a sign-in.
     fn may_need_sign_in(&self, answer: &UpstreamResponse) -> bool {
         match answer.status.as_u16() {
             400 | 401 | 403 | 404 => true,
@@ -125,8 +128,10 @@ impl Session {
         }
     }
 
-    /// Signs in although the response did not clearly ask for it. Uses the response's challenge if it has one, and
-    /// otherwise requests `/v2/` to get one, as docker and skopeo do. Returns `None` if this account cannot sign in.
+    /// Tries to sign in, even though the upstream's response `answer` did not clearly ask for that.
+    ///
+    /// Signing in needs an authentication challenge. If `answer` has none, this requests `/v2/` to get one, as docker
+    /// and skopeo do. Returns `None` if this account cannot sign in.
     async fn sign_in_proactively(
         &self,
         ask: &RegistryRequest,
@@ -152,8 +157,8 @@ impl Session {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() => return Err(error),
-                // No anonymous token is available. Ignore the error, so that the caller uses the upstream's first
-                // response.
+                // The upstream gives no token to anonymous clients. Signing in was only a guess, so ignore this error.
+                // The caller then treats `answer` as the upstream's final response.
                 Err(_) => {}
             }
         }
@@ -176,7 +181,7 @@ fn challenge_of(answer: &UpstreamResponse) -> Option<CachedChallenge> {
 fn is_refusal(status: StatusCode, authorization: Option<&Authorization>) -> bool {
     match authorization {
         None | Some(Authorization::Basic(_)) => status == StatusCode::UNAUTHORIZED,
-        // ECR Public answers 400 to an expired token, others 403.
+        // Registries differ in how they reject an expired token: ECR Public answers 400, and some others answer 403.
         Some(Authorization::Token(..)) => matches!(status.as_u16(), 400 | 401 | 403),
     }
 }

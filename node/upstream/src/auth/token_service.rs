@@ -29,7 +29,8 @@ const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 const REFRESH_TOKEN_USER: &str = "<token>";
 
 impl Session {
-    /// Returns the authorization that answers a challenge from the host `hop`, for pulling from the repository `name`.
+    /// Answers an authentication challenge from the host `hop`. Returns the authorization with which to pull from the
+    /// repository `name`.
     pub(crate) async fn authorize(
         &self,
         name: Option<&Name>,
@@ -54,8 +55,8 @@ impl Session {
         Ok(Authorization::Token(key.clone(), granted))
     }
 
-    /// Checks that the token service `realm`, which `challenger` named, may be contacted, and decides whether it gets
-    /// the credential.
+    /// Checks that the token service at `realm` may be contacted, and decides whether to send it the credential.
+    /// `challenger` is the host whose authentication challenge named that service.
     fn token_service(&self, realm: &Url, from_loopback: bool, challenger: &Hop) -> Result<Hop, UpstreamError> {
         let Some(mut origin) = Origin::of(realm).filter(|_| realm.username().is_empty() && realm.password().is_none())
         else {
@@ -85,8 +86,8 @@ impl Session {
         ) {
             Ok(named_by) => named_by,
             Err(reason) if with_credential => return Err(blocked(reason)),
-            // No credential is sent, so any token service is acceptable. Its address is checked like that of a
-            // redirect.
+            // The token service is not trusted with credentials. That is fine here, because none is sent. Its address
+            // must still pass the same check as the target of a redirect.
             Err(_) if self.shared.listed.contains(&origin) => NamedBy::Operator,
             Err(_) => NamedBy::Upstream { from_loopback },
         };
@@ -123,8 +124,8 @@ impl Session {
         token
     }
 
-    /// Sends a GET, or a POST of `form`, to a token service and follows its redirects. `basic` and `form` contain the
-    /// credential, so they are sent only to hosts that are trusted with it.
+    /// Sends a request to a token service and follows its redirects. The request is a POST if `form` is given, and a
+    /// GET otherwise. `basic` and `form` contain the credential, so they are sent only to trusted hosts.
     async fn send_to_service(
         &self,
         url: Url,

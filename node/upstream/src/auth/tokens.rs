@@ -61,9 +61,10 @@ impl TokenCache {
         Self { cache: Mutex::new(LruMap::new(MAX_TOKENS)), flights: SingleFlight::default() }
     }
 
-    /// Returns the token for `key`, calling `fetch` if no fresh one is cached. Concurrent callers share one fetch; if
-    /// the fetching caller is cancelled, another takes over. `fetch` must have a time limit, which then also bounds the
-    /// waiters. Cancel safe.
+    /// Returns the token for `key`, calling `fetch` if no fresh one is cached. Cancel safe.
+    ///
+    /// Concurrent callers share one fetch. If the caller that runs it is cancelled, another takes over. `fetch` must
+    /// have its own timeout, because the waiting callers have none.
     pub(crate) async fn get<F>(&self, key: &TokenKey, fetch: impl Fn() -> F) -> Result<GrantedToken, UpstreamError>
     where
         F: Future<Output = Result<Token, UpstreamError>>,

@@ -65,7 +65,7 @@ pub(crate) struct ConcurrencyLimiter {
     blob_timeout: Duration,
 }
 
-/// A pool of slots, with a lower limit for blob downloads.
+/// A pool of request slots. Blob downloads may use only some of them.
 struct Lane {
     all: Arc<Semaphore>,
     blobs: Arc<Semaphore>,
@@ -105,8 +105,8 @@ impl ConcurrencyLimiter {
     pub(crate) fn new(concurrency: usize, request_timeout: Duration, blob_timeout: Duration) -> Self {
         Self {
             total: Lane::new(concurrency),
-            // `Lane::new` gives at least one slot. With a concurrency of 1, every priority may therefore use the only
-            // slot.
+            // If `concurrency` is 1, half of it is 0. `Lane::new` raises that to 1, so requests of every priority can
+            // still run.
             anonymous: Lane::new(concurrency / 2),
             revalidation: Lane::new(concurrency / 2),
             background: Lane::new(concurrency.div_ceil(2)),
@@ -144,8 +144,8 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Takes a slot from each pool (lane) that limits `priority`. The narrowest pool comes first, so that a request
-    /// that waits there does not hold a slot that other priorities could use.
+    /// Takes one slot from each pool that applies to `priority`, starting with the most specific pool. In that order, a
+    /// request that waits for its own pool does not hold a shared slot that other priorities could use.
     async fn acquire_with_priority(&self, priority: Priority, kind: SlotKind) -> Option<ConcurrencyPermit> {
         let lanes: &[&Lane] = match priority {
             Priority::Background => &[&self.background, &self.low_priority, &self.total],

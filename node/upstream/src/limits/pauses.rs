@@ -1,5 +1,5 @@
-//! Pauses that an upstream has imposed on an account by answering 429. Nodes tell each other about them, so no node
-//! sends that kind of request until the pause ends.
+//! Pauses an account's requests after the upstream has answered 429. A pause applies to one kind of request, such as
+//! HEAD. Nodes share their pauses, so that all of them wait.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -24,8 +24,8 @@ const KINDS: [RequestKind; 3] = [RequestKind::Head, RequestKind::Manifest, Reque
 #[derive(Debug, Default)]
 pub(crate) struct Pauses(Mutex<PauseEnds>);
 
-/// The end times of pauses, by kind of request. A node reports only its own pauses to other nodes, so those learned
-/// from them are stored separately.
+/// When the pause of each kind of request ends. Pauses that other nodes reported are kept apart from this node's own,
+/// because only its own are passed on to other nodes.
 #[derive(Debug, Default)]
 struct PauseEnds {
     own: [Option<Instant>; 3],
@@ -61,7 +61,8 @@ impl Pauses {
         Some(pause.max(remaining(ends.requested[kind as usize]).unwrap_or_default()))
     }
 
-    /// Returns the pauses that the upstream has imposed on this node, by kind.
+    /// Returns how much longer this node must pause each kind of request because the upstream throttled it. Pauses that
+    /// other nodes reported are not included.
     pub(crate) fn own(&self) -> impl Iterator<Item = (u8, Duration)> + use<> {
         let own = self.lock().own;
         KINDS.into_iter().filter_map(move |kind| Some((kind as u8, remaining(own[kind as usize])?)))

@@ -8,15 +8,16 @@ use tokio::sync::watch;
 pub enum Priority {
     /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
     Anonymous,
-    /// A check whether a cached tag has moved upstream, for any caller. Uses at most half of the slots; this limit is
-    /// separate from that of anonymous callers.
+    /// A check whether a cached tag has changed upstream, for any caller. These checks use at most half of the
+    /// upstream's concurrency slots. They do not count against the limit for `Anonymous`.
     Revalidation,
     /// A cache miss of a signed-in caller, or the node's own work.
     #[default]
     Authenticated,
-    /// A prefetch that no client waits for. This is the lowest priority, but it is declared last because priorities are
-    /// sent between nodes by variant number, and the existing numbers must not change. Nodes below cluster version 6 do
-    /// not know it.
+    /// A prefetch that no client waits for. This is the lowest priority.
+    ///
+    /// It is declared last anyway, because nodes send priorities by variant number, and those numbers must not change.
+    /// Nodes below cluster version 6 do not understand this variant.
     Background,
 }
 
@@ -39,7 +40,7 @@ impl PartialOrd for Priority {
 pub struct SharedPriority(watch::Receiver<Priority>);
 
 impl SharedPriority {
-    /// Follows the priority in the channel until its sender is dropped.
+    /// Creates a priority that always has the channel's latest value. Once the sender is dropped, it no longer changes.
     pub fn following(priority: &watch::Sender<Priority>) -> Self {
         Self(priority.subscribe())
     }

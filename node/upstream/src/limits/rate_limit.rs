@@ -1,4 +1,5 @@
-//! Tracks the remaining rate limit of an account, as the upstream last reported it. Docker Hub counts manifest GETs.
+//! Tracks how much of an account's rate limit is left, as the upstream last reported it. For example, Docker Hub limits
+//! the number of manifest GETs and reports how many remain.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -10,12 +11,12 @@ use tokio::time::Instant;
 
 use crate::requests::headers;
 
-/// Once less than `limit / RESERVE_DIVISOR` of the rate limit is left, the rest is reserved for signed-in callers and
-/// for checking cached tags.
+/// Sets the size of the rate limit's reserve: 10 means the last tenth. The reserve may only be used for signed-in
+/// callers and for checking cached tags.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// The longest time for which an upstream's rate limit headers are trusted. After that, requests are sent again, and
-/// their responses bring fresh values.
+/// The longest time for which an upstream's rate limit headers are trusted. After that, they no longer hold back any
+/// requests, so new responses can bring fresh values.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
@@ -43,13 +44,14 @@ impl RateLimitTracker {
         *self.lock() = Some(RateLimitReport { limit, remaining, until: Instant::now() + until });
     }
 
-    /// Returns the last reported remainder, unless that report has expired.
+    /// Returns how much of the rate limit is left, as the upstream last reported it. Returns `None` if there is no
+    /// report or it has expired.
     pub(crate) fn remaining(&self) -> Option<u64> {
         (*self.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
     }
 
-    /// Returns how long anonymous callers must wait because the rate limit is nearly used up, or `None` if enough of it
-    /// is left.
+    /// Returns how long anonymous callers must wait, or `None` if they need not. The last tenth of the upstream's rate
+    /// limit is reserved for signed-in callers and for checking cached tags.
     pub(crate) fn reserved_for(&self) -> Option<Duration> {
         let RateLimitReport { limit, remaining, until } = (*self.lock())?;
         let left = until.saturating_duration_since(Instant::now());

@@ -6,8 +6,8 @@ pub enum BlockReason {
     /// A host named by an upstream resolves to a non-public address.
     #[error("{address} is {kind}, which upstream.allow_hosts or upstream.allow_networks must list")]
     Address { address: IpAddr, kind: AddressKind },
-    /// A configured host name resolves to a metadata service. That is blocked too, because the name's owner, not the
-    /// operator, controls where it points.
+    /// A configured host name resolves to a cloud metadata service. The operator chose the name, but whoever owns the
+    /// name decides where it points, so it is still blocked.
     #[error("{address} is a metadata service, which a name must not lead to unless upstream.allow_networks lists it")]
     Metadata { address: IpAddr },
     #[error("it leads back to this node")]

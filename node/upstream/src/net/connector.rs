@@ -49,7 +49,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteEnd {
     Direct(SocketAddr),
-    /// A proxy. The `NamedBy` records under which rules the destination behind the proxy was checked.
+    /// A proxy. The value says who chose the host behind the proxy, which decided how strictly that host was checked.
     Proxied(NamedBy),
 }
 

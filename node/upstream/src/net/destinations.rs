@@ -20,10 +20,10 @@ use crate::{
 pub(crate) enum NamedBy {
     /// The operator, in a cache rule or in the configuration.
     Operator,
-    /// An upstream, in a redirect or a realm. If `from_loopback`, that upstream is itself on this machine, as in tests
-    /// and development, and may point to other local ports.
+    /// An upstream, in a redirect or as the address of its token service. `from_loopback` means that the upstream runs
+    /// on this machine, as in tests and development. It may then name other ports on this machine.
     Upstream { from_loopback: bool },
-    /// An API caller, who may not be the node's operator.
+    /// An API caller, in a webhook's URL. Callers are trusted less than the operator.
     Caller,
 }
 
@@ -98,8 +98,9 @@ impl Destinations {
     }
 }
 
-/// Returns whether `ip` belongs to this machine, by trying to bind it. This sends no packet, and runs only if the port
-/// matches one of the node's listeners.
+/// Returns whether `ip` belongs to this machine, by trying to bind it. This sends no packet.
+///
+/// It is only called for a destination whose port is one that this node listens on.
 fn is_local_address(ip: IpAddr) -> bool {
     ip.is_unspecified() || ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }

@@ -28,7 +28,8 @@ use crate::{
 /// The header with which chained caches detect a loop. It lists the clusters that the request has passed through,
 /// ending with this one.
 const HOP_HEADER: &str = "flotilla-hop";
-/// How many bytes of an unwanted body are read in order to reuse its connection. Error messages are shorter.
+/// Maximum number of bytes to read from an unwanted response body. Reading a body to its end lets the connection be
+/// reused. Such bodies are usually error messages, which fit within this limit.
 const DISCARD_BYTES: usize = 16 << 10;
 const DISCARD_TIME: Duration = Duration::from_secs(1);
 
@@ -39,14 +40,14 @@ pub(crate) struct HttpClient {
     head_timeout: Duration,
     progress_timeout: Duration,
     user_agent: HeaderValue,
-    /// This cluster's id.
+    /// This cluster's id. It is sent in the `flotilla-hop` header, so that chained caches can detect a loop.
     hop: Option<String>,
 }
 
 /// The TLS roots and metrics of the upstream (or of the webhooks) for which a request is sent.
 #[derive(Clone)]
 pub(crate) struct ClientProfile {
-    /// Identifies the TLS roots, so that a connection verified with one set is not reused for another.
+    /// Identifies the set of trusted TLS roots. A pooled connection is only reused for requests with the same number.
     pub(crate) number: u64,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) metrics: HostMetrics,

@@ -1,7 +1,7 @@
 //! The pool of idle HTTP/1.1 connections, and the task that drives each connection.
 //!
-//! Invariant: dropping a [`Connection`] and its response body closes the connection at once. hyper ends a connection
-//! whose sender and body are gone, even while the server is silent.
+//! Invariant: dropping a [`Connection`] and its response body closes the connection at once. hyper does this without
+//! waiting for the server to send anything.
 
 use std::{
     collections::HashMap,
@@ -59,7 +59,7 @@ struct IdleConnections {
 }
 
 impl Pool {
-    /// Takes the most recently used idle connection whose remote end `permits` accepts.
+    /// Takes the most recently used idle connection for `key`. Skips connections for which `permits` returns `false`.
     pub(crate) fn take(&self, key: &PoolKey, permits: impl Fn(RemoteEnd) -> bool) -> Option<Connection> {
         let mut idle = self.lock();
         idle.prune();
@@ -92,7 +92,7 @@ impl Pool {
     }
 
     fn lock(&self) -> MutexGuard<'_, IdleConnections> {
-        // The state stays valid after a panic, because nothing can panic between the two updates of a critical section.
+        // Ignore poisoning. `by_key` and `len` always agree, because nothing can panic between their updates.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

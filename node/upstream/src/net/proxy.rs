@@ -64,8 +64,8 @@ impl Proxies {
 }
 
 impl Proxy {
-    /// Parses a proxy URL. An empty string disables the environment's proxy. A bare `host:port` means `http://`, as in
-    /// other tools.
+    /// Parses a configured proxy URL. An empty string means no proxy, even if an environment variable names one. A bare
+    /// `host:port` means `http://`, as in other tools.
     fn read(key: &'static str, text: Option<&Secret>) -> Result<Option<Arc<Self>>, UpstreamConfigError> {
         let wrong = |reason| UpstreamConfigError::Proxy { key, reason };
         let Some(text) = text else { return Ok(None) };

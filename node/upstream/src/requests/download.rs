@@ -48,7 +48,8 @@ struct BlobResponse {
 /// The outcome of the first request for a blob.
 enum FirstResponse {
     Streaming(BlobResponse),
-    /// The headers did not show reliably that the body is the blob, so the body was read to its end and verified.
+    /// The headers left it unclear whether the body is the blob. The whole body was therefore read and checked against
+    /// the digest.
     Scanned(Scanned),
 }
 
@@ -62,14 +63,14 @@ struct ResumingDownload {
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Ranges and lengths then refer to the encoded
     /// bytes, so a resumed download must start from the beginning.
     gzipped: bool,
-    /// Whether an earlier response was read completely and matched the digest. If so, a later response is not rejected
-    /// merely for being labelled as HTML.
+    /// Whether an earlier response was read completely and matched the digest. An HTML content type normally suggests a
+    /// web page instead of the blob. If this is set, that content type alone is no reason to reject a response.
     scanned: bool,
     /// Resumptions since the last byte was received.
     attempts: u32,
     failed: bool,
-    /// The clusters that the original request passed through, which are sent upstream to detect loops. They are saved
-    /// here because the body may be read by a task that serves another request, or none.
+    /// The clusters that the client's request has passed through. This list is sent upstream to detect loops. It
+    /// normally comes from the current task, but it is saved here because an unrelated task may read the body.
     trail: Trail,
     /// The concurrency permit. Released after the last byte or an error, even if the stream is kept.
     permit: Option<ConcurrencyPermit>,
@@ -246,7 +247,8 @@ impl ResumingDownload {
         Ok(None)
     }
 
-    /// Requests the rest from the registry itself, because the URL that it redirected to earlier has probably expired.
+    /// Requests the rest of the blob. It asks the registry again instead of reusing an earlier redirect, whose URL has
+    /// probably expired.
     async fn resume(&mut self) -> Result<(), UpstreamError> {
         let request = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
         // Boxed, because this future is rarely needed and much larger than the stream's own state.

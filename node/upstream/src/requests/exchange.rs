@@ -225,7 +225,8 @@ impl Session {
         Err(last)
     }
 
-    /// Returns the delay before a retry: 100 ms, doubled per attempt up to 5 s, of which half is random.
+    /// Returns the delay before a retry. It starts at 100 ms and doubles with each attempt, up to 5 s. The result is
+    /// then shortened at random by up to half.
     pub(crate) fn backoff(&self, attempt: u32) -> Duration {
         Backoff::jitter(RETRY.delay(attempt.saturating_sub(1)), &self.shared.entropy)
     }

@@ -28,7 +28,7 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duratio
 
 /// Returns the wait that a 429 response asks for, with `Retry-After` or else with the reset of its rate limit.
 pub(crate) fn throttled_for(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
-    // A value above one day is a Unix timestamp, which some servers send instead of a duration; ignore it.
+    // Ignore a rate limit reset of more than one day. Some servers send a Unix timestamp there instead of a duration.
     retry_after(headers, now).or_else(|| rate_limit_reset(headers).filter(|reset| reset.as_secs() <= 86_400))
 }
 
@@ -60,7 +60,8 @@ pub(crate) fn media_type(headers: &HeaderMap) -> Option<MediaType> {
     (!essence.is_empty()).then(|| MediaType(essence.to_owned()))
 }
 
-/// Returns whether the body is labelled as a web page. Some servers label everything that way.
+/// Returns whether the content type is HTML. The body may still be something else, because some servers label every
+/// response as HTML.
 pub(crate) fn is_html(headers: &HeaderMap) -> bool {
     media_type(headers).is_some_and(|MediaType(essence)| {
         essence.eq_ignore_ascii_case("text/html") || essence.eq_ignore_ascii_case("application/xhtml+xml")

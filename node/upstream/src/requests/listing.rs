@@ -12,7 +12,7 @@ use url::Url;
 
 use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::RegistryRequest};
 
-/// Maximum pages of one list. Registries that choose the page size send 50 or 100 tags on each.
+/// Maximum number of pages in one list. It is high because some registries send only 50 or 100 tags per page.
 const MAX_PAGES: usize = 2_000;
 /// Maximum total size of all pages of a tag list. It is large because Google's registries also describe every manifest
 /// in the list.
@@ -32,7 +32,7 @@ struct TagPage {
 struct Pages<'a> {
     upstream: &'a Upstream,
     name: &'a Name,
-    /// The end of the path of every page, after the repository's name.
+    /// The part of the URL path after the repository's name, such as `/tags/list`. It is the same for every page.
     endpoint: String,
     accept: &'static str,
     /// Maximum bytes of all pages together.
@@ -105,8 +105,8 @@ impl Upstream {
     }
 }
 
-/// Returns whether `error` is how a registry answers an endpoint that it does not implement. A registry with the
-/// referrers API answers 200 with an empty index for a digest that has no referrers.
+/// Returns whether `error` means that the registry does not implement the referrers API. A 404 counts, because a
+/// registry that implements it answers 200 even for a digest that has no referrers.
 fn is_unsupported(error: &UpstreamError) -> bool {
     matches!(error, UpstreamError::NotFound { .. } | UpstreamError::Status { .. } | UpstreamError::NotARegistry { .. })
         || error.status() == Some(501)

@@ -18,13 +18,15 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
     let not_a_registry = |reason| UpstreamError::NotARegistry { host: fresh.site.name.clone(), reason };
     let mut answer = match answered {
         Ok(answer) => answer,
-        // Some token services issue anonymous tokens only for a specific repository, and this request names none.
+        // Anonymous pulls may still work. Some token services issue anonymous tokens only for a specific repository,
+        // and this probe names none.
         Err(UpstreamError::Unauthorized { reason: AuthFailure::TokenService, .. }) if anonymous => {
             return Ok(Probe::Anonymous);
         }
         Err(error) => return Err(error),
     };
-    // Some registries label their short response as HTML, so check the body too.
+    // Detect a web page. The content type is not enough, because some real registries label their response as HTML. So
+    // also look for a `<` in the body.
     if answer.status == StatusCode::OK
         && headers::is_html(&answer.headers)
         && answer.body.chunk().await.is_some_and(|start| start.is_ok_and(|start| start.contains(&b'<')))
@@ -41,7 +43,7 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
         }
         StatusCode::UNAUTHORIZED => Err(not_a_registry("/v2/ answers 401 without a supported challenge")),
         StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
-            // `check_status` always turns these statuses into their errors.
+            // `check_status` always fails for these statuses, so the error passed to `and` is never returned.
             fresh.check_status(answer).await.and(Err(not_a_registry("/v2/ answers neither 200 nor 401")))
         }
         _ => Err(not_a_registry("/v2/ answers neither 200 nor 401")),

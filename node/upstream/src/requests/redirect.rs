@@ -20,9 +20,10 @@ pub(crate) struct Hop {
     pub(crate) named_by: NamedBy,
     /// The number of redirects that led here.
     pub(crate) redirects: usize,
-    /// Whether the account's credential, and tokens issued for it, may be sent to this host. Once false, it stays false
-    /// for the rest of the chain. Otherwise an untrusted host could redirect back to the upstream, and so choose a
-    /// request that is sent with the credential.
+    /// Whether the account's credential and its tokens may be sent to this host.
+    ///
+    /// Once false, it stays false for the rest of the chain. Otherwise an untrusted host could redirect to any URL of
+    /// the upstream, and this node would request that URL with the credential.
     pub(crate) gets_credential: bool,
 }
 

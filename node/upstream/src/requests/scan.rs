@@ -1,5 +1,5 @@
-//! Reads an entire response and verifies it against a blob's digest. Used when the headers do not show reliably what
-//! the body is, or how long.
+//! Reads an entire response and verifies it against a blob's digest. Used when the headers do not reliably show that
+//! the body is the blob, or how long it is.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::{
 /// A body up to this size counts as small. A small text body is suspected of being an error or login page. A small blob
 /// is kept in memory after it has been verified.
 const SMALL_BODY_LIMIT: ByteLen = ByteLen::mib(1);
-/// Time limit for one scan, because a body without a length might never end.
+/// Time limit for reading and verifying one response body. Without it, a body of unknown length might never end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A body that matched its digest.
@@ -30,11 +30,11 @@ pub(crate) struct Scanned {
     pub(crate) gzipped: bool,
 }
 
-/// Returns whether a successful response might not be the blob, so that its body must be read and verified. `len` is
-/// the length that the response reports.
+/// Returns whether the body of a successful response must be read to confirm that it is the blob. `len` is the length
+/// that the response reports.
 ///
-/// Some servers answer every path with 200 and an empty body or a short text. The headers alone cannot identify these,
-/// because storage services also put text content types on real blobs, and label gzip files as gzip-encoded.
+/// Some servers answer every path with 200 and an empty body or a short text. Suspicious headers are not enough to
+/// reject a response, though. Storage services also label real blobs as text, or as gzip-encoded.
 pub(crate) fn needs_scan(headers: &HeaderMap, len: Option<u64>, digest: &Digest) -> bool {
     let names_another = headers::content_digest(headers).is_some_and(|named| named != *digest);
     let may_be_page = (headers::is_text(headers) || names_another) && len.is_none_or(|len| len <= SMALL_BODY_LIMIT.0);

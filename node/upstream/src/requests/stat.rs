@@ -23,7 +23,8 @@ use crate::{
 pub(crate) enum BlobStat {
     /// The length, taken from the headers.
     FromHeaders(u64),
-    /// The headers did not show reliably that the body is the blob, so it was read and verified.
+    /// The result of reading and verifying the whole body. That is needed when the headers leave doubt that the body is
+    /// the blob.
     Scanned(Scanned),
 }
 
@@ -38,8 +39,8 @@ impl BlobStat {
 pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
-        // Setting `failed` keeps the circuit breaker from counting a failure of this HEAD. A GET follows such a
-        // failure, and only the GET counts.
+        // If this HEAD fails, a GET follows, and the circuit breaker should count only that GET. Setting `failed` in
+        // advance makes it ignore the HEAD.
         let head = RegistryRequest { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
         match send(session, &head).await {
             Ok(answer) => {
@@ -67,10 +68,12 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
     Ok(stat)
 }
 
-/// Sends one GET and derives the blob's length. Returns `None` if a request without a range is needed.
+/// Finds the blob's length with one GET. Returns `None` if `request` asked for a byte range and that did not reveal the
+/// length. The caller then asks for the whole blob.
 async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> Result<Option<BlobStat>, UpstreamError> {
     let answer = match send(session, request).await {
-        // An empty blob gives 416, and some servers reject ranges.
+        // The request for the first byte failed, so let the caller try again without a range. Some servers reject all
+        // ranges, and an empty blob has no first byte (status 416).
         Err(UpstreamError::Mismatch { .. } | UpstreamError::Status { .. }) if request.first_byte_only => {
             return Ok(None);
         }

@@ -94,8 +94,8 @@ impl ListEntry {
     }
 }
 
-/// Returns the tags that follow `last` on the same image, because the previous page may have ended between two tags of
-/// one image. Returns none if the image no longer exists.
+/// Returns the tags of an image that did not fit on the previous page, which ended with the entry `last`. The list is
+/// empty if the image no longer exists.
 async fn remaining_tags(
     call: Call<'_>,
     name: &Name,

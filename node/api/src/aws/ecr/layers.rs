@@ -37,8 +37,8 @@ const DEFAULT_REFERRERS_PER_PAGE: i64 = 20;
 
 const DIGEST_MISMATCH: &str = "ImageDigestDoesNotMatchException";
 
-/// The actions involved in pulling a layer: the download itself, then the import and repository creation that a first
-/// pull may cause.
+/// The permissions for pulling a layer. The first allows the download. The other two are needed if the pull imports the
+/// layer from an upstream or creates the repository.
 const PULL_LAYER: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
@@ -201,8 +201,8 @@ impl Handle for GetDownloadUrlForLayer {
     ) -> Result<GetDownloadUrlForLayerOutput, Failure> {
         let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
         let digest = digest("layerDigest", &input.layer_digest, "LayersNotFoundException")?;
-        // The layers of a cached image may not have been pulled yet, so ask the upstream, as a HEAD request to `/v2`
-        // does.
+        // A cached image can have layers that nobody has pulled yet. So check for the layer as the registry API does
+        // for a HEAD request, which asks the upstream if necessary.
         let (access, pull) = (&call.services().access, &call.services().pull);
         let allowed =
             access.allow_pull(call.permit.caller(), &PULL_LAYER, pull.target(&name), RequestedContent::Blob(&digest));
@@ -334,8 +334,10 @@ impl Handle for ListImageReferrers {
     }
 }
 
-/// Parses a digest. A text such as `sha256:aa` satisfies ECR's pattern, but cannot be the digest of any content. It
-/// fails with the error code `unmatched` instead of an invalid parameter error.
+/// Parses a digest. Invalid text normally causes an invalid parameter error.
+///
+/// The exception is text such as `sha256:aa`, which fits ECR's pattern for digests but can never match any content. It
+/// fails with the error code given in `unmatched`.
 fn digest(member: &'static str, text: &str, unmatched: &'static str) -> Result<Digest, AwsError> {
     text.parse::<Digest>().map_err(|error| match is_digest(text) {
         true => AwsError::new(ErrorCode(unmatched), format!("'{member}' matches no content: {error}")),
@@ -352,7 +354,7 @@ fn check_media_type(input: &PutImageInput) -> Result<(), InvalidParameter> {
         media_type: Option<String>,
     }
     let is_missing = |media_type: &Option<String>| media_type.as_deref().is_none_or(|text| text.trim().is_empty());
-    // A manifest that is not JSON gets the parser's error later.
+    // Invalid JSON passes this check. It is rejected later, when the manifest is parsed.
     if is_missing(&input.image_manifest_media_type)
         && serde_json::from_str::<Typed>(&input.image_manifest).is_ok_and(|typed| is_missing(&typed.media_type))
     {

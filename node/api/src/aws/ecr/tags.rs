@@ -19,7 +19,7 @@ use flotilla_registry::{
 
 use crate::aws::{AwsError, Call, Failure, Handle, repository_resource, shapes};
 
-/// Maximum number of keys in one `UntagResource` call. It is higher than the number of tags that a repository can have.
+/// Maximum number of keys in one `UntagResource` call. It is high enough to remove all of a repository's tags at once.
 const MAX_UNTAG_KEYS: usize = 200;
 
 fn parse(arn: &str) -> Result<RepositoryArn, InvalidParameter> {

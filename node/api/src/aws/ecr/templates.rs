@@ -165,8 +165,8 @@ impl Handle for DeleteRepositoryCreationTemplate {
     }
 }
 
-/// Returns the tag mutability for an update that gives exclusion filters but no mode, by combining the filters with the
-/// template's current mode.
+/// Combines new exclusion `filters` with the template's current tag mutability mode. This is for updates that set the
+/// filters but not the mode.
 async fn with_stored_mode(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result<Mutability, Failure> {
     let named = std::slice::from_ref(prefix);
     let found = call.services().templates.describe(call.permit, Some(named), None, 1).await?;

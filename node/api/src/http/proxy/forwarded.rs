@@ -1,7 +1,10 @@
-//! Finds the client behind a proxy. Any client can forge `Forwarded` (RFC 7239), `X-Forwarded-For` and
-//! `X-Forwarded-Proto`, so they are read from right to left, and only up to the first hop that is not a trusted proxy.
+//! Finds the client behind a proxy, from the headers `Forwarded` (RFC 7239), `X-Forwarded-For` and `X-Forwarded-Proto`.
 //!
-//! `X-Forwarded-Host` is ignored: replies refer to this node by `public_url`, or by the Host header if it is listed.
+//! Any client can forge these headers. They are therefore read from right to left, stopping at the first hop that is
+//! not a trusted proxy.
+//!
+//! `X-Forwarded-Host` is ignored. Replies take this node's name from `public_url`, or from the Host header if that has
+//! an allowed name.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -62,7 +65,8 @@ fn find_client(
 }
 
 fn lines<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
-    // A header value that is not text becomes an empty hop, which stops `find_client`.
+    // Treat a value that is not text as an empty address. `find_client` cannot parse that, so it trusts nothing before
+    // it.
     headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default())
 }
 

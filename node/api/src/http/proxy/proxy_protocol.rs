@@ -6,8 +6,8 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const HEAD_BYTES: usize = 16;
-/// Maximum size of the header after its fixed part: the largest addresses plus the load balancer's extensions. The
-/// total of 536 bytes fits in any TCP segment.
+/// Maximum size of the variable part of the header. It has room for the longest addresses and the load balancer's
+/// extensions. Together with `HEAD_BYTES` this makes 536 bytes, which fit in any TCP segment.
 const MAX_REST_BYTES: usize = 520;
 
 #[derive(Debug, thiserror::Error)]

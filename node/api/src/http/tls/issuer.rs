@@ -13,8 +13,8 @@ use crate::http::reloadable::ReloadableSettings;
 
 /// How long before its expiry a certificate is renewed. Certificates are valid for 90 days.
 const RENEW_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
-/// If the clock is set back by more than this, a new certificate is issued. Certificates are backdated by only an hour,
-/// so after a larger jump clients could reject the current one as not yet valid.
+/// If the clock is set back by more than this, a new certificate is issued. A certificate is valid only from one hour
+/// before it was issued. If the clock went back past that time, clients would reject it as not yet valid.
 const MAX_CLOCK_SETBACK: Duration = Duration::from_secs(30 * 60);
 /// How often to check the certificate and to retry a failed issuance. Short, because clients cannot connect until the
 /// first certificate exists.

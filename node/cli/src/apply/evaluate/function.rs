@@ -138,8 +138,8 @@ impl Scope<'_> {
     fn select(&self, index: &Value, items: &Value) -> Result<Value, TemplateError> {
         let written = items.as_array().map_or(0, Vec::len);
         let items = match self.value(items)? {
-            // Reject a list that evaluation has shortened by dropping an `AWS::NoValue`, because the later items would
-            // have shifted to other indexes.
+            // Evaluation drops `AWS::NoValue` items, which shifts the indexes of later items. So accept the list only
+            // if it has not become shorter.
             Some(Value::Array(items)) if items.len() >= written && !items.contains(&Value::Null) => items,
             Some(unknown @ Value::String(_)) if !is_known(&unknown) => return Ok(unknown),
             _ => return Err(takes("Fn::Select", "an index and a list without null values")),

@@ -21,7 +21,8 @@ pub(super) static KIND: ResourceKind = ResourceKind {
 
 paged!(ListPullTimeUpdateExclusions, pull_time_update_exclusions);
 
-/// Handler for pull time update exclusions. An exclusion consists only of a principal's ARN.
+/// Handles `AWS::ECR::PullTimeUpdateExclusion` resources. Each one names a principal whose pulls do not update an
+/// image's last pull time.
 struct Exclusions;
 
 impl ResourceHandler for Exclusions {

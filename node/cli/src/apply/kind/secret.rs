@@ -64,8 +64,8 @@ impl ResourceHandler for Secrets {
         })
     }
 
-    /// Returns no attributes. They are all the secret's ARN, which ends with a suffix that the node chooses when it
-    /// creates the secret.
+    /// Returns nothing, because no attribute of a secret is known in advance. Each one is the secret's ARN, which ends
+    /// with a suffix that the node chooses at creation.
     fn predict_attributes(&self, _: &DeployContext, _: &DesiredResource) -> Attributes {
         Attributes::new()
     }

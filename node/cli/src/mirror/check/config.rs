@@ -11,7 +11,7 @@ use crate::{client::transport::Endpoint, files::input};
 /// from 2.0 on.
 const PLUGINS: [&str; 2] = ["io.containerd.grpc.v1.cri", "io.containerd.cri.v1.images"];
 
-/// A node with the certificate authority and login that containerd uses for it.
+/// How containerd connects to one node: the endpoint, the certificate authority to trust, and the login.
 #[derive(Clone, Debug)]
 pub(super) struct Target {
     pub(super) endpoint: Endpoint,
@@ -70,8 +70,8 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let folder = file.parent().unwrap_or(Path::new("/")).to_owned();
     let tables = hosts.get("host").and_then(Value::as_table).into_iter().flatten();
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
-    // `server` is normally the upstream registry. In a file written with `--fail-closed` it is the last node instead,
-    // and only such a file has top-level `capabilities`.
+    // `server` is normally the upstream registry, which is not checked. But `flotilla mirror --fail-closed` puts one of
+    // the nodes there. Such a file is recognized by its top-level `capabilities`.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
         targets.extend(target(url, Some(&hosts), &folder));
     }

@@ -25,7 +25,7 @@ const FAILURES_MAX: u32 = 30;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "Example:\n  flotilla cache jobs 1f0a3b9c --watch && kubectl rollout restart deployment/web")]
 pub struct JobsOptions {
-    /// Only this job, with the images that failed
+    /// Show only this job, and list its failed images
     #[arg(value_name = "ID")]
     id: Option<String>,
     /// Wait until the jobs have ended; exit with 1 if an image failed

@@ -17,7 +17,8 @@ use crate::Replicas;
 
 /// Maximum number of repositories listed for a blob, and of images listed for each repository.
 const MAX_NAMES: usize = 5;
-/// Number of events per proposal. Even with the longest names, they fit into one log entry.
+/// Number of damage events that are written in one Raft log entry. This many fit even if all names have the maximum
+/// length.
 const EVENTS_PER_PROPOSAL: usize = 16;
 /// Maximum number of damage events that a node publishes per minute. A failing disk must not push all other events out
 /// of the event log.
@@ -50,7 +51,8 @@ impl Replicas {
         }
     }
 
-    /// Looks up the images of the blobs whose state changed, stores their names, and returns the resulting events.
+    /// Returns the events for blobs whose damage or repair has not been reported yet. The events name the affected
+    /// images. Those names are also saved for the integrity report.
     async fn build_damage_events(&self) -> Vec<EventKind> {
         let changes: Vec<(Digest, CopyState)> = self.damage.state().unreported.iter().copied().collect();
         if changes.is_empty() {
@@ -84,14 +86,15 @@ impl Replicas {
         events
     }
 
-    /// Proposes events until a proposal fails. The rest are kept for the next attempt.
+    /// Writes the `unsent` events to the replicated state, in batches. After a temporary failure, the remaining events
+    /// stay in `unsent` for the next call.
     async fn publish(&self, unsent: &mut VecDeque<EventKind>) {
         while !unsent.is_empty() {
             let batch: Vec<EventKind> = unsent.iter().take(EVENTS_PER_PROPOSAL).cloned().collect();
             let count = batch.len();
             match self.proposer.propose(Op::RecordEvents(batch)).await {
-                // Also drop events that can never be recorded, such as during an upgrade when older nodes could not
-                // read them.
+                // Remove the events once they are recorded. Also remove them if they were rejected for good, for
+                // example because some nodes run an older release that cannot read them.
                 Ok(()) | Err(ProposeError::Level { .. } | ProposeError::Refused(_)) => drop(unsent.drain(..count)),
                 Err(error) => {
                     return tracing::debug!(%error, "failed to record events about damaged blobs; retrying later");

@@ -70,8 +70,8 @@ fn sizes(view: &View) -> Result<Vec<(Name, ByteLen)>, StoreError> {
     loop {
         let page = tables.links_page(after.as_ref(), PAGE_SIZE)?;
         for ((name, _), link) in &page {
-            // Each link records one blob of one repository. They are sorted by repository, so only the last total can
-            // match.
+            // Each row is one blob of one repository, and rows are sorted by repository. So if this repository already
+            // has a total, it is the last one in `sizes`.
             match sizes.last_mut() {
                 Some((known, size)) if known == name => size.0 = size.0.saturating_add(link.size.0),
                 _ => sizes.push((name.clone(), link.size)),

@@ -10,11 +10,11 @@ pub(crate) struct ActivePrincipal {
     pub(crate) ends_at: Option<Timestamp>,
 }
 
-/// Returns `None` if the principal of an access key was deleted or has expired.
+/// Checks that the principal of an access key is still active. Returns `None` if it was deleted or has expired.
 ///
-/// This node need not catch up with the leader first, because a key never exists without its principal. A robot account
-/// is created and deleted together with its keys, and a user can only be deleted after its keys. If this node knows the
-/// key but not the principal, the principal is therefore really gone.
+/// There is no need to catch up with the leader first, because a key never exists without its principal. So if this
+/// node knows the key but not the principal, the principal is really gone. A robot account is created and deleted
+/// together with its keys, and a user can only be deleted after its keys.
 ///
 /// # Errors
 /// Fails if the state cannot be read.

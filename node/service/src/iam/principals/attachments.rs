@@ -1,4 +1,5 @@
-//! Manages the inline policies, attached policies and tags of users and roles. Managed policies have only tags.
+//! Manages the inline and attached policies of users and roles. Also manages the tags of users, roles and managed
+//! policies.
 
 use std::collections::BTreeMap;
 
@@ -44,8 +45,10 @@ members!(Tagged for User Role ManagedPolicy: tags tags_mut -> BTreeMap<String, S
 members!(PolicyHolder for User Role: policies policies_mut -> IdentityPolicies);
 
 impl Principals {
+    /// Returns the user, role or managed policy with this name.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused(NoDocument)` if it does not exist.
     pub async fn find<T: DocumentType + Clone>(
         &self,
         _: Permit<'_>,
@@ -59,10 +62,10 @@ impl Principals {
         self.documents.all()
     }
 
-    /// Adds or replaces an inline policy. The caller must have validated `text`.
+    /// Adds or replaces an inline policy of the user or role `holder`. The caller must have validated `text`.
     ///
     /// # Errors
-    /// `Refused(NoDocument | Limit)`.
+    /// `Refused(NoDocument)` if the user or role does not exist. `Refused(Limit)` if its record would become too large.
     pub async fn put_policy<T: PolicyHolder>(
         &self,
         permit: Permit<'_>,
@@ -94,10 +97,10 @@ impl Principals {
         self.documents.change(permit, holder, remove).await.map(drop)
     }
 
-    /// Returns the text of an inline policy.
+    /// Returns the text of the inline policy `name` of the user or role `holder`.
     ///
     /// # Errors
-    /// As [`Principals::remove_policy`].
+    /// `Refused(NoDocument)` if the holder or the policy does not exist.
     pub async fn inline_policy<T: PolicyHolder>(
         &self,
         permit: Permit<'_>,
@@ -111,7 +114,7 @@ impl Principals {
     /// Attaches a managed policy: either one created in this cluster, or a supported AWS-managed policy.
     ///
     /// # Errors
-    /// `Refused(NoDocument | Limit)`.
+    /// Fails if the user, role or policy does not exist, or if too many policies are already attached.
     pub async fn attach<T: PolicyHolder>(
         &self,
         permit: Permit<'_>,
@@ -131,7 +134,7 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument)`, also for a policy that is not attached.
+    /// `Refused(NoDocument)` if the user or role does not exist, or the policy is not attached to it.
     pub async fn detach<T: PolicyHolder>(
         &self,
         permit: Permit<'_>,
@@ -145,10 +148,11 @@ impl Principals {
         self.documents.change(permit, holder, detach).await.map(drop)
     }
 
-    /// Removes the tags in `remove`, and then sets the tags in `put`.
+    /// Changes the tags of a user, role or managed policy. Removes those in `remove`, and then sets those in `put`.
     ///
     /// # Errors
-    /// `Refused(NoDocument | Limit)`.
+    /// - `Refused(NoDocument)` if `name` does not exist.
+    /// - `Refused(Limit)` if it would have too many tags, or its record would be too large.
     pub async fn tag<T: Tagged>(
         &self,
         permit: Permit<'_>,

@@ -61,8 +61,10 @@ impl DocumentStore {
         self.view.load().documents.all::<T>().filter_map(|(record, _)| DocumentEntry::of(record)).collect()
     }
 
+    /// Stores `value` as a new document.
+    ///
     /// # Errors
-    /// `Refused(DocumentExists | Limit)`.
+    /// Fails if the document already exists, or if the maximum number of documents of this type is reached.
     pub(super) async fn create<T>(&self, permit: Permit<'_>, value: T) -> Result<DocumentEntry<T>, ServiceError>
     where
         T: DocumentType + Clone + Into<Document>,
@@ -70,10 +72,11 @@ impl DocumentStore {
         self.put(permit, 0, value).await
     }
 
-    /// Applies `change` to a document and stores the result. Nothing is proposed if the document stays the same.
+    /// Applies `change` to a document and stores the result. Nothing is written if the document stays the same.
     ///
     /// # Errors
-    /// The errors of `change`, and `Refused(NoDocument | Limit | Moved)`.
+    /// Fails if `change` fails, the document does not exist, or a limit is exceeded. Fails with `Refused(Moved)` if
+    /// every attempt conflicts with a concurrent change.
     pub(super) async fn change<T>(
         &self,
         permit: Permit<'_>,
@@ -101,7 +104,10 @@ impl DocumentStore {
     /// Deletes a document if `check` allows it.
     ///
     /// # Errors
-    /// The errors of `check`, and `Refused(NoDocument | InUse | Moved)`.
+    /// - Any error that `check` returns.
+    /// - `Refused(NoDocument)` if the document does not exist.
+    /// - `Refused(InUse)` if it is still in use, such as a policy that is attached to a user.
+    /// - `Refused(Moved)` if it keeps being changed concurrently.
     pub(super) async fn delete<T>(
         &self,
         permit: Permit<'_>,

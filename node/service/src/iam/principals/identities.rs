@@ -35,28 +35,39 @@ impl Principals {
         self.view.load().documents.get::<T>(name).cloned()
     }
 
+    /// Creates a user with a new unique id.
+    ///
     /// # Errors
-    /// `Refused(DocumentExists | RobotExists | Limit)`.
+    /// - `Refused(DocumentExists)` if a user has this name.
+    /// - `Refused(RobotExists)` if a robot has this name.
+    /// - `Refused(Limit)` if the maximum number of users is reached.
     pub async fn create_user(&self, permit: Permit<'_>, user: User) -> Result<DocumentEntry<User>, ServiceError> {
         let user = User { id: self.unique_id("AIDA"), ..user };
         self.documents.create(permit, user).await
     }
 
+    /// Deletes a user.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)`, or `Refused(InUse)` while the user still has keys or policies.
+    /// - `Refused(NoDocument)` if the user does not exist.
+    /// - `Refused(InUse)` if the user still has keys or policies.
     pub async fn delete_user(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         self.documents.delete(permit, name, check_no_policies::<User>).await
     }
 
+    /// Creates a role and gives it a unique id.
+    ///
     /// # Errors
-    /// `Refused(DocumentExists | Limit)`.
+    /// `Refused(DocumentExists)` if the name is taken, and `Refused(Limit)` if there are too many roles.
     pub async fn create_role(&self, permit: Permit<'_>, role: Role) -> Result<DocumentEntry<Role>, ServiceError> {
         let role = Role { id: self.unique_id("AROA"), ..role };
         self.documents.create(permit, role).await
     }
 
+    /// Changes a role's description, maximum session duration or trust policy.
+    ///
     /// # Errors
-    /// `Refused(NoDocument | Limit)`.
+    /// `Refused(NoDocument)` if the role does not exist. `Refused(Limit)` if the role would become too large to store.
     pub async fn update_role(
         &self,
         permit: Permit<'_>,
@@ -79,7 +90,7 @@ impl Principals {
     /// Deletes a role, which ends its sessions.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`, or `Refused(InUse)` while the role still has policies.
+    /// `Refused(NoDocument)` if the role does not exist. `Refused(InUse)` if it still has policies.
     pub async fn delete_role(&self, permit: Permit<'_>, name: &str) -> Result<(), ServiceError> {
         self.documents.delete(permit, name, check_no_policies::<Role>).await
     }
@@ -87,7 +98,8 @@ impl Principals {
     /// Creates a managed policy with `text` as its first version.
     ///
     /// # Errors
-    /// `Refused(DocumentExists | Limit)`.
+    /// `Refused(DocumentExists)` if the name is taken. `Refused(Limit)` if the policy is too large, or there are too
+    /// many policies.
     pub async fn create_policy(
         &self,
         permit: Permit<'_>,
@@ -100,10 +112,10 @@ impl Principals {
         self.documents.create(permit, policy).await
     }
 
-    /// Returns a managed policy that was created in this cluster, by its full ARN.
+    /// Looks up a managed policy by its full ARN. AWS's built-in policies are not included.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused(NoDocument)` if this cluster has no policy with that ARN.
     pub async fn policy(&self, _: Permit<'_>, arn: &str) -> Result<DocumentEntry<ManagedPolicy>, ServiceError> {
         self.own_policy(arn).await
     }
@@ -129,8 +141,11 @@ impl Principals {
         users.count() + roles.count()
     }
 
+    /// Adds a version to a managed policy, and makes it the default if `is_default` is set.
+    ///
     /// # Errors
-    /// `Refused(NoDocument | Limit)`.
+    /// `Refused(NoDocument)` if the policy does not exist. `Refused(Limit)` if it already has the maximum number of
+    /// versions.
     pub async fn add_version(
         &self,
         permit: Permit<'_>,
@@ -166,8 +181,11 @@ impl Principals {
         self.change_policy(permit, arn, set).await.map(drop)
     }
 
+    /// Deletes one version of a managed policy.
+    ///
     /// # Errors
-    /// As [`Principals::set_default_version`]; `Refused(InUse)` for the default version.
+    /// `Refused(NoDocument)` if the policy or the version does not exist. `Refused(InUse)` if it is the default
+    /// version.
     pub async fn delete_version(&self, permit: Permit<'_>, arn: &str, number: u32) -> Result<(), ServiceError> {
         let delete = |policy: &mut ManagedPolicy| {
             version(policy, number)?;
@@ -182,7 +200,8 @@ impl Principals {
     }
 
     /// # Errors
-    /// `Refused(NoDocument)`; `Refused(InUse)` while the policy is attached or has versions other than the default.
+    /// `Refused(NoDocument)` if the policy does not exist. `Refused(InUse)` if it is attached, or has versions other
+    /// than the default.
     pub async fn delete_policy(&self, permit: Permit<'_>, arn: &str) -> Result<(), ServiceError> {
         let name = self.own_policy(arn).await?.value.name;
         let check = |policy: &ManagedPolicy| match policy.versions.len() {
@@ -224,7 +243,7 @@ impl Principals {
     /// Resolves an IAM user name to the ARN of the user or robot with that name.
     ///
     /// # Errors
-    /// `Refused(NoDocument)`.
+    /// `Refused(NoDocument)` if no user or robot has that name.
     pub async fn user_principal(&self, _: Permit<'_>, name: &str) -> Result<PrincipalArn, ServiceError> {
         let account_id = self.account_id();
         match self.documents.find::<User>(name).await {

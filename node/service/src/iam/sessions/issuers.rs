@@ -122,8 +122,11 @@ impl Issuers {
         Self { all, host: parts.host.clone(), upstreams: parts.upstreams.clone(), loads: SingleFlight::default() }
     }
 
+    /// Verifies an OIDC token and returns the identity that it asserts.
+    ///
     /// # Errors
-    /// [`WebIdentityError`].
+    /// Fails if the token is malformed, has expired, is not valid yet or has a wrong signature. Also fails if its
+    /// issuer and audience are not configured, or if the issuer's keys cannot be read.
     pub(super) async fn verify(&self, token: &str, now: Timestamp) -> Result<WebIdentity, WebIdentityError> {
         let token = Unverified::parse(token)?;
         let claims = &token.claims;

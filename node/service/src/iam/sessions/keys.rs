@@ -63,7 +63,8 @@ impl KeySet {
     /// Verifies the token's signature.
     ///
     /// # Errors
-    /// [`WebIdentityError::Signature`], also if the token's algorithm does not match the key type.
+    /// [`WebIdentityError::Signature`] if the signature is wrong, or if the token's algorithm does not fit the key
+    /// type.
     pub(super) fn verify(&self, token: &Unverified<'_>) -> Result<(), WebIdentityError> {
         let is_good = self.matching(token.header.kid.as_deref()).any(|key| key.verifies(token));
         if is_good { Ok(()) } else { Err(WebIdentityError::Signature) }

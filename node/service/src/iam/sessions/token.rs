@@ -75,8 +75,10 @@ impl<'a> Unverified<'a> {
 }
 
 impl Claims {
+    /// Checks that the token is valid at `now`.
+    ///
     /// # Errors
-    /// [`WebIdentityError::Expired`].
+    /// [`WebIdentityError::Expired`] if the token has expired or is not valid yet.
     pub(super) fn check_time(&self, now: Timestamp) -> Result<(), WebIdentityError> {
         let is_good = now.seconds() < self.exp && self.nbf.is_none_or(|from| from <= now.seconds() + MAX_SKEW_SECONDS);
         if is_good { Ok(()) } else { Err(WebIdentityError::Expired) }

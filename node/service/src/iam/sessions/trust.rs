@@ -23,7 +23,7 @@ pub(super) enum RoleRequester<'a> {
 /// Checks that `requester` may assume `role`.
 ///
 /// # Errors
-/// `Denied`.
+/// `Denied` if the policies do not allow it, or if the role's trust policy cannot be parsed.
 pub(super) async fn check(
     access: &Access,
     view: &View,
@@ -76,11 +76,13 @@ pub(super) async fn check(
             if !allows(&trust, &request(account_id)) {
                 return Err(denied());
             }
-            // As in AWS, a caller whom the trust policy names directly needs no Allow in its own policies; only an
-            // explicit Deny stops it. Evaluating with an empty account tests for that case.
+            // The trust policy allows the caller. As in AWS, that is enough if it names the caller directly: only an
+            // explicit Deny in the caller's own policies can then stop it. To test for this, evaluate the trust policy
+            // again with an empty account id, so that trust in a whole account does not match.
             //
-            // Two kinds of caller do need an Allow. One is trusted only as a member of the account. The other has a
-            // session policy, and must not escape that limit by assuming another role.
+            // The caller's own policies must also allow the action in two cases:
+            // - The trust policy only trusts the caller's account as a whole.
+            // - The caller has a session policy, which it must not escape by assuming another role.
             if caller.session_policy.is_none() && allows(&trust, &request("")) {
                 let permit = access.allow_unchecked(caller, ASSUME_ROLE);
                 let simulation = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;

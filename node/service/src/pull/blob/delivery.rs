@@ -1,11 +1,13 @@
-//! Verifies that an untrusted upstream host (one that the operator added) has a blob, once for the whole cluster.
+//! Makes an untrusted upstream host prove that it has a blob. Hosts that the operator added are untrusted.
 //!
-//! Such a host can prove that it has a blob only by sending it, which is called a *delivery*. A cluster-wide lease on
-//! the host and digest allows one delivery at a time. There are two cases:
-//! - If the blob is not stored yet, the delivery is a *fill*: a download into the store, from which other clients can
-//!   read. That includes clients of the host's other repositories, because they only get bytes that the host has sent.
-//! - If the blob is already stored from another source, the delivery streams to one client. The other clients wait
-//!   until the repository's access to the blob is recorded (its *link*).
+//! The only accepted proof is a *delivery*: the host sends the blob. One delivery is enough for the whole cluster. A
+//! cluster-wide lease allows only one at a time for each host and digest.
+//!
+//! If the blob is not stored yet, it is downloaded into the store, and other clients can read it as it arrives. Even
+//! clients of the host's other repositories may do so, because they only get bytes that this host has sent.
+//!
+//! If the blob is already stored from another source, the host's bytes are streamed to one client. The other clients
+//! wait until the cluster has recorded that the repository may serve the blob.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,40 +23,43 @@ use tokio::time::{Instant, sleep};
 use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
-/// If another request has the right to download the blob, how long to wait for it to start a download that this request
-/// can share.
+/// How long a request waits for another request's download of the same blob to start, so that it can share that
+/// download. Only one request at a time has the right to start it.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
-/// Longest wait before the client gets its response head. containerd gives up after 30 s without one.
+/// How long to wait for the download to start before sending the response headers anyway. containerd gives up if it
+/// gets no headers within 30 s.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Longest wait for another request's download of the blob. After that, this request downloads the blob itself, because
-/// load balancers cut off a response that has been silent for a minute.
+/// Longest wait for another request to finish downloading the blob. After that, this request downloads the blob itself.
+/// It cannot wait longer, because load balancers cut off a response that is silent for a minute.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
 /// The pause between two attempts to claim the right to download. It doubles each time, up to `max`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// The exclusive right to download one blob from one untrusted host, in order to verify that the host has it. It is
-/// held until the blob is recorded for the repository or the download has failed.
+/// The exclusive right to download one blob from one untrusted host. The download proves that the host really has the
+/// blob. The right is held until the blob is recorded as belonging to the repository, or until the download fails.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Reports that the blob is now recorded for the repository. The next node to claim this download then catches up
-    /// with the log, and finds that record instead of downloading again.
+    /// Reports that the replicated state now records the blob as part of the repository. The next node that wants to
+    /// download the blob is told so. It then waits for that record instead of downloading again.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.mark_done());
     }
 }
 
-/// How a wait for the right to download ended.
+/// No download is needed any more. Either the blob is now recorded for the repository, or the upstream host is now
+/// trusted to say whether it has the blob.
 enum WaitOutcome {
-    /// No download is needed any more. Either the repository may already serve the blob, or the host is now trusted for
-    /// it.
+    /// The upstream no longer has to send the blob to prove that it has it. While this request waited, either the
+    /// repository became allowed to serve the blob, or the upstream's word became sufficient.
     NotNeeded,
-    /// The blob can be read from `source`. That is the upstream repository from which a running download reads, or this
-    /// repository's own upstream if none is running. `delivery` is the right to start a download; without it, the
-    /// request may only join the running one.
+    /// The request can read the blob from the upstream repository `source`. If a download is already running, this is
+    /// its source. Otherwise it is the requested repository's own upstream.
+    ///
+    /// `delivery` is the right to start a download. If it is `None`, the request may only join the running one.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -63,8 +68,10 @@ enum WaitOutcome {
 }
 
 impl BlobProver {
-    /// Starts or joins a download from the untrusted host, to verify that the host has the blob. All of this node's
-    /// clients of the repository share the result. Returns `None` if the verification is no longer needed.
+    /// Verifies that an untrusted upstream really has the blob, by downloading the blob from it. Joins a running
+    /// download if there is one. The result is shared by all requests on this node for the same repository.
+    ///
+    /// Returns `None` if the verification is no longer needed.
     pub(super) async fn prove_by_bytes(
         self: &Arc<Self>,
         target: &Target,
@@ -82,9 +89,11 @@ impl BlobProver {
         }))
     }
 
-    /// Streams the blob from the untrusted host to one client, even if it is already stored. If the bytes match the
-    /// digest, the blob is recorded as belonging to the repository. Returns `None` if another client's download has
-    /// made this one unnecessary.
+    /// Makes an untrusted upstream host prove that it has the blob, by streaming the blob from that host to one client.
+    /// This is done even if the blob is already stored.
+    ///
+    /// If the bytes match the digest, the blob is recorded as belonging to the repository. Returns `None` if another
+    /// client's download has already provided the proof.
     pub(super) async fn must_deliver(
         self: &Arc<Self>,
         caller: &Caller,
@@ -175,9 +184,11 @@ impl BlobProver {
         Ok(Some(blob))
     }
 
-    /// Starts or joins a download into the store from `source`, which is either `origin` or another repository on the
-    /// same upstream host. Once the bytes match the digest, the blob is recorded for the target's repository. Returns
-    /// `None` if the blob is already stored here or is arriving from elsewhere.
+    /// Starts or joins a download of the blob into the store. Once the bytes match the digest, the blob is recorded for
+    /// the target's repository. Returns `None` if the blob is already stored here or is arriving from elsewhere.
+    ///
+    /// `origin` is the target's own upstream repository. The bytes come from `source`, which is `origin` or another
+    /// repository on the same host.
     async fn open_fill(
         self: &Arc<Self>,
         target: &Target,
@@ -194,8 +205,8 @@ impl BlobProver {
         let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
         let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &priority, &done).await {
-            // The failed download was from another repository on the same host. This repository's own upstream may
-            // still work.
+            // The download that failed came from `source`, a different repository on the same host. Do not report the
+            // error, because a download from `origin` may still work.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -205,8 +216,8 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits up to `max_wait` for the exclusive right to download the blob from the host. With `can_follow`, it also
-    /// returns as soon as there is a running download to join.
+    /// Waits up to `max_wait` for the exclusive right to download the blob from the upstream of `origin`. If
+    /// `can_follow` is set, the wait also ends when another request has a download that this one can join.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -227,8 +238,8 @@ impl BlobProver {
             }
             match claim {
                 Ok(delivery) => {
-                    // The previous holder of this right may have started a download that is still running, even if that
-                    // holder is gone. If so, use the same source.
+                    // This request now has the right to download. An earlier request may have given up that right but
+                    // left its download running. If so, use the same source as that download.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(WaitOutcome::Ready { source, delivery: Some(Arc::new(delivery)) });
@@ -248,8 +259,11 @@ impl BlobProver {
         }
     }
 
-    /// Claims the right to download. On failure, returns the node that holds it, or `None` if another request on this
-    /// node holds or is claiming it.
+    /// Claims the exclusive right to download the blob from `host`.
+    ///
+    /// # Errors
+    /// - `Some(node)` if that node holds the right.
+    /// - `None` if another request on this node holds it or is claiming it.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
         if !self.context.view.load().meta.has_strict_proofs() {

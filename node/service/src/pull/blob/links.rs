@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
-/// How long to wait in case another node is about to record that the repository has the blob. This allows for a leader
-/// election.
+/// How long a failing pull waits for the record that the repository has the blob, in case another node is about to
+/// write it. This is long enough for a leader election.
 const LINK_WAIT: Duration = Duration::from_secs(2);
 
 /// A guard that exists until a pulled blob is recorded for its repository. Shutdown waits for all such guards.
@@ -42,11 +42,13 @@ impl Drop for PendingLink {
 }
 
 impl BlobProver {
-    /// Returns the blob's length if the repository has a link to it, which is the record that lets it serve the blob.
+    /// Returns the blob's length if the repository may serve it. That requires a *link*: the record that the repository
+    /// has the blob.
     ///
-    /// While the cluster's state format is below level 6, a cache repository's link may be wrong: nodes at those levels
-    /// take a mere redirect as proof that the upstream has the blob. Such a link counts only if an image of the
-    /// repository references the blob. The upgrade to level 6 deletes the other ones (`state/apply/unproven_links.rs`).
+    /// There is one more condition for cache repositories while the cluster's state format is below version 6: an image
+    /// of the repository must reference the blob. At those versions a link can be wrong, because nodes accept a mere
+    /// redirect as proof that the upstream has a blob. The upgrade to version 6 deletes the links that fail this
+    /// condition (`state/apply/unproven_links.rs`).
     pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
         let view = self.context.view.load();
         let tables = view.tables();
@@ -62,8 +64,8 @@ impl BlobProver {
         Ok(named.contains(digest).then_some(link.size))
     }
 
-    /// Returns a callback to run once the whole blob has been streamed to a client and has matched its digest. That
-    /// shows that the upstream has the blob, so the callback records it for the repository.
+    /// Returns a callback that records that the repository has the blob. The callback must run only after the whole
+    /// blob has been streamed to a client and has matched its digest, which proves that the upstream has it.
     pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
@@ -79,11 +81,11 @@ impl BlobProver {
         })
     }
 
-    /// Spawns a task that records the link that lets the repository serve the blob. The task acts as soon as the bytes
-    /// match the digest, because the client may then send its next request to another node.
+    /// Spawns a task that records that the repository has the blob. The task does so as soon as the downloaded bytes
+    /// match the digest. Other nodes need the record quickly, because the client's next request may go to any of them.
     ///
-    /// `proven` must have been read before the upstream was asked, so that a change of the cache rule in between is
-    /// detected.
+    /// `proven` identifies the version of the cache rule that was used. Read it before asking the upstream, so that the
+    /// task notices if the rule changes in between.
     pub(super) fn spawn_link(
         self: &Arc<Self>,
         target: &Target,
@@ -119,8 +121,8 @@ impl BlobProver {
             if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
-            // The upstream sent bytes that match the digest. So it has the blob, and even an untrusted upstream needs
-            // no further check.
+            // Remember that the upstream has the blob, so that it is not checked again. Its bytes matched the digest,
+            // which is proof even from an untrusted upstream.
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
             prover.record_link(link).await;
@@ -128,8 +130,8 @@ impl BlobProver {
         });
     }
 
-    /// If a running download is about to grant the repository access to the blob, waits until its digest check has
-    /// finished. Returns `false` if there is no such download.
+    /// Waits for a running download that will add the blob to the repository if its digest matches. The wait ends when
+    /// the digest has been checked. Returns `false` if there is no such download.
     pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
@@ -137,14 +139,15 @@ impl BlobProver {
         true
     }
 
-    /// Returns whether the repository has the blob although its upstream did not confirm it. Another node may have just
-    /// pulled the blob, so this node catches up with the leader before any "not found" (invariant 13 in
-    /// `docs/invariants.md`). If the upstream was merely unavailable, it also waits briefly for another node to record
-    /// the blob.
+    /// Returns whether the repository has the blob although its upstream did not confirm it. This can happen if another
+    /// node has just pulled the blob.
+    ///
+    /// To find out, this node catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
+    /// unavailable, it also waits briefly for another node to record the blob.
     ///
     /// # Errors
-    /// Fails if the upstream said "not found" but this node cannot catch up, because the repository might then still
-    /// have the blob.
+    /// Fails if the upstream said "not found" and this node cannot catch up. The repository might then still have the
+    /// blob.
     pub(super) async fn is_linked_after_all(
         &self,
         target: &Target,
@@ -176,7 +179,8 @@ impl BlobProver {
         match self.context.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
             Ok(_) => {}
             Err(ServiceError::Refused(refusal)) => self.link_refused(&link.repository, &link.digest, &refusal),
-            // The proposal failed, probably for lack of a majority. Keep the link in memory and record it later.
+            // The write failed, probably because there is no Raft majority. Remember in memory that the repository has
+            // this blob, and record it later.
             Err(error) => {
                 tracing::debug!(repository = %link.repository, digest = %link.digest, error = %error, "failed to record a blob link");
                 if !self.keep_link(link) {

@@ -11,17 +11,19 @@ use tokio::time::{Instant, sleep};
 use super::BlobProver;
 use crate::settings::rules::content::allows_push;
 
-/// After one node is promoted in a disaster recovery, how long the other nodes of its region are expected to take to
-/// come back. They restart and join under new ids, which usually takes about ten seconds.
+/// How long after a disaster recovery the other nodes of the surviving region are still expected to come back. They
+/// have to restart and rejoin under new ids, which usually takes about ten seconds.
 const REJOIN_WITHIN: Duration = Duration::from_secs(60);
-/// Maximum time that a pull waits for nodes to rejoin after a disaster recovery. containerd gives up after 30 s without
-/// response headers.
+/// Maximum time that a pull waits for nodes to rejoin after a disaster recovery. It must stay below 30 s, after which
+/// containerd stops waiting for response headers.
 const MAX_WAIT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl BlobProver {
-    /// Returns whether a pushed or replicated blob is certainly lost, because no node has a copy. Clients are then told
-    /// that the repository lacks it; otherwise a client that pushes the image again would skip the blob.
+    /// Returns whether a pushed or replicated blob is certainly lost, because no node has a copy.
+    ///
+    /// Clients must then be told that the repository lacks the blob. Otherwise a client that pushes the image again
+    /// would not upload it.
     ///
     /// Always false for a cache repository that accepts no pushes, because its upstream can send the blob again.
     pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
@@ -34,8 +36,8 @@ impl BlobProver {
         Ok(Box::pin(self.context.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
     }
 
-    /// Shortly after a disaster recovery, the region's other nodes are still rejoining. In that case, waits for one
-    /// that has the blob. Returns whether the blob became available.
+    /// Waits for a node that has the blob to rejoin the cluster, and returns whether the blob became available. Waits
+    /// only shortly after a disaster recovery, while nodes of the recovered region are still expected back.
     pub(super) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;

@@ -9,16 +9,17 @@ use flotilla_state::Tables;
 use super::PullContext;
 
 impl PullContext {
-    /// Returns the repository's alias (its second name), if the alias may supply content while the upstream is
-    /// unavailable. Returns `None` for a caller who may not import, because that caller would get nothing from a
-    /// healthy upstream either.
+    /// Returns the alias that may supply content while the upstream is unavailable. An alias is another name for the
+    /// same upstream repository, such as `hub/library/nginx` for `hub/nginx`.
+    ///
+    /// Returns `None` if the caller may not import. Such a caller would get nothing from a healthy upstream either.
     pub(in crate::pull) fn alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_offline = || target.filtered_by.as_ref().is_some_and(|rule| self.view.load().is_offline(rule));
         target.alias.as_ref().filter(|_| target.origin.is_some() || is_offline())
     }
 
-    /// Like [`PullContext::alias`], but returns `None` if an operator has blocked the repository or its alias. Used for
-    /// listings.
+    /// Returns the repository's second name for use in listings. Like [`PullContext::alias`], but returns `None` if an
+    /// operator has blocked either name.
     pub(in crate::pull) fn usable_alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_open = |repository: &Name| self.blocks.check(&self.view.load(), repository, None, None).is_ok();
         self.alias(target).filter(|alias| is_open(alias) && is_open(&target.repository))

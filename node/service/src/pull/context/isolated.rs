@@ -1,5 +1,5 @@
-//! Optionally refuses pulls while this node is isolated, and may therefore have missed a deletion or a revoked
-//! permission.
+//! Refuses pulls while this node is cut off from the leader, if the configuration asks for that. Such a node may have
+//! missed a deletion or a revoked permission.
 
 use std::{sync::atomic::Ordering, time::Duration};
 
@@ -27,8 +27,8 @@ impl PullContext {
         }
     }
 
-    /// Maintains `is_caught_up` until the node stops. After a start or a period of isolation, the flag is set only once
-    /// a read barrier has succeeded.
+    /// Keeps `is_caught_up` up to date until the node stops. The flag is false after a start and while the node is cut
+    /// off from the leader. It becomes true once this node has applied all changes that the cluster has acknowledged.
     pub(in crate::pull) async fn track_catch_up(&self) {
         let drain = self.host.tasks.drain();
         while !drain.is_begun() {

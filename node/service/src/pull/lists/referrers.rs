@@ -27,7 +27,8 @@ use crate::{
 /// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
-/// How long a list that is only in memory stays fresh. Also the minimum time between two writes of an unchanged list.
+/// Maximum time that a list of referrers stays fresh if it is kept only in memory. Also the minimum time before an
+/// unchanged list is written to the replicated state again.
 const SHORT_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum time that a client waits for a list to be written to or read from the replicated state.
@@ -86,7 +87,7 @@ impl ListFetcher {
             Err(failure) => failure,
         };
         if !has_fallback && !matches!(failure, Failure::Limited(_)) {
-            // Another node may have stored the list a moment ago.
+            // Catch up with the leader, because another node may have just stored the list in the replicated state.
             let _ = timeout(STATE_WAIT, self.context.barrier()).await;
         }
         match self.fallback_referrers(target, subject)? {
@@ -112,7 +113,8 @@ impl ListFetcher {
     fn referrers_fresh_for(&self, origin: &Origin, list: &List, is_stored: bool) -> Duration {
         let period = self.validation_period(origin);
         if list.bytes == EMPTY {
-            // An image is signed after it is pushed, so an empty list expires as quickly as a missing tag.
+            // Cache an empty list only as briefly as a missing tag. The image may be new, and its signature may be
+            // pushed at any moment.
             period.min(Duration::from_secs(self.context.config.negative_seconds))
         } else if is_stored {
             period
@@ -150,9 +152,10 @@ impl ListFetcher {
         Ok(stored_suffice.then_some(Bytes::from_static(EMPTY)))
     }
 
-    /// Writes the list that is cached in memory to the replicated state, if the state lacks it. A list can be stored
-    /// only once the repository has the subject image. But clients such as admission controllers ask for an image's
-    /// referrers before they pull it.
+    /// Writes an image's list of referrers from memory to the replicated state, if it is not there yet.
+    ///
+    /// A list can be written only once the repository has the image. Some clients, such as admission controllers, ask
+    /// for the referrers before they pull the image. Until then, the list exists only in memory.
     pub(in crate::pull) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
         if let Some(list) = self.lists.get(&key, self.context.rule_version(target))
@@ -196,8 +199,8 @@ impl ListFetcher {
             return Ok(view.tables().image(&target.repository, subject)?.is_some());
         };
         let differs = (stored.digest, stored.rule_version) != (list.digest, list.rule_version);
-        // Write even an unchanged list once per validation period. Otherwise the other nodes would consider their copy
-        // expired.
+        // Even an unchanged list is written again once per validation period, to renew its timestamp. Otherwise the
+        // other nodes would treat the stored list as expired.
         let is_due = list.listed_at.since(stored.listed_at) >= self.validation_period(origin).max(SHORT_TTL);
         Ok(stored.listed_at <= list.listed_at && (differs || is_due))
     }

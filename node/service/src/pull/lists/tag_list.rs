@@ -101,7 +101,7 @@ impl ListFetcher {
         for repository in [&target.repository].into_iter().chain(self.context.usable_alias(target)) {
             holds_tags |= !self.context.view.load().tables().tags(repository, None, 1)?.is_empty();
         }
-        // Wait twice as long as for a revalidation: a page of tags takes longer than a HEAD request.
+        // A page of tags takes longer than the HEAD request that checks a single tag, so wait twice as long.
         let page_wait = Duration::from_secs(self.context.config.revalidate_wait_seconds).saturating_mul(2);
         let options = ListOptions { is_revalidation: holds_tags, page_wait: holds_tags.then_some(page_wait) };
         Ok((self.fetch_list(caller, target, &key, options).await?, Freshness::Miss))
@@ -146,7 +146,8 @@ pub(super) async fn fetch(upstream: &Upstream, name: &Name, on_page: impl Fn()) 
     Ok(tags.iter().map(Tag::as_str).collect::<Vec<_>>().join("\n").into())
 }
 
-/// Reads the first `limit` tags after `after` that are not archived and that `include` accepts.
+/// Returns up to `limit` stored tags, starting after the tag `after`. Skips the tags of archived images, and tags for
+/// which `include` returns `false`.
 fn stored_tags(
     tables: &Tables<'_>,
     repository: &Name,

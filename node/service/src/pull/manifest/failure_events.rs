@@ -1,6 +1,8 @@
-//! Turns failed upstream requests into events. They are batched and written once a minute, with at most one event per
-//! image and only a few per batch. An upstream outage fails every pull of a fleet, and must not push all other events
-//! out of the bounded event log. A crash loses the last batch.
+//! Turns failed upstream requests into events. They are written in one batch per minute, so a crash loses the last
+//! batch.
+//!
+//! A batch has only a few events, and at most one per image. Otherwise an upstream outage, which fails every pull,
+//! would push all other events out of the event log.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +18,8 @@ use crate::{
     pull::{failure::Failure, import::ImportBasis},
 };
 
-/// Maximum number of failure events per batch. Even in a large cluster, an hour of full batches fills only part of the
-/// event log.
+/// Maximum number of failure events that a node writes per minute. It is low, so that even in a large cluster an hour
+/// of failures does not push all other events out of the event log.
 const MAX_EVENTS_PER_FLUSH: usize = 16;
 
 const MAX_REASON_CHARS: usize = 200;
@@ -26,7 +28,8 @@ const MAX_REASON_CHARS: usize = 200;
 pub(super) struct FailureEvents(Batch<(Name, String), EventKind, MAX_EVENTS_PER_FLUSH>);
 
 impl ManifestResolver {
-    /// Queues an event for the failure, if a request was actually sent to the upstream.
+    /// Queues an event that reports a failed pull from the upstream. Does nothing if no request was sent to the
+    /// upstream.
     pub(super) fn note_failure(&self, repository: &Name, read: &ImportBasis, reference: &Reference, failure: &Failure) {
         let Some((code, reason)) = code_and_reason(failure) else { return };
         let view = self.context.view.load();
@@ -51,7 +54,7 @@ impl ManifestResolver {
 impl FailureEvents {
     /// Proposes the events collected since the last flush. They are dropped if the proposal fails.
     pub(super) async fn flush(&self, proposer: &Proposer) {
-        // The events are recorded in the order of their repositories and references.
+        // Sort the events by repository, then by tag or digest.
         let batch: BTreeMap<_, _> = self.0.take().into_iter().collect();
         if batch.is_empty() {
             return;
@@ -62,8 +65,8 @@ impl FailureEvents {
     }
 }
 
-/// Returns the event's error code and a reason that contains no addresses. Returns `None` if no request was sent to the
-/// upstream.
+/// Returns the error code and reason for an event that reports a failed upstream request. The reason contains no
+/// network addresses. Returns `None` if no request was sent to the upstream.
 fn code_and_reason(failure: &Failure) -> Option<(&'static str, String)> {
     let error = match failure {
         Failure::Absent => return Some(("UpstreamImageNotFound", "the upstream registry does not have it".to_owned())),

@@ -1,6 +1,8 @@
-//! Shares recent tag revalidations between nodes. A revalidation is written to the Raft log up to a minute later, so
-//! other nodes may not know about it yet. A node that is about to check a tag therefore first asks the node that
-//! checked it last. This avoids a second upstream request (invariant 1 in `docs/invariants.md`).
+//! Lets a node reuse another node's recent check of a tag against the upstream. This avoids a second upstream request
+//! (invariant 1 in `docs/invariants.md`).
+//!
+//! The result of a check can take a minute to reach the Raft log. So before a node checks a tag, it asks the node that
+//! checked the tag last.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,15 +15,17 @@ use flotilla_runtime::ByteStream;
 use super::{ManifestResolver, validate::CheckResult};
 use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
-/// Asks another node which version of a tag the upstream last confirmed, and when. The handler answers at once, without
-/// waiting for a running check: the requester holds the tag's lease (the exclusive right to check it), so that check
-/// could be waiting for the requester.
+/// Asks another node which version of a tag the upstream last confirmed, and when.
+///
+/// The receiver answers at once, even if it is in the middle of checking the tag. Waiting for that check could
+/// deadlock, because the requester holds the exclusive right to check the tag.
 pub(super) struct LastCheck;
 
 impl Protocol for LastCheck {
     const KIND: Kind = Kind(0x0311);
     const CLASS: Class = Class::Control;
-    /// Short, because a timeout only costs one HEAD request to the upstream.
+    /// The deadline can be short: after a timeout, the requester just checks the tag itself, with one HEAD request to
+    /// the upstream.
     const DEADLINE: Duration = Duration::from_secs(1);
     const AFTER_SEEN: bool = false;
     type Request = (Name, Tag);
@@ -40,8 +44,8 @@ impl Serve<LastCheck> for ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// Asks `node` when it last revalidated the tag. If the tag was still fresh at `requested_at` according to that
-    /// check, returns the cached image. Cancel safe.
+    /// Tries to reuse another node's revalidation of the tag. Asks `node` when it last checked the tag against the
+    /// upstream. Returns the cached image if that check had not expired at `requested_at`. Cancel safe.
     pub(super) async fn checked_by(
         &self,
         node: NodeId,

@@ -1,6 +1,8 @@
-//! Ensures that only one node asks the upstream for a tag or manifest. A node first claims the *lease*, which is the
-//! exclusive right to make that request. If another node holds the lease, this node asks it for the result, and uses
-//! the result once it has applied the holder's changes to the state.
+//! Ensures that only one node asks the upstream for a tag or manifest.
+//!
+//! A node first claims the *lease*, which is the exclusive right to make that request. If another node holds the lease,
+//! this node asks the holder for the result. Before using the result, this node waits until its own state includes the
+//! holder's changes.
 //!
 //! The lease also keeps the updates of a tag in order (invariant 14 in `docs/invariants.md`).
 
@@ -30,8 +32,8 @@ const MAX_LEASE_ATTEMPTS: usize = 12;
 /// The pause between attempts to claim the lease. An attempt fails if the node that holds it has no result yet, or has
 /// just finished.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// How long to wait until this node has applied the import that another node made for it. After that, the other node's
-/// answer is discarded.
+/// When another node has imported a manifest on this node's behalf, how long to wait for the import to appear in this
+/// node's state. If it takes longer, the other node's result is ignored.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
@@ -68,8 +70,8 @@ pub(crate) enum HolderResponse {
 pub(crate) struct HolderResult {
     digest: Digest,
     media_type: MediaType,
-    /// Whether the manifest is in the replicated state at log index `applied`. If not, its bytes are in the response
-    /// body.
+    /// Whether the manifest was stored in the replicated state. If so, the receiver can read it there once it has
+    /// applied the log up to `applied`. If not, the manifest is in the response body.
     kept: bool,
     applied: LogIndex,
     freshness: WireFreshness,
@@ -105,7 +107,8 @@ pub(crate) enum WireFailure {
     Unavailable { retry_after: Duration },
     Busy,
     Blocked { what: String, reason: String },
-    // Older releases cannot decode the variants below. Such a node falls back to asking the upstream itself.
+    // A node that runs an older release cannot decode the variants below. If it receives one, it asks the upstream
+    // itself.
     Schema1 { host: String },
     Reserved { host: String, retry_after: Duration },
     CircuitOpen { host: String, retry_after: Duration },
@@ -114,7 +117,8 @@ pub(crate) enum WireFailure {
 impl Protocol for QueryLeaseHolder {
     const KIND: Kind = Kind(0x0310);
     const CLASS: Connection = Connection::Control;
-    /// This is rarely reached, because the other node's request to the upstream times out earlier.
+    /// This deadline is rarely reached. The node that holds the lease gives up on the upstream earlier, and then
+    /// answers.
     const DEADLINE: Duration = Duration::from_secs(60);
     type Request = HolderRequest;
     type Response = HolderResponse;
@@ -123,8 +127,8 @@ impl Protocol for QueryLeaseHolder {
 /// The outcome of trying to claim a lease, which is the exclusive right to ask the upstream. Either this node makes the
 /// request, or another node has supplied the result.
 pub(super) enum LeaseOutcome<T> {
-    /// This node does the work, and holds the lease until the guard is dropped. `None` means that it proceeds without a
-    /// lease, because no node granted one or answered.
+    /// This node asks the upstream itself. It holds the lease until the guard is dropped. The guard is `None` if this
+    /// node could get neither the lease nor the holder's result, and goes ahead anyway.
     Local(Option<Box<dyn LeaseGuard>>),
     Remote(T),
 }
@@ -134,9 +138,11 @@ impl ManifestResolver {
         router.mount::<QueryLeaseHolder>(self).mount::<LastCheck>(self)
     }
 
-    /// Claims the lease on a tag, which is the exclusive right to ask the upstream about it. If another node holds the
-    /// lease, returns that node's result instead. Unless `forced`, also returns the previous holder's result if that is
-    /// still fresh.
+    /// Claims the lease on a tag, which is the exclusive right to ask the upstream about it.
+    ///
+    /// Returns another node's result instead in two cases:
+    /// - That node holds the lease now.
+    /// - That node held the lease last, its result is still fresh, and `forced` is not set.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -274,13 +280,13 @@ impl ManifestResolver {
         Some(served.map(|served| CheckResult { served, validation, previous: holder_result.previous }))
     }
 
-    /// Returns the result of this node's running or just finished work on `request`. Returns `Err(None)` if there is
-    /// none.
+    /// Returns this node's result for `request`, waiting for it if the work is still running. Returns `Err(None)` if
+    /// this node is not working on the request and has no recent result.
     async fn local_result(self: &Arc<Self>, request: &HolderRequest) -> Result<CheckResult, Option<Failure>> {
         let HolderRequest { repository, reference, class } = request;
         let key = request.key();
-        // Answer "idle" if this node is itself waiting for another node's result. While the lease on a request is being
-        // released, two nodes can each be told that the other holds it, and they would otherwise deadlock.
+        // Report no result if this node is itself waiting for another node. During a lease release, two nodes can each
+        // be told that the other holds the lease. They would then wait for each other forever.
         if self.peer_queries.follow(&key).is_some() {
             return Err(None);
         }

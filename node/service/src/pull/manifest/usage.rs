@@ -1,6 +1,8 @@
-//! Collects pulls and tag revalidations, and writes them to the replicated state in the background, once a minute. A
-//! crash loses the last batch: those tags are revalidated once more, and `lastRecordedPullTime` is up to a minute
-//! older.
+//! Records when images were pulled, and when tags were checked against their upstream. A background task writes these
+//! times to the replicated state once a minute.
+//!
+//! A crash loses up to a minute of them, which does little harm: those tags are checked once more, and
+//! `lastRecordedPullTime` misses the latest pulls.
 
 use std::time::Duration;
 
@@ -10,7 +12,7 @@ use flotilla_state::{COMMAND_LIMIT, Op, UsageReport};
 
 use crate::{batch::Batch, proposer::Proposer};
 
-/// How often this node writes the collected records.
+/// How often this node writes its recent pulls and tag revalidations to the replicated state.
 pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Maximum number of pulls, and of revalidations, per flush. Further ones are not recorded.
@@ -38,8 +40,8 @@ impl Usage {
         self.validated.put((repository.clone(), tag.clone()), (version, at));
     }
 
-    /// Proposes the records collected since the last flush. If that fails, they are dropped rather than retried,
-    /// because they would be outdated by then.
+    /// Writes the records collected since the last flush to the replicated state. On failure they are dropped, because
+    /// they would be outdated by the time of a retry.
     pub(super) async fn flush(&self, proposer: &Proposer) {
         for uses in take_batches(self) {
             if let Err(error) = proposer.propose_as_node(Op::RecordUse(uses)).await {

@@ -23,8 +23,10 @@ use crate::pull::{
     import::{ImportBasis, ImportOutcome, Importer},
 };
 
-/// The backoff after the first failed check of a tag. It doubles with each further failure, up to `MAX_BACKOFF`. If the
-/// tag's TTL is shorter, the first backoff is the TTL, but at least `MIN_BACKOFF`.
+/// How long to wait before checking a tag again after the first failed check. The wait doubles with each further
+/// failure, up to `MAX_BACKOFF`.
+///
+/// A tag with a shorter TTL starts with its TTL instead, but never with less than `MIN_BACKOFF`.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(60);
 const MIN_BACKOFF: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
@@ -32,9 +34,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
 const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long after a tag's check other nodes can still get its result from this node. A node may be told that this node
-/// is checking the tag, and ask just after the check has finished. That information is never outdated by more than this
-/// time.
+/// How long this node offers the result of a tag check to other nodes. Another node may learn that the check is
+/// running, and ask just after it has finished. This time covers that delay.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
@@ -48,16 +49,17 @@ pub(in crate::pull) struct CheckResult {
     pub previous: Option<Digest>,
 }
 
-/// This node's in-memory status of tag checks, which supplements the replicated state.
+/// The results of this node's recent checks of cached tags against their upstreams. They are kept in memory only.
 pub(super) struct TagChecks {
-    /// The version that the upstream confirmed, and when. This makes a tag fresh on this node before the confirmation
-    /// reaches the replicated state.
+    /// For each tag, the version of its record that last matched the upstream, and the time of that check. With this,
+    /// the node treats the tag as fresh even before the check is recorded in the replicated state.
     confirmed: TtlCache<(Name, Tag), (u64, Timestamp)>,
     /// Tags in backoff. A tag is not checked again until its entry expires.
     backing_off: TtlCache<(Name, Tag), ()>,
     /// The length of each tag's last backoff. The entry outlives the backoff, so that the next one can be longer.
     last_backoff: TtlCache<(Name, Tag), Duration>,
-    /// Tag versions that the upstream no longer has. An entry lasts until the next check.
+    /// Cached tags that the upstream reported as missing. The value is the version of this node's tag record at that
+    /// time. An entry lasts until the tag is checked again.
     gone: TtlCache<(Name, Tag), u64>,
 }
 
@@ -110,8 +112,9 @@ fn is_pushed(view: &View, repository: &Name, digest: &Digest) -> bool {
 }
 
 impl ManifestResolver {
-    /// Returns whether the tag needs no revalidation. That is so if the upstream confirmed it within its TTL, as
-    /// recorded in the replicated state or in this node's memory. It is also so if the tag's image was pushed here.
+    /// Returns whether the tag can be served without asking the upstream again. That is so in two cases:
+    /// - The upstream confirmed the tag within its TTL. The replicated state or this node's memory may record that.
+    /// - The tag's image was pushed to this cluster.
     pub(in crate::pull) fn is_fresh(
         &self,
         view: &View,
@@ -164,8 +167,8 @@ impl ManifestResolver {
             let checked = match &read.tag {
                 Some(stored) => {
                     let view = self.context.view.load();
-                    // Another request may have checked the tag while this one was waiting for the right to ask the
-                    // upstream.
+                    // Check again whether the tag is fresh. This request had to wait for its turn to ask the upstream,
+                    // and another request may have revalidated the tag meanwhile.
                     let is_fresh = || self.is_fresh(&view, &read.origin, &target.repository, tag, stored);
                     if is_pushed(&view, &target.repository, &stored.digest) || !forced && is_fresh() {
                         return self.cached_result(target, stored.digest, Freshness::Hit, Validation::Unchanged);
@@ -181,7 +184,8 @@ impl ManifestResolver {
             match checked {
                 Err(Failure::Refused(Refusal::Moved)) if may_retry => {
                     may_retry = false;
-                    // Ignore a failed barrier: if the next read is stale too, the import is refused again.
+                    // The import was refused because the state had changed. Catch up with the leader and try once more.
+                    // A failure to catch up can be ignored, because the import is then just refused again.
                     let _ = self.context.barrier().await;
                 }
                 Err(Failure::Refused(Refusal::Moved)) => return self.fall_back_to_cached(target, tag, Failure::Busy),
@@ -210,8 +214,8 @@ impl ManifestResolver {
                 self.checks.gone.put(key, stored.version, DELETED_TAG_BACKOFF.max(MAX_BACKOFF));
                 Validation::MissingUpstream
             }
-            // Do not back off if the request reported a loop of caches. Any client can forge that report in a header,
-            // and could otherwise keep the tag from ever being revalidated.
+            // The failure is a loop of caches, detected from a header that the client sent. A client can forge that
+            // header. So do not delay the next check, or a client could keep the tag from ever being checked.
             loop_error if loop_error.is_loop() && !Trail::current().hops().is_empty() => {
                 Validation::UpstreamFailed(loop_error.explain())
             }
@@ -227,7 +231,8 @@ impl ManifestResolver {
         Ok(checked)
     }
 
-    /// Returns the result from another node, or falls back to the cached image if that result is a failure.
+    /// Returns `outcome` if it is a success, and otherwise falls back to the cached image. `outcome` is another node's
+    /// result of checking `tag` against the upstream.
     pub(super) fn or_cached(
         &self,
         target: &Target,
@@ -237,21 +242,23 @@ impl ManifestResolver {
         outcome.or_else(|failure| self.fall_back_to_cached(target, tag, failure))
     }
 
-    /// Returns whether the upstream confirmed the tag within the last [`RESULT_REUSE_WINDOW`]. The result can then
-    /// still be given to a node that wanted to join that check.
+    /// Returns whether the upstream confirmed the tag within the last [`RESULT_REUSE_WINDOW`]. Another node may ask for
+    /// the result of a check just after that check has ended. A result this recent is still good enough for it.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
         let confirmed = self.last_confirmation(view, repository, tag);
         confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < RESULT_REUSE_WINDOW)
     }
 
-    /// Returns the tag's version and the time of its last confirmation known to this node.
+    /// Returns the version of the tag's record, and when the upstream last confirmed the tag, as far as this node
+    /// knows.
     pub(super) fn last_confirmation(&self, view: &View, repository: &Name, tag: &Tag) -> Option<(u64, Timestamp)> {
         let stored = view.tables().tag(repository, tag).ok().flatten()?;
         let confirmed = self.checks.confirmed(repository, tag, stored.version);
         Some((stored.version, confirmed.unwrap_or_default().max(stored.validated_at)))
     }
 
-    /// Marks a tag as fresh on this node, based on another node's check.
+    /// Records that another node confirmed the tag with the upstream at time `at`. This node then treats the tag as
+    /// fresh, as if it had made that check itself.
     pub(super) fn adopt_confirmation(
         &self,
         view: &View,
@@ -293,7 +300,8 @@ impl ManifestResolver {
                 self.provisional.keep_provisional_image(target, Some(tag), read, &image);
                 Freshness::Passthrough
             }
-            // This cannot happen for a tag that did not exist. The fetched manifest is valid either way.
+            // `Frozen` means that an immutable tag already exists, which cannot be the case on a first pull. If it
+            // happens anyway, the fetched manifest is still valid, so serve it.
             ImportOutcome::Frozen => Freshness::Passthrough,
         };
         Ok(CheckResult { served: self.serve_fetched(image, freshness), validation: Validation::Moved, previous: None })

@@ -19,7 +19,7 @@ impl Rules {
     /// Sets a rule's disk budget per node. `None` removes the budget.
     ///
     /// # Errors
-    /// `Refused(NoRule)`.
+    /// `Refused(NoRule)` if no rule has this prefix.
     pub async fn set_budget(
         &self,
         permit: Permit<'_>,
@@ -36,8 +36,8 @@ pub fn budget_of(view: &View, rule: &Prefix) -> Option<ByteLen> {
     view.documents.get::<CacheRuleContent>(rule.as_str())?.max_bytes
 }
 
-/// Returns a function that enumerates the evictable blobs of the rule's repositories. Other repositories may use the
-/// same blobs.
+/// Returns a function that lists the evictable blobs in the rule's repositories. This includes blobs that are shared
+/// with repositories outside the rule.
 pub fn blobs_of(view: Published<View>, rule: Prefix) -> BlobSelection {
     Arc::new(move |visit| {
         if let Err(error) = visit_links(&view.load(), &rule, visit) {

@@ -43,8 +43,10 @@ impl Rules {
         Ok(content_of(current.as_ref(), prefix))
     }
 
+    /// Applies `update` to the content settings of the cache rule with this prefix.
+    ///
     /// # Errors
-    /// `Refused(NoRule)`.
+    /// `Refused(NoRule)` if the rule does not exist.
     pub async fn update_content(
         &self,
         permit: Permit<'_>,

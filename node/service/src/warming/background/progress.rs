@@ -11,15 +11,15 @@ use crate::{ServiceError, WarmProgress};
 const MAX_FAILURES: u8 = 5;
 /// The pause after the first failure. It quadruples with each further failure, for about 15 minutes in total.
 const INITIAL_BACKOFF: Duration = Duration::from_secs(10);
-/// The pause after an attempt was delayed by rate limits or a busy node. The requester's limits recover in less time
-/// than this.
+/// The pause before an image is retried if a rate limit or a busy node held it up. It is long enough for the
+/// requester's rate limits to allow requests again.
 const DELAYED_RETRY_PAUSE: Duration = Duration::from_secs(15);
 /// Once a job is this old, an image that is still delayed by rate limits or a busy node counts as failed.
 const MAX_DELAYED_AGE: Duration = Duration::from_secs(3 * 24 * 3600);
 /// Maximum length of a failure reason. Reasons are cut shorter if the job's stored record would otherwise exceed its
 /// size limit.
 const MAX_REASON_BYTES: usize = 300;
-/// Upper bound on how much one image's record can grow, excluding its failure reason.
+/// Maximum number of bytes that a failed image adds to the job's stored record, not counting the failure reason.
 const RECORD_OVERHEAD_BYTES: usize = 32;
 
 /// The outcome of one attempt to warm an image.

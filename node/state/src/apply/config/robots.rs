@@ -15,7 +15,7 @@ use crate::{
 
 const MAX_ROBOTS: usize = 1000;
 
-/// Maximum keys per robot or user, as in AWS: the one in use and its replacement.
+/// Maximum number of access keys per robot or user, as in AWS. Two allow a key to be replaced while it is still in use.
 const MAX_ROBOT_KEYS: usize = 2;
 
 /// Maximum keys of the root principal. The limit is higher than a user's, because the operator's own machines also use

@@ -16,8 +16,10 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Creates a cache rule. If the prefix already has a default rule, a user's rule replaces it. A default rule never
-    /// replaces an existing rule, because `flotilla dev` may try to create its defaults again at every start.
+    /// Creates a cache rule.
+    ///
+    /// `flotilla dev` creates *default* rules, and may try that again at every start. A default rule therefore never
+    /// replaces an existing rule. A user's rule does replace a default rule with the same prefix.
     pub(in crate::apply) fn create_rule(
         &mut self,
         rule: CacheRule,

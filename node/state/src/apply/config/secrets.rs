@@ -1,5 +1,5 @@
-//! Secrets, which hold upstream credentials. The proposer computes the new secret; it is stored only if the revision
-//! that the proposer read is still current.
+//! Applies changes to secrets, which hold upstream credentials. The proposing node reads a secret and sends the whole
+//! updated secret. The update is stored only if nobody else has changed the secret in between.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{
@@ -14,7 +14,7 @@ use crate::{
     format::SECRETS,
 };
 
-/// Maximum number of secrets. The cleanup that runs every minute scans all of them.
+/// Maximum number of secrets. It is kept low because a cleanup scans all secrets every minute.
 const MAX_SECRETS: usize = 1000;
 
 impl Applier<'_, '_> {

@@ -60,8 +60,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
             return Err(Refusal::NodeGone(node.id).into());
         }
-        // Update the hash ring too, with two exceptions: the founding node forms the initial ring anyway, and cluster
-        // versions below 3 store no rings.
+        // `change_node` stores the record and also updates the hash ring. The cluster's first node needs no update,
+        // because the initial ring consists of that node anyway. Cluster versions below 3 store no rings.
         let is_founding = stored.is_none() && self.tables().nodes()?.is_empty();
         if self.has_rings() && !is_founding {
             let member = self.tables().member(node.id)?;
@@ -75,7 +75,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Returns whether node changes also update the ring. Programs below cluster version 3 do not do that.
+    /// Returns whether a change to a node also updates the hash ring. This starts at cluster version 3, because older
+    /// releases do not update the ring.
     fn has_rings(&self) -> bool {
         self.meta.cluster_version >= 3
     }

@@ -146,8 +146,10 @@ impl Applier<'_, '_> {
         self.admit(record, member)
     }
 
-    /// Lets node `old` return under a new id, with the same key pair. A lost node may return this way, but a removed
-    /// one may not. The node keeps its weight and its disaster recovery flag.
+    /// Lets node `old` return under a new id, with the same key pair. It keeps its weight and its disaster recovery
+    /// flag.
+    ///
+    /// A node that was declared lost may return this way. A node in the state `Removed` may not.
     pub(in crate::apply) fn rejoin(
         &mut self,
         old: NodeId,
@@ -159,7 +161,8 @@ impl Applier<'_, '_> {
         if pin != Some(member.spki) {
             return Err(Refusal::OtherKeyPair(old).into());
         }
-        // This is a retry of a rejoin whose reply may have been lost.
+        // If the key already belongs to a new node id, this rejoin has succeeded before and its reply may have been
+        // lost. Give the same answer again.
         if let Some(node) = self.find_by_key_pair(&member.spki)?.filter(|node| node.id() != old) {
             return Ok(Outcome::Joined(Box::new(node)));
         }

@@ -149,7 +149,8 @@ impl Applier<'_, '_> {
         Ok(record)
     }
 
-    /// Returns the node's member record, or the defaults for a founding node that has none yet.
+    /// Returns the node's member record. The node that founded the cluster has none at first, so defaults are returned
+    /// for it.
     pub(in crate::apply) fn member_or_new(&self, node: NodeId) -> Result<Member, OpError> {
         let stored = self.tables().member(node)?;
         Ok(stored.unwrap_or_else(|| Member {

@@ -13,12 +13,13 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Makes the promoted node the only active node and the only voter. All other nodes are marked as lost; they may
+    /// Makes the promoted node the only active node and the only voter. All other nodes are marked as lost. They may
     /// rejoin later under new ids, with their old keys.
     ///
-    /// Refused unless the promotion starts the next cluster epoch, so each epoch has only one (invariant 15 in
-    /// `docs/invariants.md`). The promoted node's own state and weight are not checked, because no other node could
-    /// take its place.
+    /// The promotion is refused unless it starts the next cluster epoch. So there is only one promotion per epoch
+    /// (invariant 15 in `docs/invariants.md`).
+    ///
+    /// The promoted node is accepted whatever its state and weight, because no other node could take its place.
     pub(in crate::apply) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, OpError> {
         let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
         if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {

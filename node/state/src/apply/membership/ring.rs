@@ -1,9 +1,12 @@
-//! Maintains the hash rings, which assign blobs to nodes (`docs/protocols.md#the-ring`). Each change creates a new
-//! ring, with the next number (its epoch) and its own row. A ring is *settled* once all its nodes have the blobs that
-//! it assigns to them. The last settled ring and all later ones are kept.
+//! Maintains the hash rings, which assign blobs to nodes. See `docs/protocols.md#the-ring`.
 //!
-//! Invariant: the newest row, if any, lists the nodes that have a share of the ring. No row is written until the
-//! initial ring first changes, because cluster version 2 has no such rows.
+//! Each change creates a new ring. It gets the next number, called its *epoch*, and is stored as one row. A ring is
+//! *settled* once every node has the blobs that the ring assigns to it. Rings older than the last settled one are
+//! deleted.
+//!
+//! Invariant: the newest row lists the nodes that currently own a part of the ring.
+//!
+//! There are no rows until the ring first changes, because cluster version 2 does not store rings.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
@@ -15,8 +18,8 @@ use crate::{
     format::{MEMBERS, RINGS, node_key, number_key},
 };
 
-/// Maximum number of ring changes whose blobs are still moving to their new owners. The limit exists because a reader
-/// may have to ask the owners in each of these rings.
+/// Maximum number of hash ring changes for which blobs may still be moving between nodes. Each such change adds nodes
+/// that a reader may have to ask for a blob.
 pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 
 /// The effect of a node change on the ring, computed before anything is written.
@@ -24,20 +27,22 @@ pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 pub(in crate::apply) struct RingChange(Option<NextRing>);
 
 struct NextRing {
-    /// The cluster's initial ring and its epoch, if that ring has not been stored yet.
+    /// The cluster's first ring and its epoch. Set only for the first change of the ring, which must store that ring
+    /// too.
     base: Option<(u64, Vec<RingNode>)>,
-    /// The epoch of a ring to delete, because there are too many rings and the new one takes its place.
+    /// The epoch of the stored ring that the new ring replaces. Set only if there are too many rings to add another.
     merged: Option<u64>,
     nodes: Vec<RingNode>,
 }
 
 impl Applier<'_, '_> {
-    /// Computes the ring that results from a node change.
+    /// Computes the hash ring that results from a change to a node.
     ///
-    /// The change is refused while too many earlier changes are still moving blobs. A removed or lost node is the
-    /// exception, because its blobs need new owners. The new ring then replaces the newest one instead of being added.
-    /// Readers still find the blobs, because a blob's remaining owners in the replaced ring are among the first nodes
-    /// asked in the new one.
+    /// Earlier rings are kept until their blobs have moved. If there are too many of them, the change is refused.
+    ///
+    /// The removal or loss of a node is accepted even then, because its blobs must go to other nodes. In that case the
+    /// new ring replaces the newest one. Reads still work, because the remaining nodes that hold a blob are among the
+    /// first that the new ring points to.
     pub(in crate::apply) fn plan_ring_change(&self, changed: &ClusterNode) -> Result<RingChange, OpError> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -64,7 +69,8 @@ impl Applier<'_, '_> {
         Ok(RingChange(Some(NextRing { base, merged, nodes: next })))
     }
 
-    /// Writes a ring change. Call this after writing the changed node.
+    /// Stores a new version of the hash ring, if `change` has one, and deletes old versions that are no longer needed.
+    /// Call this after storing the record of the node that caused the change.
     pub(in crate::apply) fn change_ring(&mut self, change: RingChange) -> Result<(), StoreError> {
         let Some(NextRing { base, merged, nodes }) = change.0 else { return self.settle_rings() };
         if let Some((epoch, nodes)) = base {

@@ -1,21 +1,25 @@
-//! The LRU's ghost list: recently requested blobs that are not stored, because they were evicted or there was no room
-//! for them. If such a blob is requested again, it may displace blobs that were used repeatedly.
+//! Remembers blobs that were requested recently but are not stored, because they were evicted or did not fit. This is
+//! the LRU's *ghost list*. If such a blob is requested again, it is evidently in demand, so even blobs that were used
+//! several times may be evicted to make room for it.
 
 use std::collections::{HashMap, VecDeque};
 
 use flotilla_oci::Digest;
 
-/// Maximum number of entries, which take less than 1 MiB. A cache of a few terabytes replaces about this many blobs a
-/// day.
+/// Maximum number of blobs that the list remembers. That is about a day's worth of evictions for a cache of a few
+/// terabytes, and takes less than 1 MiB.
 const CAPACITY: usize = 16_384;
 
-/// Records when each absent blob was first requested, or when it was last used before its eviction. Entries are keyed
-/// by the first eight bytes of the hash. A collision is harmless: a blob's first request is then treated as its second.
+/// Remembers recently requested blobs that are not stored, so that a repeated request can be recognised. Each entry has
+/// the time of the blob's first request. For an evicted blob, it has the time of the last use instead.
+///
+/// The key is the first eight bytes of the hash. A collision is harmless: a blob's first request is then treated as its
+/// second.
 #[derive(Default)]
 pub(in crate::blob) struct GhostList {
     requested_s: HashMap<u64, u32>,
-    /// Keys in insertion order, oldest first. A key may already have been removed from `requested_s`. Such a stale key
-    /// only makes another entry expire early.
+    /// The keys in insertion order, for dropping the oldest entry when the list is full. Removing an entry leaves its
+    /// key here. That is harmless: at worst another entry is dropped early.
     order: VecDeque<u64>,
 }
 
@@ -30,8 +34,8 @@ impl GhostList {
         self.requested_s.get(&key(digest)).copied()
     }
 
-    /// Adds a blob unless it is already listed. The earliest time is kept, because a request counts as a repeat only
-    /// once enough time has passed since then.
+    /// Adds a blob with the time of its request. A blob that is already listed keeps its earlier time, because the
+    /// delay until a request counts as a second use is measured from the first request.
     pub(in crate::blob) fn add(&mut self, digest: &Digest, requested_s: u32) {
         let key = key(digest);
         if self.requested_s.contains_key(&key) {

@@ -1,16 +1,18 @@
 //! A segmented LRU index of the complete blobs, which decides the order of eviction.
 //!
-//! A new blob is on *probation*, and becomes *protected* on its second use. A **use** is the download itself, or the
-//! opening of a reader. Reads within `window_s` of the last counted use belong to that use. The range requests of one
-//! pull, or a fleet that pulls one image at once, thus count as one use: a burst does not show that a blob will be
-//! needed again later.
+//! A new blob is on *probation*, and becomes *protected* on its second use. Downloading a blob is a use, and so is
+//! opening a reader. But reads within `window_s` seconds of a use do not count again, because a burst does not show
+//! that a blob will be needed later. So the range requests of one pull count once, as does a fleet that pulls one image
+//! at the same time.
 //!
-//! Invariant: a blob requested for the first time never displaces a protected blob. Only a repeat request can (see
-//! `ghosts`). If protected blobs exceed [`PROTECTED_PERCENT`] of the stored bytes, the least recently used ones return
+//! Invariant: a blob requested for the first time never displaces a protected blob. A repeated request can, which is
+//! why `ghosts` remembers recently requested blobs that are not stored.
+//!
+//! Protected blobs may take [`PROTECTED_PERCENT`] of the stored bytes. Beyond that, the least recently used ones return
 //! to probation, so that there is always room for new content.
 //!
 //! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
-//! blob. Times are whole seconds on the store's LRU clock, but the order within each list is exact.
+//! blob. It stores times in whole seconds, but keeps the exact order of use within each of the two groups.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -33,7 +35,8 @@ const NONE: u32 = u32::MAX;
 pub(in crate::blob) enum LruClass {
     Probation,
     Protected,
-    /// The blob could not be fetched again, so it is not evicted. It is checked again later.
+    /// The blob is not evicted, because there would be no way to fetch it again. Whether that is still so is checked
+    /// later.
     Unevictable,
 }
 
@@ -85,8 +88,8 @@ pub(in crate::blob) struct SegmentedLru {
     window_s: u32,
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Slot numbers by the first eight bytes of the hash. If two blobs share those bytes, the second is not indexed and
-    /// is never evicted.
+    /// Maps the first eight bytes of a blob's digest to its position in `slots`. If two blobs share those bytes, the
+    /// second is left out, and so is never evicted.
     index: HashMap<[u8; 8], u32>,
     sha512_tails: BTreeMap<u32, [u8; 32]>,
     lists: [List; 3],
@@ -157,8 +160,11 @@ impl SegmentedLru {
         self.insert(digest, len, used_twice, now_s);
     }
 
-    /// Records that a reader was opened. Returns `None` if that does not count as a new use. Otherwise returns whether
-    /// to persist the use on disk, which is done for the second use and then at most once a minute.
+    /// Records that the blob was read. Returns `None` if the blob is unknown, or if the read came too soon after the
+    /// last use to count.
+    ///
+    /// Otherwise returns whether the caller should save this use to disk. That is so for the blob's second use, and for
+    /// any use that comes at least a minute after the previous one.
     pub(in crate::blob) fn record_use(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
         let at = self.find(digest)?;
         let slot = &mut self.slots[at as usize];
@@ -174,7 +180,7 @@ impl SegmentedLru {
         Some(first || since_s >= 60)
     }
 
-    /// Returns the time of the blob's last counted use.
+    /// Returns when the blob was last used, in seconds. Reads that follow soon after a use do not update this time.
     pub(in crate::blob) fn used_s(&self, digest: &Digest) -> Option<u32> {
         self.find(digest).map(|at| self.slots[at as usize].used_s)
     }
@@ -183,8 +189,8 @@ impl SegmentedLru {
         self.find(digest).map(|at| self.slots[at as usize].class)
     }
 
-    /// Returns the entries in at most `limit` slots starting at `from`, and the first slot of the next page (`None`
-    /// after the last page).
+    /// Returns one page of entries, taken from up to `limit` slots starting at slot `from`. Also returns the slot where
+    /// the next page starts, or `None` after the last page.
     pub(in crate::blob) fn page(&self, from: usize, limit: usize) -> (Vec<LruEntry>, Option<usize>) {
         let end = from.saturating_add(limit).min(self.slots.len());
         let places = (from..end).filter_map(|at| Some((u32::try_from(at).ok()?, self.slots.get(at)?)));
@@ -211,8 +217,8 @@ impl SegmentedLru {
         self.lists[LruClass::Protected as usize].bytes
     }
 
-    /// Returns whether this absent blob was already requested at least `window_s` ago, so that a request now counts as
-    /// its second use.
+    /// Returns whether a request for a blob that is not stored counts as the blob's second use. It does if an earlier
+    /// request was at least `window_s` seconds ago. Requests that are closer together count as one use.
     pub(in crate::blob) fn is_repeat_request(&self, digest: &Digest, now_s: u32) -> bool {
         self.ghosts.requested_s(digest).is_some_and(|requested_s| now_s.saturating_sub(requested_s) >= self.window_s)
     }
@@ -240,8 +246,8 @@ impl SegmentedLru {
         self.free.push(at);
     }
 
-    /// Excludes a blob that could not be fetched again from eviction, until [`SegmentedLru::reconsider_unevictable`] is
-    /// called.
+    /// Protects a blob from eviction until [`SegmentedLru::reconsider_unevictable`] is called. Use this for a blob that
+    /// cannot be fetched again.
     pub(in crate::blob) fn mark_unevictable(&mut self, digest: &Digest) {
         if let Some(at) = self.find(digest) {
             self.detach(at);
@@ -260,11 +266,14 @@ impl SegmentedLru {
         }
     }
 
-    /// Returns the blobs to evict, in order, and whether they are enough to meet `need`. Returns at most `limit` blobs,
-    /// and skips `pinned` and recent ones.
+    /// Chooses at most `limit` blobs to evict. Returns them in eviction order, and whether they are enough to meet
+    /// `need`.
     ///
-    /// They come from the probation list (blobs used once). Protected blobs are added only if `is_repeat_request` says
-    /// that the incoming blob was requested before. `stored_bytes` is the total size of all complete blobs.
+    /// Blobs on the probation list (used once) come first. Blobs on the protected list (used repeatedly) are chosen
+    /// only if `is_repeat_request` is set, which means that the new blob was requested before too. Blobs that are in
+    /// `pinned` or were just used are skipped.
+    ///
+    /// `stored_bytes` is the total size of all complete blobs.
     pub(in crate::blob) fn victims(
         &mut self,
         need: Shortfall,
@@ -317,8 +326,10 @@ impl SegmentedLru {
         }
     }
 
-    /// Allocates a slot for a blob, and returns it with the list that the caller must attach it to. Returns `None` if a
-    /// blob with the same first eight hash bytes is already indexed.
+    /// Allocates a slot for a blob. Returns the slot's number and the LRU list to which the caller must attach the
+    /// slot.
+    ///
+    /// Returns `None` if the index already has the blob's key, which is the first eight bytes of its hash.
     fn add(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) -> Option<(u32, LruClass)> {
         let short = hash_prefix(digest);
         if self.index.contains_key(&short) {

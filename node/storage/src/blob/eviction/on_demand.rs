@@ -24,8 +24,8 @@ use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Spac
 const MAX_VICTIMS: usize = 4_096;
 /// Number of digests passed to [`Evictable`] per call.
 pub(in crate::blob) const EVICTABLE_BATCH_SIZE: usize = 256;
-/// Number of least recently used blobs to search for edge copies when making room. Those are blobs that other nodes
-/// keep, so they are evicted first.
+/// Copies of blobs that other nodes must keep (edge copies) are evicted first. The search for them looks at this many
+/// of the least recently used blobs.
 const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
 /// Maximum rounds of choosing and evicting blobs. One may not be enough, because a chosen blob may gain a reader, or
 /// free less space than its length.
@@ -40,14 +40,14 @@ pub trait Evictable: Send + Sync + 'static {
     /// Returns, for each digest in order, whether the blob may be evicted. A missing answer counts as `false`.
     fn evictable(&self, digests: &[Digest]) -> Vec<bool>;
 
-    /// Returns, for each digest in order, whether the blob is an edge copy: one that other nodes are responsible for
-    /// keeping. Those are evicted first. Returns `None`, for any input, if there are no other nodes.
+    /// Returns, for each digest in order, whether this node's copy is only an extra one, because keeping the blob is
+    /// the job of other nodes. Such *edge copies* are evicted first. Always returns `None` if there are no other nodes.
     fn edge_copies(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
 
-    /// Returns whether some blobs that were reported as unevictable are still being checked, and may become evictable
-    /// shortly. When that happens, the implementer calls [`BlobStore::reconsider_unevictable`].
+    /// Returns whether checks are still running that may soon make more blobs evictable. When a check does so, the
+    /// implementation calls [`BlobStore::reconsider_unevictable`].
     fn is_deciding(&self) -> bool {
         false
     }
@@ -66,8 +66,8 @@ impl Evictable for AlwaysEvictable {
 pub(in crate::blob) struct MakeRoomOutcome<'a> {
     /// The file system's usage after any eviction.
     pub(in crate::blob) usage: DiskUsage,
-    /// Whether the blob was refused only because it is new: it would have fitted by evicting blobs that were used
-    /// repeatedly.
+    /// Whether the blob was refused only because it is new. Making room would mean evicting blobs that were used
+    /// repeatedly, which a new blob may not do.
     pub(in crate::blob) refused: bool,
     /// The eviction lock. The caller holds it until it has reserved the freed space, so that another download does not
     /// count on the same space.
@@ -90,7 +90,7 @@ struct VictimSearch {
 }
 
 impl BlobStore {
-    /// Makes the next eviction check again the blobs that were classified as unevictable.
+    /// Clears the "unevictable" mark from all blobs, so that the next eviction checks them again.
     pub fn reconsider_unevictable(&self) {
         self.0.lru().reconsider_unevictable();
     }
@@ -114,8 +114,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Evicts until a new blob of `len` bytes fits. If eviction cannot free enough space for it, nothing is evicted for
-    /// its sake.
+    /// Evicts blobs until a new blob of `len` bytes fits. No blob is evicted for it if it would still not fit
+    /// afterwards.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
@@ -185,9 +185,10 @@ impl Inner {
         self.host.disk.usage(dir).map_err(io_error("measure", dir))
     }
 
-    /// Chooses blobs to evict until `search.need` is met, starting with those that other nodes keep. Returns `None` if
-    /// there are not enough. If the search reaches [`MAX_VICTIMS`], returns the blobs found so far even if they are not
-    /// enough.
+    /// Chooses enough blobs to evict to meet `search.need`. It prefers blobs that other nodes are responsible for
+    /// keeping. Returns `None` if too few blobs can be evicted.
+    ///
+    /// The search stops early at [`MAX_VICTIMS`] blobs. It then returns those, even though they do not meet the need.
     fn search(&self, search: &VictimSearch) -> Option<Vec<Victim>> {
         if search.need.is_zero() {
             return Some(Vec::new());
@@ -206,8 +207,8 @@ impl Inner {
         Some(victims)
     }
 
-    /// Chooses evictable edge copies (blobs that other nodes keep) among the least recently used blobs, until
-    /// `search.need` is met or none are left.
+    /// Chooses edge copies to evict, which are copies of blobs that other nodes are responsible for. Looks only at the
+    /// least recently used blobs, and stops once the chosen ones cover `search.need`.
     fn search_edge_copies(&self, search: &VictimSearch, pinned: &HashSet<Digest>) -> Vec<Victim> {
         if self.evictable.edge_copies(&[]).is_none() {
             return Vec::new();
@@ -298,8 +299,8 @@ impl Inner {
         lru.victims(search.need, search.is_repeat_request, search.stored_bytes, &pinned, now_s, MAX_VICTIMS).1
     }
 
-    /// Returns unevictable blobs to their LRU lists if [`UNEVICTABLE_RECHECK_INTERVAL`] has passed. Returns whether it
-    /// did.
+    /// Lets eviction consider again the blobs that it could not evict earlier. Does so at most once per
+    /// [`UNEVICTABLE_RECHECK_INTERVAL`], and returns whether it did.
     pub(in crate::blob) fn recheck_unevictable_if_due(&self) -> bool {
         let mut last_check = self.last_unevictable_check();
         let due = last_check.elapsed() >= UNEVICTABLE_RECHECK_INTERVAL;
@@ -350,8 +351,8 @@ impl Inner {
         Ok(true)
     }
 
-    /// Evicts a blob if it is still in `class` and has no reader or writer. Returns the bytes freed, or `None` if the
-    /// blob was not evicted.
+    /// Evicts a blob, unless it has a reader or writer or has left `class`, the LRU list from which it was chosen.
+    /// Returns the bytes freed, or `None` if the blob was not evicted.
     pub(in crate::blob) fn evict(&self, digest: &Digest, class: LruClass) -> Option<u64> {
         let _stripe = self.lock_stripe(digest);
         // The blob may have been used, removed or quarantined since it was chosen.

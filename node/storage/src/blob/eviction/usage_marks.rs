@@ -1,9 +1,12 @@
-//! Persists each blob's LRU state across restarts, in the modification time of its data file.
+//! Remembers across restarts whether a blob was used more than once, because such blobs are evicted later. This is
+//! stored in the modification time of the blob's data file:
 //!
-//! A blob that was used only once keeps the time of its download. A blob that was used twice is *marked*: its time is
-//! set to the minute of its last counted use plus exactly [`USED_TWICE_OFFSET_MS`]. A power loss may lose a mark, and
-//! copying the files without their times loses all marks. Those blobs count as used once again, and so are evicted
-//! sooner.
+//! - A blob that was used once keeps the time of its download.
+//! - A blob that was used again gets a *mark*. Its time is set to the minute of its last use, plus exactly
+//!   [`USED_TWICE_OFFSET_MS`].
+//!
+//! A power loss may lose a mark. Copying the files without their times loses all marks. A blob that loses its mark is
+//! only evicted sooner.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -14,15 +17,16 @@ use flotilla_runtime::Stat;
 use crate::blob::{open_blob::OpenBlob, store::Inner};
 
 const MINUTE_MS: u64 = 60_000;
-/// A file whose modification time is this far past a full minute holds a blob that was used twice. On a file system
-/// with one-second resolution, one file in sixty gets such a time by chance. That only makes its blob stay cached
-/// longer.
+/// Marks a blob as used more than once: its file's modification time is set to exactly this long after a full minute.
+///
+/// If the file system stores only whole seconds, one file in sixty gets such a time by chance. That is harmless, as the
+/// blob just stays cached longer.
 const USED_TWICE_OFFSET_MS: u64 = 2_000;
-/// Maximum number of blobs whose use is waiting to be recorded in their file's modification time. Further uses are not
-/// recorded, which only makes those blobs count as used once after a restart.
+/// Maximum number of blobs that are waiting to be marked on disk as used twice. If the queue is full, a blob is not
+/// marked. The only effect is that it counts as used once after a restart.
 const MAX_PENDING_MARKS: usize = 4_096;
-/// The value of the LRU clock, in seconds, when the store is opened. It is large so that uses before the start also
-/// have positive times.
+/// The time, in seconds, at which the LRU clock starts when the store is opened. It is large, so that the time of a use
+/// before the last restart is not negative.
 const START_S: u32 = 1 << 30;
 
 #[derive(Default)]
@@ -36,8 +40,8 @@ fn used_twice(at: Timestamp) -> Timestamp {
     Timestamp(at.0 - at.0 % MINUTE_MS + USED_TWICE_OFFSET_MS)
 }
 
-/// Decodes a file's modification time into whether the blob was used twice, and the time of its last use on the LRU
-/// clock.
+/// Reads the usage that is encoded in a blob file's modification time. Returns whether the blob was used at least
+/// twice, and when it was last used. That time is in seconds, comparable with `lru_now_s`.
 pub(in crate::blob) fn read(stat: Stat, now: Timestamp) -> (bool, u32) {
     let age_s = now.0.saturating_sub(stat.modified.0) / 1000;
     let used_s = START_S.saturating_sub(u32::try_from(age_s).unwrap_or(u32::MAX));
@@ -50,8 +54,10 @@ impl Inner {
         START_S.saturating_add(self.now_s())
     }
 
-    /// Adds a newly completed blob to the LRU index. If the blob was requested before, also marks its file as used
-    /// twice. Call it in the blocking pool, without holding the index's lock.
+    /// Adds a newly completed blob to the LRU index. Call it in the blocking pool, without holding the index's lock.
+    ///
+    /// With `is_repeat_request`, the blob counts as used twice, so it is evicted later than blobs used once. This is
+    /// also saved in the file's modification time, to survive a restart.
     pub(in crate::blob) fn record_completed(&self, blob: &Arc<OpenBlob>, is_repeat_request: bool) {
         let now_s = self.lru_now_s();
         let protected_bytes = {
@@ -66,8 +72,8 @@ impl Inner {
         }
     }
 
-    /// Records that a reader of a complete blob was opened. Reads shortly after a counted use belong to that use, and
-    /// return without taking a lock.
+    /// Records that a complete blob was opened for reading. Several reads in quick succession count as one use. Only
+    /// the first of them takes a lock.
     pub(in crate::blob) fn record_use(self: &Arc<Self>, blob: &Arc<OpenBlob>) {
         let now_s = self.lru_now_s();
         let counted_s = blob.used_s.load(Ordering::Relaxed);

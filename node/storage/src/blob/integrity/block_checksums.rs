@@ -8,8 +8,8 @@ use crc32fast::Hasher;
 use super::pieces::PIECE_BYTES;
 use crate::blob::read::buffers::SMALL_BYTES;
 
-/// Bytes per checksum. It equals the smallest chunk that a reader returns, so that no block is read from disk twice for
-/// the same reader.
+/// Number of bytes that one checksum covers. It equals a reader's smallest chunk. Verifying a chunk means reading its
+/// whole block, so a larger block would be read from disk several times.
 const BLOCK_BYTES: u64 = SMALL_BYTES;
 
 /// The known CRC-32 checksums of one blob's blocks, grouped by the 1 MiB piece that contains them.
@@ -22,8 +22,8 @@ pub(in crate::blob) struct PieceSums {
     sums: Vec<u32>,
     /// Number of bytes that `sums` covers, from the start of the piece.
     len: u64,
-    /// When the piece last matched its BLAKE3 hash or the blob's digest, on the store's clock. 0 while the blob is
-    /// being written.
+    /// When the piece was last verified against its BLAKE3 hash or the blob's digest, in seconds since the store was
+    /// opened. 0 while the blob is being written.
     hashed_s: u32,
 }
 
@@ -57,7 +57,7 @@ impl PieceSums {
 }
 
 impl BlockSums {
-    /// Adds the checksums of bytes written at `offset`. They must directly follow the bytes of the previous call.
+    /// Adds the checksums of `bytes`, which were written at `offset`. `offset` must be where the previous call ended.
     pub(in crate::blob) fn append(&mut self, mut offset: u64, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             let (part, rest) = bytes.split_at(bytes.len().min((PIECE_BYTES - offset % PIECE_BYTES) as usize));

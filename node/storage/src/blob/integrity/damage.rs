@@ -44,9 +44,10 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Rebuilds a complete blob's outboard (its file of piece hashes) from the data, and returns the hashes. If the
-    /// data does not match the digest, quarantines the blob and returns `None`. The caller must hold the blob's stripe
-    /// lock.
+    /// Rebuilds the file of piece hashes (the outboard) from a complete blob's data, and returns the hashes. If the
+    /// data does not match the digest, quarantines the blob and returns `None`.
+    ///
+    /// The caller must hold the lock for this digest (its stripe lock).
     pub(in crate::blob) fn rebuild_outboard(
         &self,
         digest: &Digest,
@@ -136,8 +137,8 @@ impl Inner {
         }
     }
 
-    /// Retries quarantining a blob that is marked as damaged, and returns whether it was marked. The caller must hold
-    /// the blob's stripe lock.
+    /// Tries again to move a damaged blob's file to the quarantine folder. Returns `false`, and does nothing, if the
+    /// blob is not marked as damaged. The caller must hold the lock from `lock_stripe` for this blob.
     ///
     /// # Errors
     /// Fails if the file still cannot be moved.
@@ -148,11 +149,11 @@ impl Inner {
             .map(|done| done.is_some())
     }
 
-    /// Moves a damaged blob's file to the quarantine folder, or deletes it if the quarantine is full, and reports the
-    /// damage. The caller must hold the blob's stripe lock.
+    /// Moves a damaged blob's file to the quarantine folder, and reports the damage. If the quarantine is full, deletes
+    /// the file instead. The caller must hold the blob's stripe lock.
     ///
     /// # Errors
-    /// Fails if the file cannot be moved or deleted. The blob is then marked as damaged in the table.
+    /// Fails if the file cannot be moved or deleted. The store then remembers in memory that the blob is damaged.
     pub(in crate::blob) fn move_to_quarantine(
         &self,
         digest: &Digest,
@@ -178,8 +179,8 @@ impl Inner {
             return Err(io_error("quarantine", &from.data)(error));
         }
         let was_reported = self.table().damaged.remove(digest).is_some();
-        // Subtract the length from the index, which is the one that was added to the used space. The file may have been
-        // truncated or extended since.
+        // Reduce the used space by the length that the LRU index recorded, because that is what was once added. The
+        // file's current length may differ if it is damaged.
         let counted_len = self.lru().entry(digest).map_or(len, |indexed| indexed.len);
         self.lru().remove(digest);
         if found.is_some() {
@@ -192,7 +193,8 @@ impl Inner {
         let cleanup =
             layout::remove(disk, &from.pieces).and_then(|_| disk.sync_dir(&shard).map_err(io_error("sync", &shard)));
         if let Err(error) = cleanup {
-            // If a power loss restores the file, the damage will be detected again.
+            // A warning is enough. At worst, a power loss brings the damaged file back, and the damage is detected
+            // again.
             tracing::warn!(%digest, %error, "failed to make the quarantine of a blob durable");
         }
         self.count_removed(digest, counted_len);

@@ -55,7 +55,8 @@ impl PieceHasher {
     /// Creates a hasher for a blob of `len` bytes, starting with the piece that begins at `offset`.
     pub(in crate::blob) fn new(offset: u64, len: u64) -> Self {
         let mut hasher = Hasher::new();
-        // The end of the blob may not be a valid BLAKE3 input offset, and no more bytes follow there anyway.
+        // At the end of the blob there is nothing left to hash, so skip setting the offset. BLAKE3 might reject it as
+        // unaligned.
         if offset < len {
             hasher.set_input_offset(offset);
         }
@@ -98,7 +99,8 @@ pub(in crate::blob) fn root(hashes: &[Hash]) -> Hash {
             }
         }
     }
-    // The left subtree gets the largest power of two of pieces that leaves the right subtree non-empty.
+    // Split as BLAKE3 does. The size of the left part is the largest power of two below the total: 6 pieces become 4
+    // and 2, and 8 become 4 and 4.
     fn split(hashes: &[Hash]) -> (&[Hash], &[Hash]) {
         hashes.split_at(hashes.len().next_power_of_two() / 2)
     }
@@ -146,7 +148,7 @@ pub(in crate::blob) fn matches(hashes: &[Hash], offset: u64, len: u64, piece: &[
 #[derive(Clone, Debug)]
 pub struct BlobChunk {
     bytes: Bytes,
-    /// The hashes of all of the blob's pieces. Set only if these bytes belong to a piece that was fully verified.
+    /// The hash of each 1 MiB piece of the whole blob. Set only if the piece that contains `bytes` was fully verified.
     hashes: Option<Arc<[Hash]>>,
 }
 

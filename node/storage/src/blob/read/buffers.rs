@@ -16,8 +16,8 @@ use bytes::Bytes;
 
 use crate::blob::integrity::pieces::PIECE_BYTES;
 
-/// Largest chunk that is not charged to the shared memory budget. Every reader can make progress with chunks of this
-/// size, even when the budget is exhausted.
+/// Chunks up to this size do not count against the shared memory budget. Every reader can therefore continue with small
+/// chunks when the budget is used up.
 pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
 /// Memory budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full
 /// speed. With more clients the network is the bottleneck, so they lose little by getting small chunks.
@@ -101,7 +101,7 @@ impl Drop for ChunkGuard {
 }
 
 impl ChunkGuard {
-    /// Attaches this guard to shared `bytes`, so that they count as one of this reader's chunks.
+    /// Ties this guard to `bytes`. They then count as one of the reader's live chunks until they are dropped.
     pub(in crate::blob) fn attach_to(self, bytes: Bytes) -> Bytes {
         struct GuardedBytes(Bytes, #[expect(dead_code, reason = "only held to be dropped with the bytes")] ChunkGuard);
         impl AsRef<[u8]> for GuardedBytes {
@@ -122,8 +122,8 @@ pub(in crate::blob) struct Buffer {
 }
 
 impl BufferPool {
-    /// Reserves budget for a chunk of `len` bytes, where `len` exceeds [`SMALL_BYTES`]. Returns `None` if the budget is
-    /// exhausted.
+    /// Reserves memory for a chunk of `len` bytes, which must be more than [`SMALL_BYTES`]. Returns `None` if the
+    /// memory budget for chunks is used up.
     pub(in crate::blob) fn reserve(&self, len: u64) -> Option<Reservation> {
         let bytes = usize::try_from(len).ok()?;
         let bytes = if bytes > POOLED_FROM_BYTES { PIECE_BYTES as usize } else { bytes };

@@ -28,12 +28,12 @@ const GROWING_CHUNK_BYTES: u64 = 256 << 10;
 /// than a thread switch.
 const INLINE_BYTES: u64 = 64 << 10;
 
-/// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The reader pins the blob,
-/// which prevents its removal.
+/// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The blob cannot be removed
+/// while the reader exists.
 ///
-/// If the consumer drops each chunk before asking for the next, the reader returns large chunks and reads one ahead. A
-/// slower consumer gets small chunks without read-ahead, as do all consumers while the shared memory budget is
-/// exhausted.
+/// The chunk size depends on the consumer. A fast consumer drops each chunk before it asks for the next. It gets large
+/// chunks, and the reader reads one chunk ahead. A slower consumer gets small chunks without read-ahead. While the
+/// shared memory budget is used up, all consumers get small chunks without read-ahead.
 pub struct BlobReader {
     inner: Arc<Inner>,
     pin: Pin,
@@ -47,9 +47,10 @@ pub struct BlobReader {
     live_chunks: ChunkCounter,
     /// Whether a chunk has been returned yet.
     has_returned_chunk: bool,
-    /// Whether this reader found damage in the partial file, and now waits for the blob to be complete. It then repeats
-    /// the read, which quarantines the blob. It waits because the caller needs the finished blob's piece hashes to
-    /// continue from another node's copy.
+    /// Whether this reader found damage in a blob that is still being written, and is waiting for the writer to finish.
+    ///
+    /// The caller will continue from another node's copy. For that it needs the hashes of all pieces, which exist only
+    /// once the blob is complete. The reader then repeats the failed read, which quarantines the blob.
     awaits_completion: bool,
 }
 
@@ -146,8 +147,8 @@ impl BlobReader {
         let blob = self.blob().clone();
         Box::pin(async move {
             let mut phase = blob.phase.subscribe();
-            // The last piece becomes readable when the digest matches. An empty blob has no piece, so wait for its
-            // phase to change.
+            // The blob becomes fully readable only when its digest has matched, so wait for that. An empty blob is
+            // fully readable from the start, so `max(1)` makes it wait until the phase is no longer `Growing`.
             let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable } if *readable < blob.len.max(1));
             phase.wait_for(|phase| !grows(phase)).await.is_ok_and(|phase| !matches!(*phase, Phase::Failed(_)))
         })
@@ -255,8 +256,8 @@ impl BlobReader {
         Poll::Ready(())
     }
 
-    /// Starts reading the next chunk if the consumer keeps up, that is, if it has dropped all chunks before the one
-    /// being returned.
+    /// Starts reading the next chunk early if the consumer is keeping up. It is keeping up if it has dropped all
+    /// earlier chunks.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let keeps_up = std::mem::replace(&mut self.has_returned_chunk, true) && self.live_chunks.count() == 1;
         if keeps_up
@@ -318,14 +319,14 @@ fn read_exact(blob: &OpenBlob, from: u64, into: &mut [u8]) -> std::io::Result<()
     if read_at(&*blob.file, from, into)? < into.len() { Err(truncated_error()) } else { Ok(()) }
 }
 
-/// Returns the end of a small chunk that starts at `from`. It is aligned to a checksum block, so that the next chunk
-/// does not read that block again.
+/// Returns where a small chunk that starts at `from` ends. Reads are verified in whole blocks, so the chunk ends at a
+/// block boundary. Otherwise the next chunk would have to read the same block again.
 fn small_end(from: u64) -> u64 {
     (from / SMALL_BYTES + 1) * SMALL_BYTES
 }
 
-/// Returns the CRC-32 checksums with which to verify a read of a complete blob. Returns `None` if they are unknown or
-/// too old, so that the piece has to be verified with BLAKE3.
+/// Returns the CRC-32 checksums that verify the range `from..upto` of a complete blob. Returns `None` if they are
+/// unknown or too old. The caller must then use the slower BLAKE3 check.
 fn expected(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64) -> Option<ExpectedBlocks> {
     let hashed_since_s = inner.now_s().saturating_sub(inner.verify_interval_s()).saturating_add(1);
     blob.sums().expected(from, upto, hashed_since_s)

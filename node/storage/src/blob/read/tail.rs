@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::buffers::{BufferPool, Reservation, SMALL_BYTES};
 
-/// Maximum cached bytes per blob. It equals the size of the writer's queue, because a fast reader falls behind by at
-/// most that much.
+/// Maximum cached bytes per blob. The writer's queue has the same size, so a reader that keeps up with the writer finds
+/// all its bytes in the cache.
 const MAX_TAIL_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
@@ -30,8 +30,8 @@ impl Tail {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary. Small chunks are skipped,
-    /// because they may keep a large network buffer alive.
+    /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary. A small chunk is not cached:
+    /// it may be a slice of a large network buffer, which could then not be freed.
     pub(in crate::blob) fn push(&self, from: u64, bytes: &Bytes, buffers: &BufferPool) {
         if (bytes.len() as u64) < SMALL_BYTES {
             return;

@@ -50,8 +50,8 @@ pub(super) async fn commit(
     let mut pending = UploadCommit { inner: inner.clone(), from, workers, digest, hashes: Vec::new(), reservation };
     let blocking = inner.host.blocking;
     pending = blocking.run(move || pending.check().map(|()| pending)).await?;
-    // If the blob is already stored, the upload is discarded. Verify the stored copy first, so that a damaged one is
-    // quarantined and replaced.
+    // The commit discards the upload if the blob is already stored. So verify any stored copy first. A damaged copy is
+    // then quarantined, and the upload replaces it.
     BlobStore(inner.clone()).verify(&digest).await?;
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {

@@ -13,7 +13,7 @@ use super::{
 /// Maximum space reserved ahead of the bytes received.
 const MAX_RESERVE_AHEAD_BYTES: u64 = 64 << 20;
 
-/// The bytes reserved for an upload, and how many of them are accounted as written.
+/// The disk space reserved for an upload, and how much of it has been filled so far.
 #[derive(Clone, Copy, Default)]
 pub(super) struct UploadReservation {
     pub(super) reserved: u64,
@@ -31,8 +31,8 @@ impl UploadReservation {
 }
 
 impl Inner {
-    /// Grows an upload's reservation to at least `wanted` bytes, of which `received` have arrived. Reserves extra space
-    /// ahead if there is enough.
+    /// Reserves disk space for an upload, so that it has at least `wanted` bytes in total. Reserves more in advance if
+    /// the disk has room. `received` is the number of bytes that have arrived so far.
     pub(super) fn reserve_for_upload(
         &self,
         room: &Mutex<UploadReservation>,

@@ -141,7 +141,8 @@ impl Upload {
         let synced = self.inner.host.blocking.run(move || work.disk.sync()).await;
         match synced {
             Ok(()) => Ok(self.len()),
-            // After a failed sync the kernel does not write those pages again, so the upload cannot be trusted.
+            // Fail the whole upload. After a failed sync, the kernel does not try to write the affected data again, so
+            // the file may be incomplete.
             Err(error) => Err(self.fail(error).await),
         }
     }

@@ -25,7 +25,8 @@ use super::super::{
     },
 };
 
-/// The state of an upload's two workers, from which the next request continues.
+/// An upload's two workers: one writes the file, and the other computes the digest. They are kept between requests, so
+/// that the next request continues where the last one ended.
 #[derive(Clone)]
 pub(super) struct UploadWorkers {
     pub(super) disk: UploadDiskWorker,
@@ -45,8 +46,8 @@ pub(super) struct UploadDiskWorker {
     synced: u64,
     hashes: Vec<Hash>,
     pub(super) sums: BlockSums,
-    /// The hasher of the current piece. A full piece is finalised only when more bytes arrive or the upload ends,
-    /// because BLAKE3 finalises it differently if it is the blob's only piece.
+    /// The hasher of the current piece of the blob. BLAKE3 finalises a piece differently if it is the blob's only one.
+    /// So a full piece stays open until more bytes arrive or the upload ends.
     piece: Hasher,
     piece_bytes: u64,
 }
@@ -179,7 +180,8 @@ impl UploadDiskWorker {
         self.sums.append(self.offset, bytes);
         while !bytes.is_empty() {
             if self.piece_bytes == PIECE_BYTES {
-                // More bytes follow, so the finished piece is not the blob's only piece.
+                // BLAKE3 finalises a piece as the root only if it is the whole blob. More bytes follow, so this one is
+                // not.
                 self.hashes.push(self.piece.finalize_non_root());
                 self.piece = Hasher::new();
                 self.piece.set_input_offset(self.offset);

@@ -11,8 +11,8 @@ use std::sync::{
 
 use crate::blob::StorageError;
 
-/// Bytes written between two background syncs. It is small because the unsynced bytes of several files add up: an
-/// image's layers arrive in parallel and finish together, possibly on two nodes that share a disk.
+/// Bytes written between two background syncs. It is kept small because the layers of an image often finish together,
+/// possibly on two nodes that share a disk. Their final syncs then have to write what is left of all these files.
 pub(in crate::blob) const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 #[derive(Default)]

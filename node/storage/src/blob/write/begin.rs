@@ -101,10 +101,11 @@ impl Inner {
         Ok((data, journal, Vec::new()))
     }
 
-    /// Checks that the blob is absent and may be written. The caller must hold the blob's stripe lock.
+    /// Checks that the blob is absent and may be written. The caller must hold the lock from `lock_stripe` for this
+    /// digest.
     ///
     /// # Errors
-    /// Fails if the blob is already complete, is being written, or is hidden for deletion.
+    /// Fails if the blob is already complete, is being written, or is about to be deleted.
     pub(in crate::blob) fn check_absent(&self, digest: &Digest) -> Result<(), StorageError> {
         let digest = *digest;
         if self.is_hidden(&digest) {

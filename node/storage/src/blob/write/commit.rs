@@ -24,8 +24,8 @@ impl PartialWriter {
             return Err(StorageError::Incomplete { digest, have: ByteLen(disk.offset()), len });
         }
         let is_valid = match self.root {
-            // The expected BLAKE3 hash is known, so it is checked instead of the digest, and the hash queue is not
-            // used.
+            // If the blob's BLAKE3 hash (`root`) is known, check that instead of the digest. `self.hash` is then
+            // unused.
             Some(root) => pieces::root(&disk.hashes) == root,
             None => self.hash.finish().await?.matches(&digest),
         };

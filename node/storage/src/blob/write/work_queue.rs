@@ -13,9 +13,10 @@ use tokio::sync::Notify;
 
 use crate::blob::{StorageError, integrity::pieces::BlobChunk};
 
-/// Maximum bytes in a queue. A writer's two queues share their buffers, so this also bounds the writer's memory: 64 MiB
-/// for 32 concurrent downloads. A waiting writer is woken when the queue is half empty, which is about once per 1 MiB
-/// piece.
+/// Maximum bytes in a queue. A writer waits while the queue is full, and is woken when it is half empty.
+///
+/// This also limits the writer's memory, because its write queue and its hash queue share the same buffers. So 32
+/// concurrent downloads take 64 MiB.
 const MAX_QUEUED_BYTES: usize = 2 << 20;
 /// Maximum number of chunks in a queue. Even a tiny chunk may keep a large network buffer alive.
 const MAX_QUEUED_CHUNKS: usize = 256;
@@ -26,7 +27,7 @@ pub(in crate::blob) trait Worker: Send + 'static {
     /// Processes one chunk.
     ///
     /// # Errors
-    /// After an error the queue accepts no more chunks.
+    /// Fails if the chunk cannot be processed, for example on a disk error. The queue then accepts no more chunks.
     fn process(&mut self, part: &BlobChunk) -> Result<(), StorageError>;
 }
 
@@ -167,7 +168,8 @@ impl<W: Worker> WorkQueue<W> {
 }
 
 impl<W: Worker> Shared<W> {
-    /// Puts the worker back as idle, after processing any chunks that arrived since it last checked the queue.
+    /// Hands the worker back to the queue, where it waits for more work. If chunks have arrived in the meantime, the
+    /// worker processes them first.
     fn park(&self, worker: W) {
         let mut worker = Some(worker);
         loop {

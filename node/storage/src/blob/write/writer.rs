@@ -51,8 +51,8 @@ pub(in crate::blob) struct WriteGuard {
     _release_sender: watch::Sender<()>,
 }
 
-/// How far the writer has got. When the [`WriteGuard`] is dropped, this tells it how much of the reserved space is
-/// still occupied by a partial file.
+/// How far the writer has got. The [`WriteGuard`] reads this when it is dropped, to see how much of the reserved space
+/// a partial file still occupies.
 #[derive(Default)]
 pub(in crate::blob) struct WriteProgress {
     pub(in crate::blob) written: u64,
@@ -146,8 +146,10 @@ impl DiskWorker {
         Ok(())
     }
 
-    /// Hashes `bytes` of the piece that ends at `end`, and returns the piece's hash if they complete it. If `part`
-    /// already carries a verified hash, that is reused instead.
+    /// Adds `bytes` to the hash of the current piece, which ends at offset `end`. Returns that hash once the piece is
+    /// complete.
+    ///
+    /// Hashing is skipped if `part` already carries the piece's verified hash.
     fn hash_piece(
         &mut self,
         write_guard: &WriteGuard,
@@ -165,8 +167,8 @@ impl DiskWorker {
             }
             return Ok(is_last.then_some(hash));
         }
-        // Earlier bytes of this piece were skipped because they came with a verified hash. These bytes have none, so
-        // read the skipped bytes back and hash them.
+        // These bytes must be hashed, but the hasher may be behind. It skipped earlier bytes of this piece if they came
+        // with a verified hash. Read those back from the file and hash them first.
         let unhashed = usize::try_from(self.offset - self.hasher.offset()).unwrap_or(usize::MAX);
         if unhashed > 0 {
             let mut before = vec![0; unhashed];
@@ -304,8 +306,8 @@ impl PartialWriter {
     }
 
     pub fn reader(&self) -> BlobReader {
-        // A new pin normally requires locking the table of open blobs. Here that is unnecessary, because the blob stays
-        // in the table while the write guard exists.
+        // `Pin::new` normally needs the lock on the table of open blobs, so that the blob is not removed meanwhile.
+        // Here the write guard already keeps the blob in that table.
         BlobReader::new(self.write_guard.inner.clone(), Pin::new(&self.write_guard.blob))
     }
 
@@ -315,12 +317,15 @@ impl PartialWriter {
         self.root = Some(root);
     }
 
-    /// Appends bytes, waiting only until they fit into the bounded queues. Readers see them shortly afterwards. If the
+    /// Appends bytes. It waits only until they are queued for writing, and readers see them shortly afterwards. If the
     /// future is cancelled, [`PartialWriter::resume_at`] tells how many bytes were accepted.
     ///
     /// # Errors
-    /// [`StorageError::TooLong`], [`StorageError::Full`] or [`StorageError::Io`]. The partial file is then deleted and
-    /// the readers fail.
+    /// - [`StorageError::TooLong`] if the bytes exceed the blob's length.
+    /// - [`StorageError::Full`] if there is no space left.
+    /// - [`StorageError::Io`] on any other disk error.
+    ///
+    /// After an error, the partial file is deleted and its readers fail.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), StorageError> {
         self.write_chunk(bytes.into()).await
     }
@@ -351,12 +356,12 @@ impl PartialWriter {
         Ok(())
     }
 
-    /// Completes the blob if its length and digest match (or its BLAKE3 hash, see [`PartialWriter::verify_by_root`]).
-    /// Runs to completion even if the future is dropped.
+    /// Verifies the blob's length and digest, and completes the blob. After [`PartialWriter::verify_by_root`], checks
+    /// the BLAKE3 hash instead of the digest. The work continues even if the future is dropped.
     ///
     /// # Errors
-    /// - [`StorageError::Mismatch`]: the partial file is deleted and the readers fail.
-    /// - [`StorageError::Incomplete`]: the partial file is kept.
+    /// - [`StorageError::Mismatch`] if the content is wrong. The partial file is deleted, and the readers fail.
+    /// - [`StorageError::Incomplete`] if bytes are missing. The partial file is kept.
     pub async fn publish(self) -> Result<BlobReader, StorageError> {
         let digest = self.write_guard.blob.digest;
         let (sender, receiver) = tokio::sync::oneshot::channel();

@@ -30,10 +30,11 @@ impl FillTask<'_> {
             fill.set_lease_status(FillLeaseStatus::Follower);
             peer(node, mode)
         };
-        // Fetch the blob on this node in two cases:
+        // Fetch the blob on this node, instead of through another node, in two cases:
         // - Another node relies on this download.
-        // - The download already has bytes from an untrusted upstream. Another node may not copy those, and would start
-        //   over.
+        // - This download already has some bytes from an untrusted upstream. Other nodes are not allowed to copy
+        //
+        // those bytes, so they would have to start from the beginning.
         if fill.taken_over() || (fill.bound_origin.is_some() && resume_at > 0) {
             self.role = FillRole::Fetcher;
         }
@@ -48,13 +49,13 @@ impl FillTask<'_> {
             FillRole::Requester | FillRole::Fetcher => {}
         }
         if self.role == FillRole::Requester {
-            // Even if every upstream has failed recently, some node may have the blob. So give up only after the node
-            // that fetches for this region has reported failure too.
+            // Do not give up just because all upstreams have failed recently: another node may still have the blob.
+            // First ask the node that fetches this blob for the region, and give up only if it fails too.
             if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
                 return Err(FillError::Exhausted);
             }
-            // Prefer a node that is known to have the complete blob. The node that fetches for this region would first
-            // have to search for one.
+            // Go straight to a node that is known to have the complete blob. Asking the region's downloading node would
+            // be slower, because it would first search for a copy.
             if fill.bound_origin.is_none()
                 && let Some(holder) =
                     core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
@@ -85,12 +86,12 @@ impl FillTask<'_> {
                     return peer(holder.node, WantMode::Copy);
                 }
             }
-            // The previous lease holder has the blob, but may have been too busy to answer. Ask again before fetching
-            // from the upstream a second time.
+            // If another node had the lease before this one, it has already fetched the blob. It may have been too busy
+            // to say so. Ask again, to avoid a second download from the upstream.
             let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
             let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.corrupt_peers.contains(node));
-            // If the bytes must come from one untrusted upstream, the previous lease holder can help only if it got
-            // them from there.
+            // With `bound_origin`, an untrusted upstream must prove that it has the blob by sending it. So ask the
+            // previous lease holder only for bytes that it got from that upstream.
             if let Some(node) = last.filter(|node| fill.bound_origin.is_some() && !self.avoid.contains(node))
                 && let Some(step) = self.relay(node)
             {
@@ -120,8 +121,11 @@ impl FillTask<'_> {
         Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
     }
 
-    /// Returns a source that asks `node` to relay the bytes of this download's untrusted upstream. Returns `None` if
-    /// the cluster does not support that yet, the attempts are used up, or `node` has sent corrupt bytes.
+    /// Returns `node` as the next source, for a download that must come from one untrusted upstream. The node may pass
+    /// on only bytes that it got from that upstream.
+    ///
+    /// Returns `None` if not all nodes support this yet, if it was tried too often, or if `node` has sent corrupt
+    /// bytes.
     fn relay(&mut self, node: NodeId) -> Option<NextSource> {
         let is_supported = self.core.cluster.view.load().meta.has_strict_proofs();
         self.relays += 1;
@@ -137,7 +141,7 @@ impl FillTask<'_> {
         has_writer: bool,
         mut stopped: Pin<&mut impl Future<Output = StopReason>>,
     ) -> Result<Option<NodeId>, FillError> {
-        // Release the previous lease first. An expired lease is never resumed.
+        // Release the previous lease before claiming a new one. A lease that has expired is never used again.
         self.lease = None;
         self.fill.set_lease_status(FillLeaseStatus::Undecided);
         let core = self.core.clone();
@@ -159,7 +163,8 @@ impl FillTask<'_> {
             tokio::select! {
                 biased;
                 holders = &mut holders => match complete_holder(&holders) {
-                    // Copying a complete blob involves no upstream, so it needs no lease.
+                    // Another node has the complete blob. Copy it from there, without claiming the lease (the right to
+                    // ask the upstream).
                     Some(_) => (None, holders),
                     None => (Some(claim.await), holders),
                 },
@@ -192,7 +197,8 @@ impl FillTask<'_> {
         self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
         match claimed {
             Some(Ok(lease)) => {
-                // The previous lease holder may have completed the blob after answering the lookup, so try it first.
+                // Try the node that held the lease before. It may have finished its download just after it told this
+                // node that it lacks the complete blob.
                 let last =
                     lease.last_holder().filter(|node| *node != core.cluster.node && !self.corrupt_peers.contains(node));
                 if let Some(node) = last.filter(|_| !only)

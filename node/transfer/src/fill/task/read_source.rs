@@ -23,7 +23,8 @@ use crate::{
 };
 
 impl FillTask<'_> {
-    /// Appends the bytes from the step's source to the partial file, which is opened if necessary.
+    /// Downloads from `step.source` and appends the bytes to the blob's partial file. Opens that file first if
+    /// necessary.
     pub(super) async fn read_source(
         &mut self,
         step: &NextSource,
@@ -39,8 +40,8 @@ impl FillTask<'_> {
         let opened = {
             let core = self.core.clone();
             let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-            // The other node only knows the priority in the request. If a client joins this prefetch, repeat the
-            // request so that the client does not wait in that node's prefetch queue.
+            // A prefetch asks the other node at a low priority, which cannot be raised afterwards. So if a client
+            // starts waiting for this blob, send a new request with the client's priority.
             let is_prefetch = fill.class() == Priority::Background && matches!(source, Source::Peer(_));
             let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
             loop {
@@ -67,8 +68,8 @@ impl FillTask<'_> {
             Err(failure) => {
                 self.source_failed(step, failure);
                 if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
-                    // The other node may hold the lease without having started its download yet, so pause before
-                    // retrying.
+                    // Pause before retrying. The other node may have won the right to fetch the blob, but not have
+                    // started yet.
                     tokio::time::sleep(LEASE_RETRY_DELAY).await;
                 }
                 return Ok(ReadOutcome::Incomplete);
@@ -98,8 +99,8 @@ impl FillTask<'_> {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download)
                         }
-                        // The other node is relaying bytes from the required upstream, so they prove just as well that
-                        // this upstream has the blob.
+                        // The bytes must come from the upstream `only`, to prove that it has the blob. The other node
+                        // is relaying them from there, so treat them as a direct download.
                         (_, SourceDownload::Peer(remote), Some(only)) => {
                             self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
                         }
@@ -125,8 +126,8 @@ impl FillTask<'_> {
         if !self.suppliers.contains(source) {
             self.suppliers.push(source.clone());
         }
-        // If this node is not required to keep the blob, checking the recorded BLAKE3 hash is enough. Otherwise it
-        // computes the digest, because other nodes trust its copy.
+        // If this node does not have to keep the blob, verify it only against its recorded BLAKE3 hash (`root`). A node
+        // that must keep the blob computes the blob's digest, because other nodes trust its copy.
         if let Some(root) = supply.root()
             && !self.core.cluster.is_owner(&self.fill.digest)
         {
@@ -230,8 +231,9 @@ impl FillTask<'_> {
                 let Source::Peer(node) = step.source else { return };
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
-                    // Do not count a lost node towards `MAX_RELAYS`. Giving up would abort the clients that are already
-                    // reading. Retrying is better, because a dead node's lease expires soon.
+                    // The node that was relaying the upstream's bytes is unreachable. Do not count this attempt towards
+                    // `MAX_RELAYS`, because giving up would cut off clients that are already reading. If the node is
+                    // dead, its lease expires soon and a retry can succeed.
                     if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
                     {
                         self.relays = self.relays.saturating_sub(1);

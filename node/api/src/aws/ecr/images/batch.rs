@@ -58,8 +58,8 @@ impl Handle for BatchGetImage {
         let mut left_bytes = MAX_REPLY_BYTES;
         for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
             let id = match parse(&requested) {
-                // Once a manifest has not fitted, skip all later ones without fetching them. Otherwise a small manifest
-                // could be returned although an earlier, larger one was not.
+                // The reply is full, so skip all remaining images without fetching them. Skip even small manifests that
+                // might fit, so that none is returned in place of an earlier, larger one.
                 Ok(_) if left_bytes == 0 => {
                     output.failures.push(failed(requested, REPLY_FULL));
                     continue;

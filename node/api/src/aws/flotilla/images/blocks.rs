@@ -65,7 +65,8 @@ impl Handle for ListBlockedImages {
     }
 }
 
-/// Returns the repository, and the key of the record that blocks this image.
+/// Parses the image or repository to block or unblock. Returns the repository's name, and the key under which the block
+/// is stored.
 fn block_target(repository_name: &str, tag: Option<String>, digest: Option<String>) -> Result<(Name, String), Failure> {
     let name = repository("repositoryName", repository_name)?;
     let tag = tag.map(|tag| tag.parse().map(Reference::Tag)).transpose();
