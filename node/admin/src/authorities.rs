@@ -1,8 +1,9 @@
 //! The certificate authorities that issue node certificates. Their keys are stored encrypted in the replicated state,
 //! so that any node can issue a certificate. A key is decrypted only while it is in use.
 //!
-//! Invariant: a certificate is handed out only after the hash of its public key, its serial and its expiry are in the
-//! node's record. Peers reject a key that is not recorded (see `docs/protocols.md#connections`).
+//! Invariant: a certificate is recorded in the replicated state before it is handed out, because peers reject a key
+//! that is not recorded there. The record holds the hash of the public key, the serial and the expiry. See
+//! `docs/protocols.md#connections`.
 
 mod http;
 
@@ -41,8 +42,8 @@ pub struct NodeCredentials {
 }
 
 impl Authorities {
-    /// Creates the service. It must not depend on the node's other services: they start only after the node has
-    /// connected to its peers, and connecting needs a certificate from this one.
+    /// Creates the service, without using the node's other services. They do not exist yet: they start after the node
+    /// has connected to its peers, and the node needs a certificate from this service to connect.
     pub fn new(host: &Host, consensus: &Arc<Consensus>, keyring: &Arc<Keyring>) -> Self {
         Self {
             host: host.clone(),
@@ -151,9 +152,9 @@ impl Authorities {
 
     /// Exports the cluster's encryption keys for `node`, if it is still a member.
     ///
-    /// The order matters: read the keys first, then check membership. When a compromised node is removed, the cluster
-    /// creates a new key, which that node must never get. The new key arrives here only after the removal has been
-    /// applied here. So if the exported keys include it, the check is certain to see the removal.
+    /// The keys must be read before the membership is checked. Otherwise a compromised node could pass the check, be
+    /// removed, and then receive the new key that was created to lock it out. The order used here is safe, because this
+    /// node always learns of the removal before it gets the new key.
     pub(crate) fn keys_for(&self, node: NodeId) -> Result<ExportedKeys, Refusal> {
         let keys = self.keyring.export();
         match self.view.load().cluster.get(node) {

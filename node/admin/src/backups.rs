@@ -92,10 +92,11 @@ impl Backups {
         })
     }
 
-    /// Exports the current state. Writes continue during the export.
+    /// Exports the current state for a backup. Writes continue during the export.
     ///
     /// # Errors
-    /// `NotNow` if other backups are in progress or the disk is full. `Unavailable` if the state changes too quickly.
+    /// - `NotNow` if too many backups are in progress, the disk is full, or the cluster's key is being rotated.
+    /// - `Unavailable` if so much is written during the export that a consistent copy cannot be made.
     pub async fn create(
         self: &Arc<Self>,
         permit: Permit<'_>,

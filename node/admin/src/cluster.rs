@@ -189,13 +189,16 @@ impl Cluster {
         self.consensus.status()
     }
 
-    /// Checks that this node is ready to serve. A node becomes ready once it has caught up with the cluster after
-    /// starting, or has found that it is cut off from the leader. It then stays ready even if the leader, upstreams or
-    /// peers fail. The exception is a node that has stopped applying the log, because its state would silently go
-    /// stale.
+    /// Checks that this node is ready to serve.
+    ///
+    /// After starting, a node becomes ready when it has caught up with the cluster. If it is cut off from the leader,
+    /// it becomes ready anyway and serves what it has.
+    ///
+    /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
+    /// stops, because its state would then silently go stale.
     ///
     /// # Errors
-    /// The reason why the node is not ready.
+    /// Returns the reason why the node is not ready.
     pub fn ready(&self) -> Result<(), &'static str> {
         if !self.view.load().is_founded() {
             return Err("no cluster is founded here yet");

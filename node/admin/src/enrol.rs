@@ -143,11 +143,10 @@ impl Enrolment {
         if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
-        // Also check expiry against this node's clock. The state machine uses only the time recorded in the Raft log,
-        // and that time stands still while the voters' clocks are unknown or disagree.
+        // Reject a token that has expired by this node's clock. The state machine checks expiry too, but by the time in
+        // the Raft log. That time can lag, because it stops while the voters' clocks are unknown or disagree.
         //
-        // Skip this check for a token that needs an operator's approval, because the approval may come after it
-        // expires.
+        // A token that needs an operator's approval is exempt, because the operator may approve after it has expired.
         if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
             return Err(Refusal::JoinTokenExpired.into());
         }
@@ -233,8 +232,8 @@ impl Enrolment {
             self.authorities.proposer.barrier().await?;
             found = look_up()?;
         }
-        // The lookup above is not constant-time, but its timing can only reveal something about the hash, not the
-        // secret. The final comparison is constant-time.
+        // Compare the hashes in constant time. The lookup above is not constant-time, which is safe: its timing could
+        // only leak information about the hash, not about the secret.
         let found = found.filter(|token| bool::from(token.hash.ct_eq(&hash)));
         Ok(found.ok_or(Refusal::NoJoinToken)?)
     }

@@ -31,8 +31,8 @@ const FORM_BUDGET_BYTES: usize = 8 << 20;
 /// size.
 const MANIFEST_BUDGET_BYTES: usize = 64 << 20;
 
-/// Memory limit for the large AWS calls, which carry a layer part or a manifest. It fits a few calls of the maximum
-/// size at one time.
+/// Memory limit shared by all AWS requests that carry a layer part or a manifest. It is enough for a few concurrent
+/// requests of the maximum size.
 const PART_BUDGET_BYTES: usize = 128 << 20;
 
 /// The query parameter that carries the token in URLs returned by `GetDownloadUrlForLayer`. Anyone who has the token
@@ -67,8 +67,8 @@ pub struct AppState {
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
-    // `#[inline]` makes the calling crate compile this function, and with it the many handlers in `aws::TABLE`. That
-    // crate is optimised for size, while this one is optimised for speed.
+    // `#[inline]` keeps the binary small. It makes the calling crate compile this function and the many handlers in
+    // `aws::TABLE`. The calling crate is optimised for size, whereas this crate is optimised for speed.
     #[inline]
     pub fn new(
         services: Arc<Services>,

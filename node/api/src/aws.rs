@@ -1,5 +1,8 @@
-//! The AWS API: looks up the operation in `table`, verifies the request's signature and runs the handler. The same code
-//! path serves JSON (ECR, Secrets Manager and Flotilla's own operations) and Query with XML (IAM, STS).
+//! The AWS API. For each request, it looks up the operation in `table`, verifies the signature and runs the handler.
+//!
+//! The same code serves two wire protocols:
+//! - JSON, for ECR, Secrets Manager and Flotilla's own operations.
+//! - AWS Query with XML responses, for IAM and STS.
 //!
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
 //! resource.
@@ -90,8 +93,8 @@ async fn dispatch(
             return Err(error);
         }
     };
-    // The body limit depends on the operation named in a header that is not verified yet. If the caller signed for a
-    // different operation, the signature check below rejects the request.
+    // The body limit depends on the operation, which is read from a header before the signature is verified. A caller
+    // cannot cheat by naming a different operation than it signed, because the signature check below then fails.
     let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;

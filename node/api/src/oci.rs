@@ -150,8 +150,9 @@ async fn route(
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(error)) => error,
                 };
-                // Before it answers "not found", the node catches up with the leader. It may then have learned of a
-                // cache rule that covers this name. If so, retry with that rule (invariant 13 in `docs/invariants.md`).
+                // A cache rule for this name may have just been created on another node. A "not found" error makes this
+                // node catch up with the leader, so it knows any such rule by now. If there is one, retry with it
+                // (invariant 13 in `docs/invariants.md`).
                 match app.services.pull.newly_covered_target(&target, &error) {
                     Some(covered) => target = covered,
                     None if namespace != Namespace::Own && matches!(error, ServiceError::Unavailable { .. }) => {
@@ -172,12 +173,13 @@ async fn sign_in_with_layer_token(app: &AppState, endpoint: &Endpoint, head: &re
     app.services.access.sign_in_for_layer(name, digest, &token).await
 }
 
-/// Returns the registry to which the request's image name belongs:
-/// - the other registry that the `ns` parameter names, if any;
-/// - otherwise, for a request to the registry mirror, the mirrored upstream;
-/// - otherwise this cluster.
+/// Returns the registry whose image the client is asking for. The first match applies:
+/// 1. The registry in the `ns` query parameter, if it is not this cluster.
+/// 2. The mirrored upstream, if the client is using this node as a registry mirror.
+/// 3. This cluster.
 ///
-/// A request to the mirror never gets this cluster's own repositories, even if `ns` names this cluster.
+/// A mirror request never reaches this cluster's own repositories. If its `ns` names this cluster, that name is treated
+/// as another registry's.
 fn namespace<'a>(app: &'a AppState, context: &'a RequestContext) -> Result<Namespace<'a>, OciError> {
     let namespace = match (&context.ns, context.listener_kind) {
         (Ns::Invalid, _) => {

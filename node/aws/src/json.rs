@@ -17,17 +17,18 @@ pub enum MalformedBody {
     Type(serde_json::Error),
 }
 
-/// Decodes an input on the server or an output on the client. An empty body counts as `{}`, since some clients send
-/// that for calls without arguments.
+/// Decodes the JSON body of a request or response. An empty body counts as `{}`, because some clients send no body for
+/// a call without arguments.
 ///
 /// # Errors
-/// Returns [`MalformedBody`], also for nesting deeper than serde_json's limit of 128.
+/// [`MalformedBody`] if the body is not a JSON object of the expected shape, or is nested more than 128 levels deep.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     serde_json::from_value(object(body)?).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation. Also returns a check that fails if the JSON lacks a required member. This cannot
-/// be checked after decoding, because a missing member then looks like its default value.
+/// Decodes the input of an operation. The second value is an error if the JSON lacks a required member.
+///
+/// The caller could not detect that from the decoded input, in which a missing member has its default value.
 ///
 /// # Errors
 /// Fails like [`decode`].

@@ -1,7 +1,9 @@
-//! The Secrets Manager operations needed to store the credentials of upstream registries.
+//! The Secrets Manager operations that are needed to store the credentials of upstream registries.
 //!
-//! A missing required member deserializes as empty, and the operation's `check` rejects it. Members that matter only
-//! with several accounts, rotation or replicas are omitted from outputs and ignored in inputs.
+//! If a request lacks a required field, the field is deserialized as empty. The operation's `check` then rejects it.
+//!
+//! Flotilla does not support multiple accounts, secret rotation or secret replicas. Fields for those features are
+//! ignored in inputs and left out of outputs.
 
 mod common;
 mod policies;

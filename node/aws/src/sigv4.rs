@@ -1,13 +1,15 @@
-//! AWS Signature Version 4. Clients sign and the server verifies over the same canonical form.
+//! Signs and verifies requests with AWS Signature Version 4.
 //!
-//! The server verifies in two steps, because it has to look up the key in between. [`claim`] parses the signature
-//! headers, and [`Claim::verify`] checks them against the key. A claim must not be trusted before it is verified.
+//! The server verifies a request in two steps, so that it can look up the key in between:
+//! 1. [`claim`] parses the signature headers. Its result must not be trusted yet.
+//! 2. [`Claim::verify`] checks the signature with the key.
 //!
 //! Invariants:
-//! - The headers that determine a request's meaning must be signed: host, date, target and session token. A request
-//!   with one of them unsigned is rejected, even if its signature is valid.
-//! - The payload hash is always computed from the received body, never taken from a header. A signed header that states
-//!   a different hash is rejected.
+//! - Signing and verifying use the same canonical form of the request.
+//! - The signature must cover the host, date, target and session token headers, because they determine what a request
+//!   means. Otherwise the request is rejected.
+//! - The payload hash is always computed from the received body. If a signed header states a different hash, the
+//!   request is rejected.
 //! - Signatures are compared in constant time.
 
 mod canonical;

@@ -78,8 +78,11 @@ pub fn is_utf16(bytes: &[u8]) -> bool {
     Encoding::of(bytes) != Encoding::Utf8
 }
 
-/// Replaces parts of a file in its own encoding, and keeps every other byte. The ranges refer to the text that [`decode`]
-/// returns for `bytes`. They must be in order, not be empty, and not overlap.
+/// Applies `edits` to the file content `bytes`. The new text is written in the file's encoding, and all other bytes
+/// stay unchanged.
+///
+/// Each range is a position in the decoded text, as [`decode`] returns it. The ranges must be sorted and non-empty, and
+/// must not overlap.
 ///
 /// # Errors
 /// As [`decode`].

@@ -18,8 +18,8 @@ use http_body_util::Full;
 
 use crate::client::transport::{Endpoint, Transport, TransportError};
 
-/// Timeout of one API call. It exceeds the time that a node waits for a slow upstream during `rule validate` and `rule
-/// refresh`.
+/// Timeout of one API call. `rule validate` and `rule refresh` make the node wait for an upstream, so this must be
+/// longer than the node's own timeout for that.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const READY_TIMEOUT: Duration = Duration::from_secs(2);
 

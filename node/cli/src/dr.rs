@@ -83,16 +83,16 @@ pub enum DrCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct PromoteOptions {
-    /// Surviving nodes, including this one; more than half of them must agree. Default: all nodes of --region, or of
-    /// this node's region
+    /// Surviving nodes, including this one; more than half of them must agree to the promotion. Default: all nodes in
+    /// --region, which defaults to this node's region
     #[arg(long, value_name = "N1,N2", value_delimiter = ',')]
     pub nodes: Vec<String>,
     /// The region of the surviving nodes, copied from the global `--region`. If this is `None` and `nodes` is empty,
     /// the node's own region is used.
     #[arg(skip)]
     pub region: Option<String>,
-    /// Promote even if too few nodes agree, or if they have agreed to promote another node. Promoting two nodes creates
-    /// two clusters
+    /// Promote even if too few nodes agree, or if they already support another node. If that node is promoted too, the
+    /// cluster splits in two
     #[arg(long)]
     pub force: bool,
     /// Skip the prompt, and confirm that the lost nodes are switched off
@@ -189,9 +189,11 @@ fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
 
 /// Promotes the node, which makes it the only voter of the cluster.
 ///
-/// First calls `confirm` with a description of what will be lost, and a flag that says whether to skip asking the
-/// operator. The flag is set with `--yes`. It is also set if the cluster uses a recovery lease, because the lost nodes
-/// then stop acknowledging changes on their own once it expires.
+/// First calls `confirm` with a description of what will be lost. The second argument is `true` if the operator does
+/// not have to be asked:
+/// - `--yes` was given.
+/// - Or the cluster uses a recovery lease. The lost nodes then stop acknowledging changes by themselves, so nobody has
+///   to confirm that they are off.
 async fn promote(
     options: &PromoteOptions,
     session: &Session,

@@ -123,8 +123,8 @@ pub(crate) async fn run(
     }
     let mut mirror_config = config(mirror, options, environment)?;
     let ca_warning = check_ca(&mirror_config, options, environment)?;
-    // `--ca` is meant for the container engine. This command trusts it too, because it fetches rules and regions from
-    // the same nodes.
+    // Trust the `--ca` certificate for this command's own requests too. The option is meant for the container engine,
+    // but this command connects to the same nodes to fetch rules and regions.
     let usable_ca = mirror_config.ca.clone().filter(|_| ca_warning.is_none());
     let options = &ClientOptions { ca_file: options.ca_file.clone().or(usable_ca), ..options.clone() };
     if !mirror.fallback_region.is_empty() {
@@ -209,8 +209,10 @@ fn distinct(names: &[String]) -> Vec<String> {
     names.iter().filter(|name| seen.insert(*name)).cloned().collect()
 }
 
-/// Fails if the `--ca` file cannot be used. If the configuration is only printed, returns a warning instead, because
-/// the configuration may be meant for another machine that has the file.
+/// Checks the `--ca` file, and returns a warning to show, if any.
+///
+/// An unusable file is normally an error. If the configuration is only printed, it is just a warning. The output may be
+/// meant for another machine, which has the file.
 fn check_ca(
     config: &MirrorConfig,
     options: &ClientOptions,

@@ -1,9 +1,10 @@
-//! `flotilla rewrite`: points the image references in Kubernetes manifests, Helm values, compose files and Dockerfiles
-//! at the cache, or back at their upstreams.
+//! `flotilla rewrite`: changes image references so that they point to the cache, or back to their upstreams. It handles
+//! Kubernetes manifests, Helm values, compose files and Dockerfiles.
 //!
 //! Invariants:
-//! - Only the references in a file change, and each file is replaced atomically.
-//! - A file that cannot be parsed is reported and left unchanged. It fails `--check` unless it is a Helm template.
+//! - Nothing but the references changes, and each file is replaced atomically.
+//! - A file that cannot be parsed is reported and left unchanged. Such a file makes `--check` fail, unless it is a Helm
+//!   template.
 
 mod diff;
 mod dockerfile;

@@ -28,11 +28,11 @@ impl Consensus {
         self.caught_up.clone()
     }
 
-    /// Returns whether the node is ready to serve. It is ready once it has caught up with a leader, or has found that
-    /// there is no leader.
+    /// Returns whether the node is ready to serve. It becomes ready when it has caught up with the leader. If there is
+    /// no leader, it becomes ready without catching up.
     ///
-    /// A ready node stays ready. Otherwise, when a leader came back, all nodes that started without one would become
-    /// unready until they had caught up. A load balancer would then drop them all at once.
+    /// A ready node stays ready, even if a leader appears later. Otherwise all nodes that started without a leader
+    /// would become unready at that moment, and a load balancer would drop them all at once.
     pub fn is_ready(&self) -> bool {
         if !*self.caught_up.load() && self.is_isolated() {
             let _ = self.was_isolated.set(());

@@ -20,8 +20,10 @@ pub(crate) enum ClockStatus {
     Unknown,
 }
 
-/// Estimates the current time on the clock of `node` from the last reading that it reported. Returns `None` if that
-/// reading is too old. If this node's own clock jumps, the result is `None` for all nodes until they report again.
+/// Estimates what the clock of `node` shows now, from the last reading that the node reported.
+///
+/// Returns `None` if that reading is too old. Its age is measured with this node's clock. So if that clock jumps, every
+/// reading is unusable until a new one arrives.
 pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<Timestamp> {
     let peer = health.get(node).filter(|peer| peer.last_heard > Timestamp(0))?;
     let age = now.since(peer.last_heard);
@@ -30,8 +32,8 @@ pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<
 
 /// Compares this node's clock with the median of the voters' clocks.
 ///
-/// With an even number of clocks, the earlier of the two middle ones is the median. That is the safe choice, because a
-/// clock that is behind never makes data expire too early.
+/// If there are two middle values, the earlier one is used. Erring towards the past is safer, because it never makes
+/// data expire too early.
 pub(crate) fn check_clock(own: NodeId, now: Timestamp, voters: &BTreeSet<NodeId>, health: &Health) -> ClockStatus {
     let others = voters.iter().filter(|voter| **voter != own).filter_map(|voter| clock_of(health, *voter, now));
     let own_vote = voters.contains(&own).then_some(now);

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct ConsensusConfig {
     /// The Raft timers, chosen by the latency between nodes. Must be the same on all nodes. Default: `lan`.
     pub profile: Profile,
-    /// Bytes of new log entries after which a snapshot is written and the log is purged. The newest entries, up to this
-    /// total size, stay in the log. Default: 64 MiB.
+    /// How much the Raft log may grow before it is compacted. Compacting writes a snapshot and deletes old entries, but
+    /// keeps this many bytes of the newest ones. Default: 64 MiB.
     pub compact_after: ByteLen,
     /// Maximum number of queued operations. Further callers are told to retry. Default: 1,024.
     pub max_pending: usize,

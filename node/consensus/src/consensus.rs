@@ -42,8 +42,8 @@ use crate::{
 
 /// How long a caller waits for the outcome of a proposal.
 pub(crate) const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for the first command of a new cluster to commit. It is generous because the disk may be busy with
-/// other work, and there is no other node that could take over.
+/// How long to wait for the command that creates a new cluster to commit. It is generous, because the commit depends on
+/// this one node's disk, which may be busy.
 const FOUNDING_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a stopping node waits for its unanswered proposals. It then waits up to the same time again to hand over
 /// leadership.
@@ -84,8 +84,8 @@ pub struct Consensus {
     pub(crate) leader_client: LeaderClient,
     pub(crate) leader_contact: LastContact,
     pub(crate) caught_up: Published<bool>,
-    /// Set if the node found no leader after it started, and so could not catch up. It then reports itself ready
-    /// anyway, so that it can serve what it has stored.
+    /// Set if the node was cut off from the cluster before it could catch up after its start. From then on it reports
+    /// itself ready anyway, so that it can serve what it has stored.
     pub(crate) was_isolated: OnceLock<()>,
     pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
@@ -94,7 +94,8 @@ pub struct Consensus {
     pub(crate) peers_health: Published<PeersHealth>,
     /// Limits the number of snapshots that are received at once.
     pub(crate) snapshot_permits: Semaphore,
-    /// Limits the number of batches forwarded by other nodes that are waiting to be committed.
+    /// Limits how many proposals from other nodes can be waiting here to be committed. Each batch of operations takes
+    /// one permit.
     pub(crate) forward_permits: Semaphore,
     pub(crate) halt: Halt,
     pub(crate) promises: PromiseStore,
@@ -143,11 +144,12 @@ impl Consensus {
         self.state.max_level
     }
 
-    /// Founds a cluster: makes this node a group of one and commits the first command, allowing a minute for a slow
-    /// disk. This happens once per data folder. After a crash between the two steps, a second call finishes the job.
+    /// Founds a cluster, once per data folder. First creates a Raft group with only this node, then commits the
+    /// founding command. If the process crashes between these steps, calling this again finishes the job. Waits up to a
+    /// minute, in case the disk is slow.
     ///
     /// # Errors
-    /// As [`Consensus::propose`]. `Refused(AlreadyFounded)` if the cluster is already founded.
+    /// `Refused(AlreadyFounded)` if the cluster is already founded. Otherwise fails like [`Consensus::propose`].
     pub async fn found(&self, founding: Founding) -> Result<(), ProposeError> {
         if self.view.load().is_founded() {
             return Err(Refusal::AlreadyFounded.into());
@@ -190,16 +192,17 @@ impl Consensus {
         }
     }
 
-    /// Proposes an operation and returns once it is committed and applied on this node, wherever the leader is.
-    /// Dropping the future leaves the outcome unknown.
+    /// Proposes an operation, and waits until it is committed and applied on this node. This node need not be the
+    /// leader. If the future is dropped, the operation may or may not be applied.
     ///
-    /// Some operations wait for more:
-    /// - One that must take effect everywhere at once waits up to 1 s for all reachable nodes to apply it.
-    /// - One that must survive the loss of a region waits for the disaster recovery nodes, if `dr.fence` or `dr.sync`
-    ///   is set.
+    /// For some operations, the call also waits for other nodes:
+    /// - If the operation must take effect everywhere at once, it waits up to 1 s for all reachable nodes to apply it.
+    /// - If the operation must survive the loss of a region, it waits for the disaster recovery nodes. This needs the
+    ///   setting `dr.fence` or `dr.sync`.
     ///
     /// # Errors
-    /// [`ProposeError`]. After `Unavailable` (a 5 s timeout) or `DisasterRecovery`, the operation may still be applied.
+    /// A [`ProposeError`] if the operation is refused or cannot be confirmed. After two errors, it may still be
+    /// applied: `Unavailable`, which includes the timeout of 5 s, and `DisasterRecovery`.
     pub async fn propose(
         &self,
         by: &PrincipalArn,
@@ -276,8 +279,11 @@ impl Consensus {
         }
     }
 
-    /// Stops consensus: refuses new proposals, finishes the queued ones, hands over leadership and syncs the state to
-    /// disk. Other components may propose until this call. Call it before waiting for the host's tasks to finish.
+    /// Stops consensus. It refuses new proposals, finishes the queued ones, hands over leadership and syncs the state
+    /// to disk.
+    ///
+    /// At shutdown, call this after the other components have made their last proposals, and before waiting for the
+    /// host's tasks to finish.
     pub async fn stop(&self) {
         self.stopping.send_replace(true);
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -287,9 +293,9 @@ impl Consensus {
         {
             tracing::warn!(waited = ?DRAIN_TIMEOUT, "proposals were still unanswered when the node stopped");
         }
-        // Hand over leadership, so that the other nodes need not wait for an election timeout. Skip this when
-        // restarting because of a disaster recovery promotion: the old Raft group is abandoned, so no node could take
-        // over.
+        // Hand over leadership, so that the other nodes need not wait for an election timeout. Skip this if a disaster
+        // recovery is the reason for stopping. The old Raft group is then abandoned, so no node could become its
+        // leader.
         if self.fence.restart_reason().is_none() {
             let _ = timeout(DRAIN_TIMEOUT, self.hand_over()).await;
         }

@@ -73,15 +73,17 @@ pub struct Unavailable {
     pub retry_after: Duration,
 }
 
-/// A change cannot be acknowledged to the client, even if it was committed, because a disaster recovery requirement
-/// (`dr.fence` or `dr.sync`) is not met.
+/// The reason why the disaster recovery settings (`dr.fence` or `dr.sync`) forbid confirming a change to the client.
+/// The change may have been committed anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum DisasterRecoveryError {
-    /// This node may not acknowledge changes, because the disaster recovery nodes have not renewed its lease in time.
-    /// One of them may have taken over the cluster. The change has usually not been written.
+    /// The disaster recovery nodes have not renewed this node's permission to acknowledge changes (its lease). This
+    /// node must assume that one of them may have taken over the cluster. In most cases, the change has not been
+    /// written.
     #[error("the disaster recovery regions are unreachable: no change is acknowledged until they answer; retry")]
     Unheard,
-    /// The change is committed, but the disaster recovery regions did not apply it in time.
+    /// The change is committed, but the disaster recovery regions did not apply it in time. It could still be lost if
+    /// one of them takes over the cluster.
     #[error("the disaster recovery regions do not have the change yet; the outcome is unknown, retry")]
     Behind,
 }

@@ -13,8 +13,8 @@ pub enum ConsensusHealth {
     Stopped(String),
 }
 
-/// Remembers why consensus has halted on this node, so that the operator can see the full error message. For example,
-/// openraft stops on any storage error. Only the first reason is kept.
+/// Remembers the first error that halted consensus on this node, such as a storage error. It is kept so that the
+/// operator can see the full message.
 #[derive(Clone, Default)]
 pub(crate) struct Halt(Arc<HaltInner>);
 

@@ -1,18 +1,23 @@
-//! Replicates the cluster's state with one Raft group, built on openraft. No openraft type is exposed: the entry point
-//! is [`Consensus`]. Reads need no consensus and use `state::View`.
+//! Replicates the cluster's state with one Raft group, built on openraft. The entry point is [`Consensus`], and no
+//! openraft type is exposed. Reads need no consensus and use `state::View`.
 //!
-//! Start reading at [`Consensus::propose`]. A proposal passes through `proposal::proposal_batcher` (many operations
-//! become one entry), `proposal::leader_client` (sent to the leader), `proposal::writer` (timestamped), openraft,
-//! `log_store` (written to disk) and `state_machine` (applied and published). See also `docs/protocols.md#raft`.
+//! Start reading at [`Consensus::propose`], and see `docs/protocols.md#raft`. A proposal takes these steps:
+//! 1. `proposal::proposal_batcher` combines many operations into one entry.
+//! 2. `proposal::leader_client` sends the entry to the leader.
+//! 3. `proposal::writer` adds a timestamp and passes the entry to openraft.
+//! 4. `log_store` writes it to disk.
+//! 5. `state_machine` applies it and publishes the new state.
 //!
-//! Invariants:
+//! Invariants (numbered as in `docs/invariants.md`):
 //! - Votes and entries are on disk before any other node learns of them.
 //! - An acknowledged change is applied on this node and survives a power loss (invariant 3).
 //! - A committed entry is never skipped. An entry that cannot be applied halts the node (invariant 18).
 //! - No entry exceeds `state::COMMAND_LIMIT`.
 //! - The log is only purged up to a snapshot that is on disk.
-//! - A node that knows it was left behind by a forced promotion acknowledges nothing (invariant 15). If the cluster
-//!   uses a disaster recovery lease (`promotion::lease`), the same holds for a node whose lease has lapsed.
+//! - In a disaster recovery, one node may take over the cluster. Other nodes stop acknowledging changes when they learn
+//!   of that (invariant 15).
+//! - A cluster can require a time-limited permission to acknowledge changes (`promotion::lease`). A node then
+//!   acknowledges nothing while its permission has lapsed.
 
 mod boot;
 mod catch_up;

@@ -1,7 +1,9 @@
-//! openraft's storage for the vote and the log, built on `storage::SegmentLog`.
+//! Stores the Raft vote and log for openraft, in a `storage::SegmentLog`.
 //!
-//! Invariant: every method returns only after its writes are synced, so votes, entries and purges reach the disk in
-//! openraft's order. A failed write halts the node, because the log's contents are unknown until it is reopened.
+//! Invariant: every method syncs its writes before it returns. Changes therefore reach the disk in the order in which
+//! openraft made them.
+//!
+//! A failed write halts the node, because the log's contents are then unknown until the log is reopened.
 
 pub(crate) mod applied_mark;
 pub(crate) mod entry_cache;
@@ -41,10 +43,11 @@ const FORMAT: u8 = 1;
 /// Maximum size of a log record. It fits the largest batch of commands plus its header. Records of Raft membership are
 /// far smaller, even with a hundred nodes.
 const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
-/// Maximum number of bytes in one append to a follower. It is small because heartbeats queue behind appends.
+/// Maximum bytes of log entries in one message to a follower. It is small, because a heartbeat has to wait until the
+/// previous message has been sent.
 const MAX_APPEND_BYTES: u64 = 128 << 10;
-/// Number of log entries between two saves of the committed index. Saving it for every entry would cost an extra disk
-/// sync per proposal. In between, progress is recorded in the `applied_mark` file, which is cheaper to write.
+/// The committed index is saved to disk only once per this many log entries. Saving it every time would cost an extra
+/// disk sync per proposal. Between saves, the cheaper `applied_mark` file records how far the log is applied.
 const SAVE_COMMITTED_INTERVAL: u64 = 256;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
@@ -56,7 +59,8 @@ struct LogStoreInner {
     halt: Halt,
     /// The last log id of the newest snapshot on disk. Entries up to it may be purged.
     snapshot_end: watch::Receiver<Option<LogId>>,
-    // Lock order: `segments`, then `recent`. Hold `segments` across disk I/O only on the blocking pool.
+    // To avoid deadlocks, lock `segments` before `recent`. Code that does disk I/O while it holds `segments` must run
+    // on the blocking pool.
     segments: Mutex<Segments>,
     recent: Mutex<EntryCache>,
     len_bytes: AtomicU64,
@@ -163,11 +167,11 @@ impl LogStore {
         }
     }
 
-    /// Writes a vote and appends entries directly, bypassing Raft, and blocks until they are synced. Call this only
-    /// before Raft starts.
+    /// Writes a vote and appends entries directly, bypassing Raft. Blocks until they are synced. Call this only before
+    /// Raft starts.
     ///
-    /// `applied` can be beyond the end of the log, if the node stopped right after installing a snapshot. The log is
-    /// then purged up to `applied` first.
+    /// `applied` is the last entry applied to the state. The log can end before it, if the node stopped right after
+    /// installing a snapshot. In that case the old entries are discarded first, so that the log has no gap.
     pub(crate) fn force_append(
         &self,
         applied: Option<LogId>,
@@ -224,7 +228,8 @@ impl LogStore {
         if from >= end {
             return Ok(Vec::new());
         }
-        // Try the cache first. New entries are read immediately by the state machine and for each follower.
+        // Try the cache first. Most reads are for new entries, which the state machine and each follower need right
+        // after they were written.
         if let Some(entries) = self.0.recent().range(from, end, limit_bytes) {
             return Ok(entries);
         }

@@ -52,8 +52,8 @@ impl Maintenance {
     pub(crate) async fn run(self) {
         let mut stopping = self.stopping.clone();
         let mut raft = self.leader_client.writer.raft.metrics();
-        // Holds the result receiver of the last proposed tick. The result is never read, but a queued operation is
-        // dropped if its receiver is gone.
+        // This loop regularly proposes an operation that records the current time. Keep the receiver for its result,
+        // although the result is never read. Dropping the receiver would cancel the queued operation.
         let mut _last = None;
         let mut ticks = interval(TIME_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -100,8 +100,9 @@ impl Maintenance {
         if leads {
             self.leader_contact.record();
             for (node, matched) in now.replication.iter().flatten() {
-                // Record only committed entries. Cap the position at the last applied entry, because later ones may not
-                // be committed yet.
+                // Remember how much of the log each node has acknowledged, to notice later if its disk is rolled back.
+                // Count only up to the last applied entry. Later entries may be uncommitted, and Raft allows a node to
+                // drop those.
                 if let Some(log) = (*matched).min(now.last_applied) {
                     self.rollback_checker.record_acknowledged(*node, log);
                 }
@@ -109,7 +110,7 @@ impl Maintenance {
         }
         let applied = now.last_applied.map(|id| id.index);
         let stopped = self.halt.reason().is_some();
-        // A leader that has lost its majority does not count as a leader, even if it has not heard of a new one.
+        // `has_leader` is false if the known leader has lost its majority, even if no new leader has been elected yet.
         let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
         if self.log.compaction_due(self.compact_bytes) {
@@ -119,8 +120,10 @@ impl Maintenance {
         }
     }
 
-    /// Compares this node's clock with the other voters' clocks, and warns if it is wrong. If this node is the leader,
-    /// it then hands over leadership, because only a correct clock may advance the time in the replicated state.
+    /// Warns if this node's clock differs from the other voters' clocks.
+    ///
+    /// A leader with such a clock also hands over leadership. The leader's clock sets the time in the replicated state,
+    /// and a wrong clock is not allowed to do that.
     async fn check_clock(&self, failed_checks: &mut u32) {
         let writer = &self.leader_client.writer;
         let clock_status = writer.clock_status(writer.clock.now());
@@ -153,8 +156,8 @@ impl Maintenance {
     }
 }
 
-/// Returns how many log entries to keep although a snapshot already covers them. A member that was briefly away can
-/// then catch up without the whole snapshot. The kept entries never take more than `compact_after` bytes.
+/// Returns how many old log entries to keep after a snapshot. They let a member that was briefly away catch up without
+/// downloading the snapshot. Even if they all have the maximum size, they fit into `compact_after` bytes.
 pub(crate) fn kept_entries(compact_after: ByteLen) -> u64 {
     compact_after.0 / COMMAND_LIMIT.0
 }

@@ -36,8 +36,10 @@ use crate::{
 /// How long to wait for one step of a membership change. A timeout does not cancel the step; the next check sees how
 /// far it got.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// A leader that is about to be removed from the voters first tries to hand over leadership. This is the minimum time
-/// between two such attempts. If an attempt fails, the voters are changed without a hand-over during this time.
+/// Minimum time between two attempts to hand over leadership.
+///
+/// A leader makes such an attempt before it removes itself from the voters. If it is still the leader afterwards, it
+/// removes itself without waiting for another attempt.
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How often the leader checks the membership. This is quick enough for an operator who waits for a change, and still
 /// rare compared with heartbeats.
@@ -64,8 +66,8 @@ struct LeaderState {
     /// The time since which all nodes have supported a newer cluster version than the current one.
     upgradable_since: Option<Instant>,
     last_hand_over: Option<Instant>,
-    /// How long each unresponsive member has been silent, counting only time during which this node was checking. A
-    /// leader that was suspended for an hour has not observed an hour of silence.
+    /// How long each unresponsive member has been silent. Only time during which this node was checking counts.
+    /// Otherwise a leader that was suspended for an hour would think that the others had been silent for an hour.
     silent: BTreeMap<NodeId, Duration>,
     last_check: Instant,
     profile_check: ProfileCheck,
@@ -131,9 +133,9 @@ impl MembershipManager {
     async fn reconcile(&self, leader_state: &mut Option<LeaderState>) {
         let mut last: Option<MembershipStep> = None;
         while let Some(step) = self.next_step(leader_state).filter(|step| last.as_ref() != Some(step)) {
-            // These two steps change the replicated state, so their effect is visible at once and the next step can
-            // follow. After any other step, wait for the next check, because Raft's metrics may not show the change
-            // yet.
+            // The next step can be planned only once this step's effect is visible. `Activate` and `SetDesiredVoters`
+            // change the replicated state, which is visible at once. Other steps show up in Raft's metrics with a
+            // delay, so stop after them until the next check.
             let can_continue = matches!(step, MembershipStep::Activate(_) | MembershipStep::SetDesiredVoters { .. });
             tracing::info!(?step, "changing the Raft membership");
             last = Some(step.clone());
@@ -150,8 +152,8 @@ impl MembershipManager {
     fn next_step(&self, leader_state: &mut Option<LeaderState>) -> Option<MembershipStep> {
         let metrics = self.leader_client.writer.raft.metrics().borrow().clone();
         if self.leader_client.writer.check_leadership(&metrics).is_err() {
-            // Discard `leader_state` when leadership is lost. Its timers, such as how long a node has been silent, must
-            // start from zero if this node becomes the leader again.
+            // If this node is no longer the leader, discard `leader_state`. It holds timers, such as how long each node
+            // has been silent. They must start from zero if this node leads again.
             if metrics.current_leader != Some(self.leader_client.writer.node) {
                 *leader_state = None;
             }
@@ -169,7 +171,8 @@ impl MembershipManager {
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
             MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
-            // Make all nodes qualify as the next leader anew, so that a failed hand-over is not retried at once.
+            // Restart the time for which each node must be healthy before it may become the leader. Otherwise a failed
+            // hand-over would be retried at once.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
             MembershipStep::Activate(_) | MembershipStep::MarkLost(_) => leader_state.recovery_quorum.reset(),
             _ => {}
@@ -200,20 +203,21 @@ impl MembershipManager {
         leader_state.update_silence(&alive);
         let health = self.leader_client.writer.health.load();
         leader_state.leader_candidates.observe(&alive, &health, self.leader_client.writer.clock.now(), Instant::now());
-        // Use this node's clock if it is in sync. The time in the replicated state stands still when too few nodes are
-        // up to confirm it, so a maintenance window measured by it might never end.
+        // Choose the time that decides whether a node's maintenance window has ended. Prefer this node's clock, if it
+        // agrees with the other clocks. The time in the replicated state stops advancing while too many nodes are down,
+        // so by that time a window might never end.
         let now = self.leader_client.writer.clock.now();
         let now = match self.leader_client.writer.clock_status(now) {
             ClockStatus::InSync(_) => now.max(view.meta.time),
             ClockStatus::Skewed(_) | ClockStatus::Unknown => view.meta.time,
         };
-        // Track which nodes are disaster recovery nodes. Some settings require their confirmation before a write is
-        // acknowledged. With those settings, these nodes may only be added or removed one at a time.
+        // Track the set of disaster recovery nodes. If the cluster is configured to rely on their confirmations, only
+        // one of them may be added or removed at a time.
         let recovery = view.recovery();
         let recovery_quorum = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
         let applied = view.applied.0.saturating_add(1);
-        // `last` and `applied` both count log entries. Use the larger, because `last` comes from Raft's metrics, which
-        // may lag behind.
+        // Pass the length of the log. That is normally `last`. But `last` comes from Raft's metrics, which can be
+        // outdated, so use `applied` if it is larger.
         leader_state.recovery_quorum.observe(recovery_quorum.collect(), last.max(applied));
         let entries_on = |node: NodeId| match alive.get(&node) {
             Some(true) if node == own => last,
@@ -261,8 +265,8 @@ impl MembershipManager {
             leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
             nodes,
             desired: view.cluster.voters.clone(),
-            // Each change of the hash ring moves blobs, so limit how many changes can be unfinished at once. `epochs()`
-            // lists the unfinished ones plus the last finished one, hence `>` and not `>=`.
+            // The ring is busy if the maximum number of ring changes are still moving blobs. `epochs()` has one item
+            // per such change, and one extra item for the ring before them.
             is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }

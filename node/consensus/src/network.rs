@@ -57,8 +57,8 @@ pub(crate) struct Network {
     pub contacts: MemberContacts,
     pub rollback_checker: RollbackChecker,
     pub fence: Fence,
-    /// The delay before retrying an unreachable member. It is one heartbeat, so that a returning member hears from the
-    /// leader before its election timeout.
+    /// The delay before retrying an unreachable member. It equals the heartbeat interval. A member that comes back then
+    /// hears from the leader before it would start an election.
     pub retry_delay: Duration,
 }
 
@@ -91,8 +91,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
         let answer = self.network.peers.call::<VoteProtocol>(self.target, &request).await;
         match &answer {
-            // Remember the vote, to detect later whether the other node's disk was rolled back. That node wrote the
-            // vote to disk before it answered, so a mere crash cannot lose it.
+            // Remember the other node's vote. If that node later lacks the vote, its disk was rolled back. A crash
+            // alone cannot lose the vote, because the node wrote it to disk before it answered.
             Ok(answer) => self.network.rollback_checker.record_vote(self.target, answer.head.vote),
             Err(error) => self.network.fence.check_error(self.target, error),
         }
@@ -133,8 +133,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
     }
 }
 
-/// Converts an error for openraft, which backs off after `Unreachable` and retries all other errors immediately. A
-/// timeout has already waited, so it needs no backoff.
+/// Converts an error to openraft's type, which decides how soon openraft retries. After `Unreachable` it pauses first.
+/// A timeout has already cost time, so it becomes `Network`, which is retried immediately.
 fn rpc_error(error: PeerError) -> RpcError {
     match error {
         PeerError::TimedOut(_) => RPCError::Network(NetworkError::new(&error)),
@@ -154,9 +154,8 @@ async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
         let bound = if progress.borrow_and_update().is_complete { INSTALL_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
-            // Sending has ended, so no more progress will be reported. If the whole snapshot was sent, the receiver now
-            // needs time to install it. If sending failed, the request fails with its own error, and this wait does not
-            // matter.
+            // The sender is gone, so there will be no more progress reports. Give the receiver time to install the
+            // snapshot. This wait is harmless if sending failed, because the request then ends with its own error.
             Ok(Err(_)) => return sleep(INSTALL_TIMEOUT).await,
             Err(_) => return,
         }

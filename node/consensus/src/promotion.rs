@@ -1,11 +1,12 @@
 //! Forced promotion: after the majority is lost, one surviving node (the *candidate*) takes over the cluster as its
 //! only member. This starts a new cluster *epoch*. See `docs/protocols.md#losing-the-majority`.
 //!
-//! 1. [`Consensus::prepare_promotion`] checks that no leader exists or could be elected. Every reachable node then
-//!    *promises* to take no further part in Raft, so no entry that the candidate lacks can be acknowledged afterwards.
-//! 2. [`Consensus::commit_promotion`] writes the decision to disk. The process restarts, and `sole_member` does the
-//!    rest.
-//! 3. The other nodes are told that they are lost, and rejoin by themselves as new nodes.
+//! 1. [`Consensus::prepare_promotion`] checks that no leader exists or could be elected.
+//! 2. Every reachable node *promises* to stop taking part in Raft. Otherwise it could still acknowledge new entries,
+//!    which the candidate would lack.
+//! 3. [`Consensus::commit_promotion`] writes the decision to disk.
+//! 4. The process restarts, and the `sole_member` module makes the candidate the only member.
+//! 5. The other nodes are told that they are no longer members. They rejoin automatically as new nodes.
 
 pub(crate) mod fence;
 pub(crate) mod former_log;
@@ -36,14 +37,14 @@ use crate::{
 pub struct PromotionConsent {
     /// The new cluster epoch that this node may start. Each promotion raises the epoch by one.
     pub epoch: Epoch,
-    /// The last index of this node's log. None of the supporting nodes has a longer log.
+    /// The index of the last entry in this node's log. No node in `promised_by` has a longer log.
     pub last: LogIndex,
     /// The term and the leader that created that last entry.
     pub last_term_and_leader: (u64, NodeId),
     /// The nodes that promised to support the promotion, including this node.
     pub promised_by: BTreeSet<NodeId>,
-    /// The time until the recovery leases of the lost nodes expire. Until then, those nodes may still acknowledge
-    /// changes. `None` if no lease will stop them; an operator must then confirm that they are off.
+    /// How long the lost nodes may still acknowledge changes. After this time their leases have expired, which stops
+    /// them. `None` if no lease will stop them. An operator must then confirm that they are switched off.
     pub fenced_in: Option<Duration>,
 }
 
@@ -74,14 +75,16 @@ pub enum PromotionError {
 }
 
 impl Consensus {
-    /// Prepares this node to take over a cluster that has lost its majority. Asks all reachable nodes to promise their
-    /// support. More than half of the nodes in `among` must promise. The call can be repeated, even after a restart.
+    /// Prepares this node to take over a cluster that has lost its majority. Asks all reachable nodes to promise that
+    /// they will support the takeover. More than half of the nodes in `among` must promise. The call can be repeated,
+    /// even after a restart.
     ///
-    /// With `by_force`, fewer promises are enough, and earlier promises to another node are overridden.
+    /// With `by_force`, fewer promises are enough, and nodes break any promise that they gave to another node.
     ///
     /// # Errors
-    /// Fails if the takeover is unnecessary or unsafe, for example because a leader still exists or too few nodes
-    /// promise. The reachable nodes are then released from their promises, and this node takes part in Raft as before.
+    /// Fails if the takeover is unnecessary or unsafe. For example, a leader may still exist, or too few nodes may
+    /// promise. After a failure, the reachable nodes are released from their promises, and this node takes part in Raft
+    /// again.
     pub async fn prepare_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -90,11 +93,12 @@ impl Consensus {
         self.request_promises(among, by_force, false).await
     }
 
-    /// Repeats [`Consensus::prepare_promotion`] after a wait, to check that the promotion can still go ahead.
+    /// Checks that this node can still take over the cluster, some time after [`Consensus::prepare_promotion`]. It asks
+    /// the other nodes for their support again.
     ///
     /// # Errors
-    /// Fails like `prepare_promotion`. Also fails with `NotPrepared` if the promotion was withdrawn on this node during
-    /// the wait.
+    /// Fails like `prepare_promotion`. Also fails with `NotPrepared` if the takeover has since been withdrawn on this
+    /// node.
     pub async fn reconfirm_promotion(
         &self,
         among: &BTreeSet<NodeId>,
@@ -115,8 +119,8 @@ impl Consensus {
         let answering = match self.check_majority_lost(&others).await {
             Ok(answering) => answering,
             Err(error) => {
-                // An earlier attempt may have made the other nodes promise to support this node. They take no part in
-                // Raft while that promise stands, so release them from it.
+                // The promotion cannot go ahead. In an earlier attempt, other nodes may have promised to support it.
+                // Release them, because a node takes no part in Raft while it is bound by a promise.
                 if has_own_promise() {
                     self.release_promises(epoch, &others).await?;
                 }
@@ -129,8 +133,8 @@ impl Consensus {
                 return Err(PromotionError::Promised { node: own, to });
             }
         }
-        // Ask every node that may still be up, because any of them could have the longest log. One missed answer is not
-        // enough to skip a node: the failure detector must also suspect that it is down.
+        // Ask every node that may still be up, because any of them could have the longest log. Skip a node only if it
+        // did not answer just now and the failure detector also suspects that it is down.
         let health = self.peers_health.load();
         let may_answer = |node: &NodeId| answering.contains(node) || !health.is_suspect(*node);
         let reachable: Vec<NodeId> = others.iter().copied().filter(may_answer).collect();
@@ -138,8 +142,8 @@ impl Consensus {
             true => self.collect_promises(epoch, &reachable, among, by_force).await,
             false => Err(PromotionError::NotPrepared),
         };
-        // Check again that the promotion was not withdrawn on this node meanwhile. If it was, the attempt fails even if
-        // the other nodes have promised their support.
+        // The promotion may have been cancelled on this node while the other nodes were being asked. So succeed only if
+        // this node still has its own promise.
         if consent.is_ok() && has_own_promise() {
             return consent;
         }
@@ -147,11 +151,11 @@ impl Consensus {
         consent.and(Err(PromotionError::NotPrepared))
     }
 
-    /// Makes the promotion final by writing it to disk. The process then has to restart, which
-    /// [`Consensus::restart_required`] signals.
+    /// Makes this node's takeover of the cluster final by writing it to disk. It takes effect after the process
+    /// restarts. [`Consensus::restart_required`] signals that the restart is due.
     ///
     /// # Errors
-    /// - `NotPrepared` if this node has not obtained a [`PromotionConsent`] for the promotion's epoch.
+    /// - `NotPrepared` if [`Consensus::prepare_promotion`] has not succeeded for this promotion's epoch.
     /// - `Disk` if the decision cannot be written.
     pub async fn commit_promotion(&self, promotion: Promotion) -> Result<(), PromotionError> {
         let promises = self.promises.clone();
@@ -162,10 +166,13 @@ impl Consensus {
         Ok(())
     }
 
-    /// Withdraws this node's promise to support a forced promotion, so that it takes part in Raft again. If this is the
-    /// node to be promoted, the other nodes are released from their promises too.
+    /// Withdraws this node's promise to support a *promotion*, in which one node takes over the cluster after a
+    /// disaster. This node then takes part in Raft again.
     ///
-    /// Returns the node that was to be promoted, or `None` if there was no promise or the promotion is already final.
+    /// If this node was the one to be promoted, it also releases the other nodes from their promises.
+    ///
+    /// Returns the node that was to be promoted. Returns `None`, and changes nothing, if there is no promise or the
+    /// promotion is already final.
     ///
     /// # Errors
     /// `Disk` if the promise file cannot be removed.
@@ -189,16 +196,17 @@ impl Consensus {
     }
 
     /// Stops this node from acknowledging changes, because another node has taken over the cluster without it. The
-    /// caller must have verified the promotion's signature.
+    /// caller must have verified the signature of `promotion`, which announces the takeover.
     ///
     /// # Errors
-    /// `Disk` if the stop cannot be recorded on disk. The stop then lasts only until the node restarts.
+    /// `Disk` if this cannot be saved to disk. The node still stops acknowledging changes, but only until it restarts.
     pub async fn left_behind(&self, promotion: &Promotion) -> Result<(), PromotionError> {
         let (epoch, by) = (promotion.epoch, promotion.node);
-        // Ignore the notice if this node is still joining. It may just have inherited a lost node's address, and it
-        // must be able to replay the log from before the promotion.
+        // A node that is still joining ignores this news. It may have been meant for a lost node that had the same
+        // address. The joining node must stay in Raft, to replay the log from before the takeover.
         //
-        // Any other node saves a promise to support the promoted node. That keeps it out of Raft even after a restart.
+        // Any other node halts, and saves a promise to support the node that took over. The saved promise keeps it out
+        // of Raft even after a restart.
         if !self.fence.left_behind(by) {
             return Ok(());
         }
@@ -251,8 +259,8 @@ impl Consensus {
                 Err(_) => {}
             }
         }
-        // A leader that has lost its majority keeps sending heartbeats, so its followers still report it as their
-        // leader. But it no longer reports itself. Ignore such a leader.
+        // Ignore a leader that no longer reports itself as the leader. It has lost its majority. Its followers have not
+        // noticed, because it keeps sending them heartbeats.
         let counts = |leader: NodeId| follows.get(&leader).is_none_or(|own| *own == Some(leader));
         if let Some(node) =
             follows.iter().find_map(|(node, leader)| leader.filter(|leader| counts(*leader)).map(|_| *node))
@@ -271,8 +279,8 @@ impl Consensus {
         }
     }
 
-    /// Asks the other nodes to promise support for this node's promotion. This node must already have stored its own
-    /// promise.
+    /// Asks the other nodes to promise that they will support this node in taking over the cluster. Before calling
+    /// this, store the same promise on this node.
     async fn collect_promises(
         &self,
         epoch: Epoch,
@@ -318,10 +326,11 @@ impl Consensus {
         })
     }
 
-    /// Returns how long the unreachable nodes may still acknowledge changes. They may do so until their leases expire.
+    /// Returns how long it takes until all leases of the unreachable nodes have expired. Until then, those nodes may
+    /// still acknowledge changes.
     ///
-    /// In `reported`, each node gives the time left on the leases that it granted. The result is the longest time that
-    /// a disaster recovery node gave. It is `None` unless more than half of those nodes gave one.
+    /// The disaster recovery nodes grant these leases. `reported` holds the remaining time according to each node, and
+    /// the longest time counts. Returns `None` unless a majority of the disaster recovery nodes reported a time.
     fn fenced_in(&self, reported: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -330,8 +339,9 @@ impl Consensus {
     }
 
     async fn release_promises(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
-        // Withdraw this node's own promise to support its promotion first. From then on the promotion cannot become
-        // final. If it is already final, the promise stays, and the other nodes must keep theirs too.
+        // Cancel the promotion on this node first, by withdrawing its own promise. After that, the promotion cannot
+        // become final, so it is safe to release the other nodes. If the promotion is already final, withdrawing fails,
+        // and no node may be released.
         let (promises, own) = (self.promises.clone(), self.node);
         self.blocking.run(move || promises.release_if(|promise| promise.to == own)).await?;
         if self.promises.current().is_some_and(|promise| promise.decided.is_some()) {

@@ -1,5 +1,6 @@
-//! The path of an operation into the Raft log: batching, numbering, forwarding to the leader and timestamping. Also the
-//! waits that make a change visible to reads and to other nodes.
+//! Gets operations into the Raft log. They are numbered, batched, forwarded to the leader and timestamped.
+//!
+//! This module also lets callers wait until a change has been applied, on this node or on the others.
 
 pub(crate) mod leader_client;
 pub(crate) mod op_ids;

@@ -52,7 +52,8 @@ pub(crate) fn recover(
         let io = |source| StartError::Io { operation: "create", path: dir.clone(), source };
         host.disk.create_dir(dir).map_err(io)?;
     }
-    // Only whole segments are purged, so keep them small enough that a compaction frees most of the log.
+    // The log is stored in segment files, and compaction can only delete whole files. Keep the files small, so that a
+    // compaction frees most of the log.
     let segments = SegmentLogConfig { segment_bytes: (config.compact_after.0 / 8).clamp(4096, LARGEST_SEGMENT) };
     let snapshots = SnapshotFolder::open(host.disk.clone(), dir.join("snapshot")).map_err(StartError::Snapshot)?;
     let snapshot = snapshots.current().map_err(StartError::Snapshot)?;
@@ -62,9 +63,9 @@ pub(crate) fn recover(
     let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
     let number = read_current_generation(host, &pointer)?;
-    // Find the entry that the stored state must have reached to be usable. It must include all purged entries, because
-    // they cannot be replayed. If the snapshot is ahead of the log, the state must include it too, because openraft
-    // treats that snapshot as installed.
+    // The stored state is usable only if it has applied the log at least up to `min_applied`. That covers:
+    // - All purged entries, because they cannot be replayed.
+    // - The snapshot, if it is ahead of the log. openraft then assumes that the snapshot is already installed.
     let min_applied = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
     let mark_error =
         |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
@@ -83,8 +84,10 @@ pub(crate) fn recover(
         )?,
     };
     markers.remove(Marker::Damaged).map_err(mark_error)?;
-    // A state that is ahead of the log means that the log was lost. The only exception is a state that was installed
-    // from a snapshot. In that case the snapshot covers the whole state, and the log has a stored vote.
+    // Refuse to start if the log was lost. The sign is a state that includes entries beyond the end of the log.
+    //
+    // Installing a snapshot also puts the state ahead of the log. So accept the state if the snapshot covers all of it
+    // and the log still has its vote.
     if let Some(applied) = record.applied
         && record.applied > log.last()
         && (snapshot_end < record.applied || !log.has_vote())
@@ -98,8 +101,8 @@ pub(crate) fn recover(
         path: log_dir,
         source,
     })?;
-    // Mark the entries that are in the snapshot, or were applied before the restart, as committed. openraft then
-    // applies them during its startup.
+    // Tell the log which entries are known to be committed: those in the snapshot, and those applied before the
+    // restart. openraft applies committed entries while it starts.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
         log.raise_committed(committed);
     }
@@ -121,7 +124,8 @@ pub(crate) fn recover(
         builder_context,
         max_level,
     });
-    // Write the missing snapshot here. openraft would write it too, but treats a failure as fatal.
+    // A log whose old entries were purged needs a snapshot. If there is none, write one now. Do not leave that to
+    // openraft, which would treat a failed write as fatal.
     if log.purged().is_some() && snapshot.is_none() {
         let frozen = flotilla_base::store::Store::freeze(&*inner.applied().generation.clone())?;
         inner.write_snapshot(&*frozen).map_err(StartError::Snapshot)?;

@@ -1,10 +1,12 @@
 //! Creates a new cluster's data folder from an exported state, such as a backup.
 //!
-//! The result looks like the folder of a member that has installed a snapshot: the state, its snapshot, and a log
-//! purged up to that snapshot. Normal startup therefore needs no special case.
+//! The folder gets the state, a snapshot of it, and a Raft log that starts after that snapshot. This is how any
+//! member's folder looks after it has installed a snapshot. Startup therefore needs no special case.
 //!
-//! Invariant: a crash never leaves a partial cluster that can be started. The restored state only takes effect once the
-//! file `state/current` names it, or once both the snapshot and the log exist, from which startup can rebuild it.
+//! Invariant: after a crash, a half-restored cluster cannot be started. Startup uses the restored state only in these
+//! cases, and in both it is complete:
+//! - The file `state/current` points to it.
+//! - Both the snapshot and the log exist, so the state can be rebuilt from them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,23 +34,25 @@ use crate::{
     types::{LogId, StoredMembers, Vote},
 };
 
-/// The number of the store that the restored state is written to. A node opens the store named in the file
-/// `state/current`, or store 0 by default. That file is written last, so a half-restored store is never opened.
+/// The number of the store that receives the restored state. It must not be 0, because a node opens store 0 by default
+/// and could find it half restored. The node switches to this store only when the file `state/current` names it, and
+/// that file is written last.
 const GENERATION: u64 = 1;
-/// The term assigned to the restored entries. The first start elects a leader in the next term.
+/// The Raft term with which the restored cluster's log begins. At its first start, the node elects itself in the next
+/// term.
 const TERM: u64 = 1;
 
-/// Creates a new cluster in the folder `dir` (see [`crate::ConsensusParts::dir`]) from the exported state in `from`.
-/// Any existing state in `dir` may be overwritten.
+/// Creates a new single-node cluster from the exported state in `from`. Writes it to the folder `dir` (see
+/// [`crate::ConsensusParts::dir`]), and may overwrite any state there.
 ///
-/// `refounding` names the cluster's only member, and adapts the exported rows to the new cluster. The Raft log
-/// continues at the index at which the state was exported.
+/// `refounding` describes the new cluster's node, and adapts the exported rows to it. The new Raft log starts after the
+/// last entry that the export includes.
 ///
 /// Does blocking I/O: it writes the whole state twice and reads it once.
 ///
 /// # Errors
-/// Fails if the exported state is unreadable or too new for this program, or if `dir` cannot be written. No node can
-/// start on the folder after an error.
+/// Fails if the exported state is unreadable or too new for this program, or if `dir` cannot be written. After an
+/// error, no node can start from `dir`.
 pub fn refound(host: &Host, dir: &Path, from: &dyn File, refounding: &Refounding) -> Result<(), RefoundError> {
     let store_factory: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.join("state"))?);
     refound_in(host, dir, &store_factory, from, refounding)
@@ -73,7 +77,7 @@ pub(crate) fn refound_in(
     Ok(set_current_generation(&*host.disk, &state.join("current"), GENERATION)?)
 }
 
-/// Writes the state and its snapshot, and returns the id of their last entry.
+/// Writes the restored state and a snapshot of it. Returns the id of the last log entry that the state includes.
 fn write_state(
     host: &Host,
     dir: &Path,

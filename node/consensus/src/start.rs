@@ -34,12 +34,14 @@ use crate::{
     types::Raft,
 };
 
-/// How long the cluster's only voter may take to replay its log at startup. Even a full log takes only seconds. On a
-/// timeout the start fails, but the entries that were replayed so far stay applied.
+/// Time limit for replaying the Raft log at startup, if this node is the only voter. Even a full log takes only
+/// seconds.
+///
+/// On a timeout, the node fails to start. The entries replayed so far stay applied.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maximum number of batches forwarded by other nodes that wait at once. Each node sends at most four, so reaching this
-/// means that the leader is overloaded.
+/// Maximum number of batches of operations from other nodes that the leader handles at once. Each node sends at most
+/// four at a time, so only an overloaded leader reaches this limit.
 const MAX_FORWARDED_BATCHES: usize = 256;
 
 /// Does the work of [`Consensus::start`], but lets the caller choose how the state is stored.
@@ -58,8 +60,9 @@ pub(crate) async fn start(
         let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
         let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
-        // Abandon this node's own forced promotion (a takeover of the cluster) if it was not final before the restart.
-        // The nodes that promised to support it find that out in `promotion::promise_cleanup`.
+        // This node may have been about to take over the cluster when it stopped. Cancel that attempt unless the
+        // takeover was already final. Other nodes may have promised to support the attempt. They learn of the
+        // cancellation through `promotion::promise_cleanup`.
         let released = promises.release_if(|promise| promise.to == node);
         released.map_err(|source| StartError::Io {
             operation: "remove a promise from",
@@ -78,8 +81,8 @@ pub(crate) async fn start(
             );
             let applied = recovered.state.0.applied().record.applied;
             write_promotion_entries(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
-            // Take a new boot id, so that this process's first operation does not get the same id as the promotion
-            // command. Both have sequence number 0.
+            // The promotion command above has used the operation id with this `boot` and sequence number 0. Switch to a
+            // new `boot`, or this process's first operation would get the same id.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
         Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted))
@@ -105,9 +108,10 @@ pub(crate) async fn start(
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
     if is_promoted {
-        // After disaster recovery, all other nodes rejoin with an empty log. Write a snapshot for them, because
-        // installing it is much faster than replaying the log. openraft then purges the log. The call fails only if
-        // Raft has shut down.
+        // Write a snapshot now, so that the other nodes catch up quickly. After a disaster recovery they all rejoin
+        // with an empty log, and installing a snapshot is much faster than replaying the log.
+        //
+        // openraft purges the log afterwards. An error only means that Raft has shut down.
         let _ = raft.trigger().snapshot().await;
     }
     let (begun, epoch) = (promises.clone(), view.load().meta.cluster_epoch);
@@ -213,9 +217,11 @@ pub(crate) async fn start(
         drained: Some(drained).into(),
     });
     if is_alone && consensus.view.load().is_founded() {
-        // The clock in the replicated state stood still while the node was off, so advance it before anything reads it.
-        // This is done only if the node is the sole voter. With more voters it would need a majority, and waiting for
-        // one would delay serving stored content.
+        // The replicated state records the current time. That time is outdated after the node was off, so update it
+        // before anything reads it.
+        //
+        // Only a sole voter does this. With more voters the update needs a majority, and waiting for one would delay
+        // serving stored content.
         if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
             tracing::warn!(%error, "failed to advance the state's time at startup");
         }
@@ -229,7 +235,8 @@ pub(crate) async fn start(
 /// Otherwise returns `false`, and the node catches up from a leader later.
 async fn replay_if_sole_voter(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
     let stopped = || StartError::Raft(halt.reason().unwrap_or("Raft stopped").to_owned());
-    // Ask Raft's core, because the metrics contain no members until its first report.
+    // Read the members from Raft's internal state. `raft.metrics()` would list none this early, before Raft's first
+    // report.
     let alone = raft.with_raft_state(move |state| {
         let members = state.membership_state.effective().membership();
         members.voter_ids().eq([node])

@@ -1,9 +1,12 @@
 //! The Raft state machine. It is the only writer of the replicated state, and publishes a new read-only `View` of it
 //! after each change.
 //!
-//! Each group of entries is written to the store in one batch, together with the id of its last entry. The store is not
-//! synced, because the log is. After a power loss the log is replayed from the store's last applied entry. The log is
-//! only purged up to a snapshot on disk, so a lost store can be rebuilt (see `recover`).
+//! The changes of several log entries are written to the store in one batch, together with the id of the last of these
+//! entries. The store is not synced to disk. That is safe because the Raft log is synced: after a power loss, the node
+//! applies the missing entries again.
+//!
+//! Even a completely lost store can be rebuilt (see `recover`), because log entries are purged only after a snapshot on
+//! disk covers them.
 
 pub(crate) mod applied_record;
 pub(crate) mod hash_history;
@@ -65,7 +68,7 @@ pub(crate) struct StateMachineInner {
     pub applied_mark: AppliedMark,
     pub snapshots: SnapshotFolder,
     pub publisher: Publisher<View>,
-    /// The applied state. The lock is held across disk I/O only on the blocking pool.
+    /// The applied state. Only code on the blocking pool may do disk I/O while it holds this lock.
     pub applied: Mutex<AppliedState>,
     pub hashes: HashHistory,
     pub builder_context: SnapshotBuilderContext,
@@ -90,8 +93,8 @@ pub(crate) enum ApplyFailure {
 }
 
 impl StateMachineInner {
-    // It is safe to ignore a poisoned lock. Only a panic in the store can leave the guarded value inconsistent. The
-    // next batch of log entries then starts from what the store itself has recorded.
+    // Ignoring a poisoned lock is safe. Only a panic in the store can leave `AppliedState` inconsistent. That does no
+    // harm, because the next batch of log entries starts from the data in the store.
     pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -106,12 +109,14 @@ impl StateMachineInner {
         marked.map_err(|source| StoreError::Io { operation, source })
     }
 
-    /// Records the last of `entries` as applied, before any client can see their effect.
+    /// Writes the id of the last of `entries` to the `applied_mark` file. Call this before clients can see the effect
+    /// of the entries, so that the node does not serve an older state after a restart.
     fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last() else { return Ok(()) };
-        // Syncing to disk every time would double the cost of a change. So sync only for entries that revoke something,
-        // such as blocking an image or moving a tag. A cluster of one node never syncs here, because it replays its
-        // whole log at startup.
+        // Sync this record only for entries that revoke something, such as blocking an image or moving a tag. Syncing
+        // for every entry would double the cost of a change.
+        //
+        // A cluster of one node never needs the sync, because it replays its whole log at startup.
         let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
         let sync = !is_alone && entries.iter().any(is_obeyed_at_once);
         let operation = "record how far the log is applied";
@@ -127,8 +132,9 @@ impl StateMachineInner {
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });
         }
-        // Store the snapshot before making the new state current. Otherwise a crash in between would leave a state that
-        // is ahead of the log, with no snapshot to explain it. The next start would conclude that the log was lost.
+        // Save the snapshot first, and only then switch to the new state. The new state is ahead of the log, which is
+        // valid only if a snapshot covers the difference. In the opposite order, a crash would make the next start
+        // conclude that log entries were lost.
         self.snapshots.store_copy(meta, &*file.0)?;
         set_current_generation(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
@@ -149,8 +155,8 @@ fn is_obeyed_at_once(entry: &Entry) -> bool {
     batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().waits_for_all_nodes))
 }
 
-/// Loads a snapshot into a new state store with the generation number `number`, and syncs it. The new store does not
-/// become the current one yet.
+/// Loads a snapshot into a new state store, and syncs that store to disk. `number` identifies the new store. The node
+/// does not switch to it yet.
 pub(crate) fn restore(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,
@@ -166,7 +172,8 @@ pub(crate) fn restore(
     Ok(generation)
 }
 
-/// Deletes the state store with the generation number `number`, if an earlier attempt left one behind.
+/// Deletes the state store with the given generation `number`, if it exists. An interrupted attempt to create that
+/// store may have left it behind.
 pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u64) -> Result<(), SnapshotError> {
     let io = |source| SnapshotError::Io { operation: "clear the folder for", path: PathBuf::from("the state"), source };
     if store_factory.generations().map_err(io)?.contains(&number) {

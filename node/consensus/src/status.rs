@@ -22,10 +22,11 @@ pub struct ConsensusStatus {
     pub state_hash: Option<(LogIndex, [u8; 32])>,
     pub health: ConsensusHealth,
     pub log_bytes: u64,
-    /// Whether this node is cut off from the cluster. A node that is not a working leader is cut off if:
-    /// - it has not heard from a leader for 10 s, or
-    /// - its leader has lost its majority, or
-    /// - it has just started, hears no leader, and cannot reach a majority of the voters.
+    /// Whether this node is cut off from the cluster. A leader that has a majority is never cut off. Any other node is
+    /// cut off in these cases:
+    /// - It has not heard from a leader for 10 s.
+    /// - Its leader has lost its majority.
+    /// - It has just started, and can reach neither a leader nor a majority of the voters.
     pub is_isolated: bool,
     /// The time since this node last heard from its leader, or was the leader.
     pub leader_heard: Duration,

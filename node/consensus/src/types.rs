@@ -21,7 +21,8 @@ impl fmt::Debug for Proposal {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Replies(pub Vec<Reply>);
 
-/// An open snapshot file, which stays readable after it is unlinked. openraft only passes it along.
+/// A snapshot in the form that openraft passes around; openraft never reads it. It holds the file open, so the snapshot
+/// stays readable even if the file is deleted.
 pub(crate) struct SnapshotFile(pub Arc<dyn File>);
 
 impl fmt::Debug for SnapshotFile {

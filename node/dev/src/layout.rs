@@ -25,8 +25,8 @@ pub(super) const MAX_NODES: usize = 16;
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
-/// The region to use if `--regions` is not given. A data folder that was first used by a single-node `flotilla dev`
-/// also keeps this region.
+/// The region of the nodes if `--regions` is not given. A single-node `flotilla dev` uses it too, and that node keeps
+/// it if it later becomes part of a cluster.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The plan for one node's process.
@@ -67,10 +67,10 @@ pub(super) fn nodes_found(data: &Path) -> usize {
     last.map_or(0, |last| last + 1)
 }
 
-/// Returns whether the first node creates, or has created, the cluster.
+/// Returns whether the first node is the one that creates the cluster. Normally it is.
 ///
-/// The exception is a first node whose folder was deleted while other nodes kept theirs. It must join those nodes, or
-/// there would be two clusters. Later runs recognize such a node by its join token file.
+/// It is not if its folder was deleted while other nodes kept theirs. It must then join those nodes, or there would be
+/// two clusters. Joining leaves a token file in its folder, so later runs give the same answer.
 fn first_is_founder(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {
@@ -121,8 +121,8 @@ pub fn plan(arguments: &DevArguments, count: usize) -> Result<Vec<DevNode>, DevE
         let name = name(index);
         let folder = data.join(&name);
         let previous = PreviousConfig::read(&config_file(&data, &name));
-        // If a node has run in this folder but has no configuration file, it ran as a single node. It then used the
-        // default region, and must keep it.
+        // A node must keep the region that it had before. If its folder is in use but has no configuration file, the
+        // node ran on its own, in the default region.
         let standalone_region = is_used(&folder).then(|| DEFAULT_REGION.to_owned());
         let region = previous.region.or(standalone_region).unwrap_or_else(|| regions[index % regions.len()].to_owned());
         let nodes_in_region = nodes.iter().filter(|other| other.region == region).count();

@@ -1,12 +1,13 @@
-//! `flotilla dev`: starts a working registry with one command, either as a single node or as a cluster of processes on
-//! this machine.
+//! `flotilla dev`: starts a working registry on this machine with one command.
 //!
-//! A single node runs in this process ([`single`]). Several nodes run as child processes (`supervisor`). Each child is
-//! `flotilla serve` with a generated configuration file ([`layout`]), and can also be run by hand. This crate manages
-//! the files `credentials`, `endpoint`, `endpoints` and `control` in the `--data` folder.
+//! - A single node runs in this process ([`single`]).
+//! - A cluster runs as child processes (`supervisor`). Each child is `flotilla serve` with a generated configuration
+//!   file ([`layout`]), so it can also be run by hand.
 //!
-//! Start at [`run`]. Only the `flotilla` binary can start a node in this process, so [`run`] returns a [`Next`] value
-//! that tells it to do so.
+//! This crate manages the files `credentials`, `endpoint`, `endpoints` and `control` in the `--data` folder.
+//!
+//! Start reading at [`run`]. This crate cannot start the single node itself. Instead, [`run`] returns a [`Next`] value
+//! that tells the `flotilla` binary to start it.
 
 mod arguments;
 mod banner;
@@ -31,19 +32,22 @@ pub enum Next {
     Exit,
     /// Run a single node in this process, using the helpers in [`single`].
     RunSingle,
-    /// Run one node of a development cluster in this process, as `flotilla serve` does. This is the result of
-    /// `--restart` when no `flotilla dev` is running.
+    /// Run one node of a development cluster in this process, as `flotilla serve` does. `--restart` leads here if there
+    /// is no running `flotilla dev` that could restart the node.
     Serve {
         config: PathBuf,
         credentials: PathBuf,
     },
 }
 
-/// Runs `flotilla dev`. With several nodes, it runs them as child processes until it is stopped. If this process has to
-/// run a node itself, the result tells the caller so.
+/// Runs `flotilla dev`, and returns what the caller must do next.
+///
+/// Several nodes run as child processes, and this function returns when it is told to stop. A single node is not
+/// started here: the result tells the caller to run it.
 ///
 /// # Errors
-/// Fails if the arguments do not fit each other or the data folder, or if the nodes cannot be set up or run.
+/// Fails if the arguments conflict with each other or with the data folder. Also fails if the nodes cannot be set up or
+/// run.
 pub fn run(arguments: &DevArguments) -> Result<Next, DevError> {
     if let Some(name) = &arguments.restart {
         return restart(&arguments.data, name);

@@ -91,7 +91,7 @@ async fn create(node: &LocalNode<'_>, prefix: &str, upstream_host: &str) -> Resu
         credential_arn: None,
         custom_role_arn: None,
         is_default: true,
-        // Use this rule when a client treats the registry as a mirror of the upstream host, and so sends names without
+        // Let clients use this rule as a registry mirror. Such a client asks for `library/nginx`, for example, without
         // the rule's prefix.
         options: CacheRuleOptionsUpdate { mirror: Some(true), ..CacheRuleOptionsUpdate::default() },
     };

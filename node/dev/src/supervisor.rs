@@ -314,8 +314,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Gets a join token for each node that has not joined yet, unless one was already requested. The tokens come from
-    /// the first node that is ready.
+    /// Requests a join token for each node that has not joined yet. Skips nodes whose token was already requested. The
+    /// requests go to the first node that is ready.
     fn join_the_rest(&mut self) {
         let Some(url) = self.first_ready().map(|member| member.url.clone()) else { return };
         for (index, member) in self.members.iter().enumerate() {

@@ -48,8 +48,8 @@ async fn request_token(client: &Client, node: &str, is_new: bool) -> Result<Stri
     Ok(client.call::<CreateJoinToken>(&input).await?.token)
 }
 
-/// Returns whether the cluster refused to remove an old member for a temporary reason: it does not see that member as
-/// down yet, or not all nodes are serving.
+/// Returns whether the removal of an old member was refused only for now, and is worth retrying. The cluster may not
+/// have noticed yet that the member is down, or some nodes may not be serving yet.
 fn is_too_early(error: &CliError) -> bool {
     matches!(error, CliError::Call(error) if error.code() == Some("ConflictException"))
 }

@@ -1,5 +1,7 @@
-//! Waits until a development cluster has all of its voters. Nodes start serving shortly before they become voters, and
-//! until then, losing the first node would block all further changes.
+//! Waits until a development cluster has all of its Raft voters.
+//!
+//! A node starts serving shortly before it becomes a voter. During that gap, the first node may still be the only
+//! voter, so stopping it would block all changes.
 
 use std::{path::Path, time::Duration};
 
@@ -7,8 +9,8 @@ use flotilla_aws::flotilla::{GetStatus, GetStatusInput};
 use flotilla_cli::{Client, read_credentials};
 use tokio::time::{Instant, sleep};
 
-/// How long to wait for the voters. Joining takes a second or two, but nodes from an earlier run may be slow to form a
-/// majority.
+/// How long to wait until the cluster has all its voters. New nodes join within a second or two. The limit is much
+/// longer because nodes restarted from an earlier run may be slow to form a majority.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -71,11 +71,13 @@ pub struct StartOptions<'a> {
     pub membership: Membership,
 }
 
-/// Opens the data folder's keys, state and blobs, and starts all services and background jobs. The peer port is serving
-/// on return, because a newly joined node must receive the cluster's state before it serves clients.
+/// Opens the keys, state and blobs in the data folder, and starts all services and background jobs.
+///
+/// When this returns, the node already accepts connections from other nodes. A node that has just joined needs those to
+/// receive the cluster's state before it serves clients.
 ///
 /// # Errors
-/// Any [`StartError`]. Components that were already opened are closed.
+/// Fails if a component cannot be opened or started. The components that were already open are then closed.
 pub async fn assemble(
     config: &Config,
     host: &Host,
@@ -238,10 +240,10 @@ pub async fn assemble(
     Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
-/// Spawns a task that waits until this node has caught up with the Raft log, and then makes eviction reconsider the
-/// blobs that it skipped.
+/// Spawns a task that lets eviction look at all blobs again, once this node has caught up with the Raft log.
 ///
-/// Before that, eviction skips every blob that has no record, because the blob may have just been pushed.
+/// While the node is behind, eviction skips the blobs that are missing from its state. Such a blob could be a recent
+/// push, which must not be evicted.
 fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
     host.tasks.spawn("caught up", async move {

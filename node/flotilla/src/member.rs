@@ -1,8 +1,10 @@
-//! Establishes a node's membership at startup: it runs standalone, founds a cluster, or joins one.
+//! Decides at startup whether this node runs standalone, founds a cluster or joins one.
 //!
-//! A member's credentials are stored in `identity/`, `members` and `keyring/`. They are created or received here,
-//! before the node is assembled. The node's key is written first and never changes, and the certificate is written
-//! last. After a crash at any step, the next start can therefore continue where it stopped.
+//! This module also creates or receives the node's credentials, before the rest of the node starts. They are stored in
+//! the data folder, in `identity/`, `members` and `keyring/`.
+//!
+//! After a crash at any step, the next start can continue. That works because the node's key is written first and never
+//! changes, and its certificate is written last.
 
 mod config_drift;
 mod directory;
@@ -155,13 +157,16 @@ pub struct MembershipOptions<'a> {
     pub max_level: u16,
 }
 
-/// Loads the node's credentials. If it has none, obtains them in one of three ways: by founding a cluster, by joining
-/// one, or by making a standalone node the first member of a cluster.
+/// Loads the credentials that make this node a member of its cluster. If the node has none yet, it gets them in one of
+/// three ways:
+/// - It founds a new cluster.
+/// - It joins an existing cluster.
+/// - If it ran standalone so far, it becomes the first member of its own cluster.
 ///
 /// Joining may wait indefinitely. Cancel safe, because each completed step is on disk.
 ///
 /// # Errors
-/// Any [`StartError`].
+/// Fails if the node's files cannot be read or written, or if founding or joining fails.
 pub async fn establish_membership(
     host: &Host,
     folder: &mut DataFolder,
@@ -210,8 +215,8 @@ pub async fn establish_membership(
     Ok(Membership { node_credentials: Some(node_credentials), founded: false })
 }
 
-/// A temporary single-node Raft group on this node's data folder. It lets a node that has no certificate yet read its
-/// state and found a cluster.
+/// A temporary Raft group whose only member is this node. A node without a certificate cannot start normally, so it
+/// uses this group to read its stored state and to found a cluster.
 struct BootstrapGroup {
     host: Host,
     consensus: Arc<Consensus>,
@@ -268,8 +273,8 @@ impl BootstrapGroup {
     }
 }
 
-/// Waits until this node has applied the log entry that made it a member, so that it never serves state from before it
-/// joined. Logs periodically while waiting. Cancel safe.
+/// Waits until this node has applied the log entry that made it a member. This keeps a new node from serving the
+/// cluster's state as it was before the node joined. Logs a message periodically while waiting. Cancel safe.
 pub(crate) async fn wait_for_own_record(view: &mut Published<View>, node: NodeId) {
     while !has_own_record(&view.load(), node) {
         let waiting = view.wait_until(|view| has_own_record(view, node));

@@ -186,8 +186,8 @@ async fn run_process(
     }
     let max_level = run_options.max_level;
     let mut run_options = run_options;
-    // `until_stdin_ends` means that a supervisor process started this node. If an earlier supervisor was killed, its
-    // node may still be shutting down, and still hold the data folder and the ports. So wait for the folder.
+    // Wait for the data folder if a supervisor process started this node (`until_stdin_ends`). The node of an earlier,
+    // killed supervisor may still be shutting down. Until it is gone, it holds the folder and the ports.
     let locked_folder = match run_options.until_stdin_ends {
         true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,

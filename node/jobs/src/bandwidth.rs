@@ -33,8 +33,10 @@ impl CrossRegionLimiter {
         self.is_limited() && self.sharing_nodes(holders).is_some()
     }
 
-    /// Waits until `len` bytes may be copied from `holders`, and returns the rate to use in bytes per second. Returns
-    /// `None` immediately if the copy is not limited. Cancel safe, but the reserved bandwidth is not given back.
+    /// Waits until the bandwidth limit allows copying `len` bytes from the nodes in `holders`. Returns the rate for
+    /// that copy, in bytes per second. Returns `None` at once if no limit applies.
+    ///
+    /// Cancel safe, but a cancelled call still counts against the limit.
     pub(crate) async fn acquire(&self, len: ByteLen, holders: &[NodeId]) -> Option<ByteLen> {
         let (bandwidth, throttle) = self.limit.as_ref()?;
         let nodes = self.sharing_nodes(holders)?;
@@ -44,10 +46,12 @@ impl CrossRegionLimiter {
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }
 
-    /// Returns the number of nodes that share this region's bandwidth limit, or `None` if the copy is not limited.
+    /// Returns the number of nodes that share this region's bandwidth limit. `holders` are the nodes that have the blob
+    /// to be copied.
     ///
-    /// It is not limited if one of `holders` (the nodes that have the blob) is in this region. It is also not limited
-    /// if the cluster version is too old for that.
+    /// Returns `None` if the limit does not apply:
+    /// - One of `holders` is in this region, so the copy does not cross regions.
+    /// - The cluster version is too old to support rate-limited copies.
     fn sharing_nodes(&self, holders: &[NodeId]) -> Option<u64> {
         let view = self.view.load();
         let map = &view.cluster.map;

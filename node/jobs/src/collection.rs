@@ -1,11 +1,13 @@
-//! Garbage collection of blobs (see `docs/protocols.md#deleting-a-blob`). The leader deletes the records of
-//! unreferenced blobs (`records`). Each node deletes the blobs on its disk that have no record, or that now belong on
-//! other nodes (`disk`). The two parts are independent, so a node that was down for weeks cleans up by itself.
+//! Garbage collection of blobs (see `docs/protocols.md#deleting-a-blob`). It has two parts:
+//! - `records`: the leader removes unreferenced blobs from the replicated state.
+//! - `disk`: each node deletes its copies of blobs that are not in the state, or that now belong on other nodes.
+//!
+//! The parts are independent, so a node that was down for weeks cleans up by itself.
 //!
 //! Invariants (numbered as in `docs/invariants.md`):
-//! - A node deletes a blob only after confirming that its state is up to date. It never deletes one that is referenced,
-//!   being read, or within the grace period (invariant 8).
-//! - A node that still has a deleted blob does not bring it back (invariant 16).
+//! - A node deletes a blob only after confirming that its state is up to date.
+//! - A blob is never collected while it is referenced, being read, or within the grace period (invariant 8).
+//! - A leftover copy on some node never makes a deleted blob reappear (invariant 16).
 
 mod disk;
 mod records;

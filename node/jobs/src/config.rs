@@ -38,8 +38,8 @@ impl Default for RepairConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ReplicationConfig {
-    /// Maximum bytes per second that all nodes of this region together copy from other regions, for replication and
-    /// repair. Each node gets an equal share, and pulls are not counted. Default: no limit.
+    /// Maximum bytes per second that this region copies from other regions for replication and repair. The limit is
+    /// split equally among the region's nodes. Client pulls do not count towards it. Default: no limit.
     pub bandwidth: Option<ByteLen>,
     /// Number of blobs that are copied at once. Default: 4.
     pub concurrent: usize,

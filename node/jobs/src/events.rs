@@ -1,9 +1,13 @@
-//! Delivers image events. The leader sends each rule's matching events to its webhook (`receiver`, `window`), at least
-//! once and in order within each repository. An event that is still undelivered after `retry_seconds` is written to the
-//! dead letter file. If configured, each node also writes all events to a local file (`file`).
+//! Delivers image events to webhooks and to a local file.
 //!
-//! Invariants: an event is delivered or written as a dead letter before the state marks it as done. Only a fixed number
-//! of events per rule is held in memory.
+//! - The leader sends events to the webhook of each matching rule (`receiver`, `window`). Each event is sent at least
+//!   once, and the events of one repository are sent in order.
+//! - If an event cannot be delivered within `retry_seconds`, it is written to the dead letter file instead.
+//! - If configured, each node also writes all events to a local file (`file`).
+//!
+//! Invariants:
+//! - An event is marked as done only after it was delivered or written to the dead letter file.
+//! - Only a fixed number of events per rule is held in memory.
 
 mod dead_letters;
 mod file;
@@ -85,8 +89,8 @@ impl Events {
         let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
         let mut was_leader = false;
         while !drain.is_begun() {
-            // A new leader first makes sure that it has applied all changes. It then knows how far its predecessor got
-            // with each webhook, and sends fewer duplicates.
+            // A new leader applies all committed log entries before it delivers events. They record which events the
+            // previous leader has delivered, so fewer events are sent twice.
             let is_leader = self.group.is_leader() && (was_leader || self.group.barrier().await);
             was_leader = is_leader;
             self.reconcile(is_leader, &mut receivers, &mut tasks);

@@ -12,13 +12,13 @@ use flotilla_state::View;
 use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, StorageError};
 use tokio::time::Instant;
 
-/// How often disk usage is compared with the level at which eviction starts. In this time, even downloads at 1 GiB/s
-/// fill only about 1 % of a 500 GB disk.
+/// How often to check whether the disk is full enough to start evicting. Little can change between two checks: even
+/// downloads at 1 GiB/s fill only about 1 % of a 500 GB disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The longer pause after nothing more could be evicted, or after a disk error.
 const BACKOFF: Duration = Duration::from_secs(60);
-/// Minimum pause between two checks of the cache rules' disk budgets. After a slow check, the pause grows to
-/// [`PAUSE_FACTOR`] times the duration of that check.
+/// Minimum pause between two checks of how much disk space each cache rule uses. The pause is also at least
+/// [`PAUSE_FACTOR`] times as long as the last check took, so that slow checks run less often.
 const BUDGET_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const PAUSE_FACTOR: u32 = 20;
 /// The time limit of one eviction call, which also bounds how long shutdown waits for it.
@@ -65,8 +65,8 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         evicted_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);
         replica_bytes = replica_bytes.saturating_add(replicas.bytes);
-        // If time ran out, go on, but only if this round evicted something. Otherwise the remaining blobs are too new
-        // to evict, and are left for a later run.
+        // If this round ran out of time but made progress, start another. A round without progress means that the
+        // remaining blobs are too new to evict, so leave them for a later run.
         if end == EvictionEnd::OutOfTime && evicted.blobs() > 0 && !drain.is_begun() {
             continue;
         }

@@ -7,7 +7,8 @@ use flotilla_service::Lifecycle;
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
-/// How often the policies run. They count in days, and AWS takes up to a day, so an hour is frequent enough.
+/// How often lifecycle policies are evaluated. Hourly is enough: policies measure age in days, and AWS takes up to a
+/// day to apply them.
 const RUN_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.

@@ -1,5 +1,8 @@
-//! Replica repair and rebalancing: copies the blobs that the hash ring assigns to this node and that it lacks, and
-//! finds and replaces damaged copies. Start at `replicas`, and see `docs/protocols.md#replica-repair`.
+//! Keeps this node's replicas complete and intact. It has two tasks:
+//! - Copy the missing blobs that the hash ring assigns to this node.
+//! - Find and replace damaged copies.
+//!
+//! Start at the `replicas` module, and see `docs/protocols.md#replica-repair`.
 
 pub(crate) mod cross_region_repair;
 pub(crate) mod damage;

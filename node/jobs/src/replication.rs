@@ -42,8 +42,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// How soon to scan the queue again after an image failed to replicate. Each image has its own retry time, so that scan
-/// may not retry it yet.
+/// How soon the queue is scanned again after an image failed to replicate. That scan retries the image only if the
+/// image's own retry delay has passed.
 const RESCAN_AFTER_FAILURE: Duration = Duration::from_secs(5);
 
 pub struct ReplicationParts {

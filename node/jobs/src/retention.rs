@@ -117,8 +117,10 @@ fn was_applied(outcome: Result<(), ProposeError>) -> Result<bool, RunError> {
     }
 }
 
-/// Returns whether a cached image has been unused for `retention`. `now` is the time in the replicated state. That time
-/// stands still while the cluster's clocks are unreliable, so a wrong clock cannot make an image look old.
+/// Returns whether a cached image has been unused for `retention`.
+///
+/// Pass the time of the replicated state as `now`. It stops advancing while the nodes' clocks are unreliable, so a
+/// wrong clock cannot make an image look old.
 fn is_old(image: &ImageRecord, now: Timestamp, retention: Duration) -> bool {
     let used_at = image.last_pulled_at.map_or(image.pushed_at, |pulled_at| pulled_at.max(image.pushed_at));
     image.provenance == Provenance::Cached && now.since(used_at) >= retention

@@ -193,8 +193,8 @@ fn parse_media_type(text: String) -> Result<MediaType, InvalidManifest> {
     if fits { Ok(MediaType(text)) } else { Err(syntax_error("a media type is too long or not text")) }
 }
 
-/// Builds a syntax error. The reason is truncated, because the JSON parser may quote any amount of input in it. It
-/// needs no escaping, because the parser has done that.
+/// Builds a syntax error. `reason` is truncated, because a message from the JSON parser can quote any amount of input.
+/// The parser has already escaped that input, so it is not escaped again.
 fn syntax_error(reason: impl AsRef<str>) -> InvalidManifest {
     InvalidManifest::Syntax(reason.as_ref().chars().take(MAX_QUOTED_CHARS).collect())
 }

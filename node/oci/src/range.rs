@@ -17,11 +17,12 @@ pub enum RangeRequest {
     TooMany,
 }
 
-/// Parses a `Range` header (RFC 9110, 14.2) for a body of `len` bytes.
+/// Parses a `Range` header for a body of `len` bytes.
 ///
-/// Overlapping ranges are answered with the complete body, as the RFC allows. No legitimate client sends them, and they
-/// would make the node read the same bytes repeatedly. Ranges are never merged, because podman matches the parts to its
-/// request by position.
+/// If any ranges overlap, the result is the complete body, which HTTP allows. No legitimate client sends such ranges,
+/// and they would make the node read the same bytes repeatedly.
+///
+/// Adjacent ranges are never merged, because podman expects one part of the response for each range, in order.
 pub fn parse(header: &str, len: u64) -> RangeRequest {
     let Some((unit, specs)) = header.split_once('=') else { return RangeRequest::FullBody };
     if !unit.trim().eq_ignore_ascii_case("bytes") {

@@ -1,8 +1,8 @@
-//! The failure detector. It pings the relevant nodes once a second and publishes their health.
+//! Detects nodes that are down. It pings other nodes once a second and publishes their health.
 //!
 //! Invariants:
-//! - Liveness is this node's own opinion, based only on its own pings.
-//! - The health of all nodes is published as one value, in a single order of updates.
+//! - This node judges other nodes only by its own pings, never by what a third node reports.
+//! - The health of all nodes is published together as one value, so all readers see changes in the same order.
 //! - A round of pings ends before the next one begins, so pings never pile up.
 
 use std::{
@@ -190,8 +190,10 @@ async fn next_lost(lost: &mut Option<mpsc::Receiver<NodeId>>) -> Option<NodeId> 
     }
 }
 
-/// Returns the smoothed round-trip time. It falls quickly and rises slowly. The first measurement is too high, because
-/// it includes the time to connect, and falling quickly corrects that soon.
+/// Returns the new average round-trip time, given the previous average and a new measurement.
+///
+/// The average falls faster than it rises. This quickly corrects the first measurement, which is too high because it
+/// includes the time to connect.
 fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
     match before {
         None => took,

@@ -18,8 +18,8 @@ pub struct DirectoryEntry {
 /// The reason why a node is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Departure {
-    /// The node was unreachable for too long. It may rejoin under a new id, by proving that it has the key in its old
-    /// record.
+    /// The node was unreachable for too long. It may rejoin under a new id if it proves that it still has its old
+    /// private key.
     Lost,
     /// The node was removed permanently.
     Removed,

@@ -1,10 +1,13 @@
-//! The enrolment protocol, by which a new node becomes a member and a member renews an expired certificate. It is one
-//! request and one response on a separate ALPN, so it gives no access to the members' protocols. See
+//! The enrolment protocol, by which a new node joins the cluster or a member renews an expired certificate. See
 //! `docs/protocols.md#joining`.
 //!
-//! A new node authenticates the server by the fingerprint of its certificate authority, which is in the join token. A
-//! member authenticates the server by its known public key. The client proves that it owns its key pair, so a stolen
-//! request is useless. The payloads are opaque to this crate.
+//! An enrolment is one request and one response, whose content this crate does not interpret. The connection has its
+//! own TLS protocol name (ALPN), so it cannot be used for requests that only members may send.
+//!
+//! Both sides authenticate each other:
+//! - A new node checks the server's certificate authority against the fingerprint in its join token.
+//! - A member checks the server's public key, which it already knows.
+//! - The server checks that the client owns its key pair, so a stolen request is useless.
 
 mod client;
 mod server;
@@ -28,12 +31,11 @@ const FAULT: u8 = 1;
 const FAULT_FORMAT: u8 = 1;
 const MESSAGE_LIMIT: usize = 4 << 10;
 
-/// The id of the node that owns the client's key, or `None` if the client is a new node. The owner is either a current
-/// member or a node that was declared lost.
+/// The key that the client proved it owns, and the node that this key belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProvenIdentity {
-    /// The node to which the client's key belongs, or `None` if the client is new to the cluster. The node is either a
-    /// current member or one that was declared lost.
+    /// The id of the node that owns the client's key. That node may be a current member, or may have been declared
+    /// lost. `None` for a client that is new to the cluster.
     pub node: Option<NodeId>,
     pub spki: [u8; 32],
 }

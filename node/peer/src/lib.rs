@@ -1,15 +1,18 @@
 //! Node-to-node communication: typed requests over QUIC, node identities, failure detection and joining a cluster.
-//! Tests replace the network through [`PeerNetwork`].
+//! Start reading at [`Peers`] and [`Router`], and see `docs/protocols.md#connections`. Tests replace the network
+//! through [`PeerNetwork`].
 //!
-//! An *exchange* is one request and its response. Each direction has a small typed *head*, followed by an optional body
-//! of raw bytes. This crate defines no application messages. A [`Protocol`] is declared next to its [`Serve`]
-//! implementation, in the crate that handles it. At startup, all protocols are mounted on the [`Router`] before the
-//! network starts accepting. Start reading at [`Peers`] and [`Router`], and see `docs/protocols.md#connections`.
+//! An *exchange* is one request and its response. Both consist of a small typed message, the *head*, and an optional
+//! body of raw bytes.
+//!
+//! This crate defines no application messages. The crate that handles a message declares a [`Protocol`] for it and
+//! implements [`Serve`]. At startup, all protocols are added to the [`Router`] before any connection is accepted.
 //!
 //! Invariants (numbered as in `docs/invariants.md`):
-//! - After a forced promotion, requests from the nodes that it excluded are never dispatched (invariant 15).
-//! - Before a request is served, this node has applied as much of the log as the caller had, unless the protocol opts
-//!   out (invariant 13).
+//! - When one node takes over the cluster after a disaster, requests from the nodes left behind are never served
+//!   (invariant 15).
+//! - This node serves a request only after applying as much of the Raft log as the caller had. A protocol can opt out
+//!   of this (invariant 13).
 //! - The size of a head is checked before it is decoded.
 
 mod detector;

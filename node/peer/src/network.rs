@@ -19,8 +19,9 @@ pub struct Request {
 
 pub type Response = Result<(Bytes, ByteStream), Fault>;
 
-/// The transport between nodes: QUIC in production, in-memory in tests. It costs one allocation per exchange and one
-/// virtual call per body chunk.
+/// The transport between nodes: QUIC in production, in-memory in tests.
+///
+/// Using a trait object is cheap here. It adds one allocation per request and one virtual call per body chunk.
 pub trait PeerNetwork: Send + Sync + 'static {
     /// Sends a request and waits for the response. Cancel safe: dropping the future, or the response's body, resets the
     /// stream and cancels the handler on the other node.
@@ -29,8 +30,10 @@ pub trait PeerNetwork: Send + Sync + 'static {
     /// Starts accepting requests. Outgoing requests already work before this call.
     fn serve(&self, router: Arc<Router>);
 
-    /// Returns a channel that reports each node whose connection closes. There can be only one subscriber. Returns
-    /// `None` if the network has no connections.
+    /// Returns a channel that reports each node whose connection closes. There can be only one subscriber.
+    ///
+    /// The default returns `None`. It is for implementations that do not use connections, such as the in-memory
+    /// network.
     fn disconnects(&self) -> Option<mpsc::Receiver<NodeId>> {
         None
     }

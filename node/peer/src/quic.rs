@@ -1,5 +1,7 @@
-//! The QUIC transport. Each node dials its own connections, one per peer and traffic class, and serves the connections
-//! that other nodes dial. Bulk data therefore never delays Raft, and a restarted peer always gets a fresh connection.
+//! The QUIC transport between nodes.
+//!
+//! Each class of traffic has its own connection to a peer, so bulk data never delays Raft. A node sends requests only
+//! on connections that it has dialled itself, so a restarted peer always gets a fresh one.
 //!
 //! A connection goes through these stages:
 //! 1. The TLS handshake checks the certificate's authority and cluster.
@@ -8,8 +10,10 @@
 //! 4. Requests are served, one stream each.
 //! 5. The connection is closed with a code that gives the reason.
 //!
-//! Invariants: no request is dispatched before admission and greeting. Every wait has a timeout and every table has a
-//! size limit. A peer's identity comes from its certificate, never from a frame.
+//! Invariants:
+//! - No request is served before stages 2 and 3 have succeeded.
+//! - Every wait has a timeout, and every table has a size limit.
+//! - A peer's identity comes from its certificate, never from a message that it sends.
 
 mod accept;
 mod admission;
@@ -98,8 +102,10 @@ impl Quic {
         Ok(Self(Arc::new(QuicShared::new(parts, endpoints)?)))
     }
 
-    /// Enables dialling other nodes. `directory` lists the members, and `greeting` supplies and checks the data that is
-    /// exchanged when a connection opens. Call this once, at startup.
+    /// Allows this node to open connections to other nodes. Call this once, at startup.
+    ///
+    /// `directory` lists the cluster's members. `greeting` creates this node's first message on each connection, and
+    /// checks the other node's.
     pub fn connect(&self, view: Published<View>, directory: Arc<dyn Directory>, greeting: Arc<dyn Greeting>) {
         if self.0.context.set(ClusterContext { view, directory, greeting }).is_ok() {
             let shared = self.0.clone();
@@ -122,7 +128,7 @@ impl Quic {
     /// open.
     ///
     /// # Errors
-    /// [`IdentityError::Tls`]. The old credentials then stay in use.
+    /// [`IdentityError::Tls`] if TLS cannot be set up with the new credentials. The old ones then stay in use.
     pub fn set_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
         self.0.set_identity(identity)
     }
@@ -155,9 +161,9 @@ impl Quic {
 
 /// Frees the endpoint's port, so that a node restarted in the same process can bind it again.
 ///
-/// Dropping the endpoint would not close its socket, because a reference cycle keeps it alive. It is therefore moved to
-/// a throwaway socket. That is done twice, because quinn keeps the previous socket open until the new one has received
-/// data.
+/// Dropping the endpoint is not enough, because a reference cycle keeps its socket open. So this switches the endpoint
+/// to a throwaway socket. It switches twice, because after one switch quinn still holds the previous socket until data
+/// arrives on the new one.
 fn release_port(endpoint: &Endpoint) {
     for _ in 0..2 {
         let other = std::net::UdpSocket::bind((std::net::Ipv4Addr::LOCALHOST, 0));

@@ -7,8 +7,8 @@ use flotilla_base::NodeId;
 
 use crate::{Owners, RingKey, RingNode, ring::Ring};
 
-/// How many nodes a read asks in addition to a key's owners on the hash ring. They are the next nodes on the ring, and
-/// may have the data if the owners have changed.
+/// Number of extra nodes to ask when reading a key. They follow the key's owners on the hash ring. If the ring has
+/// changed, one of them may be a former owner that still has the data.
 const EXTRA_READ_CANDIDATES: usize = 2;
 
 /// Number of nodes that vote on a lease, which is the exclusive right to ask an upstream for a blob or tag. With three,
@@ -17,11 +17,11 @@ const LEASE_MEMBERS: usize = 3;
 
 /// The hash rings that say which nodes store which keys.
 ///
-/// Every change of the rings starts a new *epoch*. An epoch is *settled* once every node has the data that it owns in
-/// it. Until then, data may still be where an older ring placed it. So the map keeps every epoch from the current one
-/// back to the last settled one, newest first.
+/// Each version of the rings is called an *epoch*. After a change, data takes time to move, and may still be where an
+/// older epoch placed it. An epoch is *settled* once all data has reached the nodes that this epoch assigns it to.
 ///
-/// The current epoch lists all participating nodes, including those with weight 0, which own no keys.
+/// The map keeps the last settled epoch and all newer ones, newest first. The current epoch also lists the nodes with
+/// weight 0, which own no keys.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     epochs: Vec<EpochRings>,
@@ -39,8 +39,10 @@ struct EpochRings {
 }
 
 impl ClusterMap {
-    /// Builds the map from the node list of each epoch (version of the rings). The epochs and nodes may be in any
-    /// order. An initialized cluster has at least one epoch. If a node is listed twice, its first entry is used.
+    /// Builds the map from `epochs`, the versions of the hash rings. Each is given as its number and its nodes. An
+    /// initialized cluster has at least one.
+    ///
+    /// Neither the versions nor the nodes need to be sorted. If a version lists a node twice, the first entry is used.
     pub fn new(epochs: Vec<(u64, Vec<RingNode>)>) -> Self {
         Self::default().rebuild(epochs)
     }
@@ -95,8 +97,7 @@ impl ClusterMap {
         self.epochs.iter().map(|rings| rings.epoch)
     }
 
-    /// Returns whether all data has been moved to its owners on the current rings, so that no older ring matters any
-    /// more.
+    /// Returns whether rebalancing has finished: all data is on the nodes to which the current hash rings assign it.
     pub fn is_settled(&self) -> bool {
         self.epochs.len() <= 1
     }
@@ -126,9 +127,11 @@ impl ClusterMap {
         self.current().map_or(0, |rings| rings.ring(region).members().len().min(wanted))
     }
 
-    /// Returns up to `limit` distinct nodes for `key` from the region's current ring. They are in ring order, except
-    /// that every zone gets one node before any zone gets a second. A region that has no ring uses the cluster-wide
-    /// ring.
+    /// Returns up to `limit` distinct nodes for `key`, taken from the region's current hash ring. If the region has no
+    /// ring, the cluster-wide ring is used.
+    ///
+    /// The nodes come in ring order, but spread over the zones: no zone appears twice until every zone has appeared
+    /// once.
     pub fn candidates(&self, region: &str, key: RingKey, limit: usize) -> Owners {
         self.current().map_or_else(Owners::default, |rings| rings.ring(region).candidates(key, limit))
     }
@@ -139,8 +142,9 @@ impl ClusterMap {
         self.candidates(region, key, copies)
     }
 
-    /// Returns whether `node` is one of the `copies` nodes that store the key in its region. An older ring counts too,
-    /// as long as data is still being moved away from it.
+    /// Returns whether `node` is one of the `copies` nodes of its region that must store `key`.
+    ///
+    /// After the hash ring changes, the previous owners also count until the data has moved to the new owners.
     pub fn is_owner(&self, node: NodeId, key: RingKey, copies: usize) -> bool {
         self.epochs.iter().any(|rings| {
             let ring = rings.node(node).and_then(|node| rings.regions.get(&node.region));
@@ -148,10 +152,13 @@ impl ClusterMap {
         })
     }
 
-    /// Returns the nodes to ask when reading a key. They come from the rings of all regions: first the current rings,
-    /// then older ones whose data may not have moved yet. Nodes that have left the cluster are omitted.
+    /// Returns the nodes that may store `key`, according to the hash rings of all regions. Nodes that have left the
+    /// cluster are omitted.
     ///
-    /// The state's record of a blob may name further nodes with a copy. Those are not included.
+    /// The current rings come first. Older rings follow, because the data may not have moved to its new nodes yet.
+    ///
+    /// A blob's record in the replicated state may name more nodes that have a copy. This function does not read that
+    /// record.
     pub fn read_set(&self, key: RingKey, copies: usize) -> Vec<NodeId> {
         let is_present = |node: NodeId| self.current().is_some_and(|rings| rings.node(node).is_some());
         let mut seen = BTreeSet::new();
@@ -163,9 +170,11 @@ impl ClusterMap {
         nodes
     }
 
-    /// Returns the nodes that vote on the lease for a key, which is the exclusive right to ask an upstream for it.
-    /// These are three nodes, or one if the ring has fewer than three. They come from the ring of `region`, or from the
-    /// cluster-wide ring if `region` is `None`.
+    /// Returns the nodes that vote on who gets the lease for `key`. The lease is the exclusive right to fetch that blob
+    /// or tag from an upstream.
+    ///
+    /// The voters are chosen from the nodes of `region`, or from the whole cluster if `region` is `None`. There are
+    /// three voters, or just one if fewer than three nodes are available to choose from.
     pub fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
         let Some(rings) = self.current() else { return Owners::default() };
         let ring = region.map_or(&rings.cluster, |region| rings.ring(region));

@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{MAX_OWNERS, Owners, RingKey};
 
-/// Number of virtual nodes (points on the ring) per unit of weight. More points spread the keys more evenly.
+/// Number of points that a node gets on the ring for each unit of its weight. More points spread the keys more evenly.
 ///
-/// The goal is that each node's share of the keys is within 10 % of its fair share. With 2,048 points, the standard
-/// deviation is about 2.2 %, so this almost always holds. With 1,024 points, small zones would sometimes miss the goal.
+/// Each node should get within 10 % of its fair share of the keys. With 2,048 points that almost always holds, because
+/// the standard deviation is about 2.2 %. With half as many, small zones would sometimes be further off.
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
 /// The maximum weight of a node; higher weights count as this. It bounds a ring's size: 32 nodes with this weight have
@@ -37,8 +37,11 @@ pub(crate) struct Ring {
     zones: Vec<u16>,
     /// The virtual nodes, each as a position and an index into `members`.
     points: Vec<(u64, u16)>,
-    /// How many nodes a lookup can pick in each of its rounds. A round picks one more node from every zone that still
-    /// has one. So element `n` is the number of zones with more than `n` members.
+    /// Element `n` is the number of zones with more than `n` members. For zones with 3 and 1 members, the array starts
+    /// with 2, 1, 1.
+    ///
+    /// A lookup picks nodes in rounds, one from each zone per round. So this is the number of nodes that round `n` can
+    /// pick.
     zones_above: [usize; MAX_OWNERS],
 }
 
@@ -135,8 +138,8 @@ impl fmt::Debug for Ring {
     }
 }
 
-/// Returns the positions of a member's virtual nodes, read 8 bytes at a time from the BLAKE3 output stream of its id. A
-/// higher weight only adds positions.
+/// Returns the member's pseudo-random positions on the ring. They are consecutive 8-byte values from an endless BLAKE3
+/// hash of its id. So raising the member's weight adds positions without moving the existing ones.
 fn positions(member: &RingNode) -> impl Iterator<Item = u64> {
     let mut stream = blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof();
     let count = member.weight.min(MAX_WEIGHT) * POINTS_PER_WEIGHT;

@@ -41,15 +41,16 @@ impl VoterCandidate {
     }
 }
 
-/// Returns the desired set of voters, which is `current` if nothing should change. `wanted` is 1, 3 or 5. With fewer
-/// nodes, the largest possible odd number is used.
+/// Chooses the nodes that should vote in Raft. Returns `current` if nothing should change.
 ///
-/// - Voters that are staying in the cluster keep their vote, even during an outage. A voter that is not in `nodes`
+/// `wanted` is the number of voters: 1, 3 or 5. If there are too few nodes, the largest possible odd number is used.
+///
+/// - A voter keeps its vote while it stays in the cluster, even if it is down. A voter that is missing from `nodes`
 ///   counts as leaving.
-/// - New voters must be alive and nearly caught up.
-/// - The spread over regions and zones is improved by one swap at a time.
-/// - Nodes in disaster recovery regions normally do not vote. They do if there are no other nodes. Once they vote, they
-///   keep voting until enough other nodes can replace them.
+/// - A new voter must be alive and nearly caught up with the log.
+/// - To spread the voters better over regions and zones, one voter at a time is replaced.
+/// - Nodes in disaster recovery regions become voters only if there are no other nodes. They then stay voters until
+///   enough other nodes can replace them.
 pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wanted: usize) -> BTreeSet<NodeId> {
     let nodes: BTreeMap<NodeId, &VoterCandidate> = nodes.iter().map(|node| (node.node, node)).collect();
     let disposition = |node: &NodeId| nodes.get(node).map_or(NodeDisposition::Leaving, |node| node.disposition);
@@ -92,11 +93,11 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     if set.is_empty() { current.clone() } else { set }
 }
 
-/// Returns whether nodes in disaster recovery regions may vote.
-///
-/// Normally they may not, unless no other nodes are left. Once they are voters, they keep their votes until enough
-/// other nodes are ready to replace them. Without that wait, a single returning node could replace three voters, and
-/// the cluster would tolerate no failure.
+/// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
+/// two cases:
+/// - No other nodes are left.
+/// - DR nodes are already voting, and too few other nodes are ready to replace them. Otherwise one returning node could
+///   replace three voters, and the cluster would survive no further failure.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);

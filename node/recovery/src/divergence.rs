@@ -1,9 +1,11 @@
-//! `flotilla dr divergence`: lists the changes that were lost in disaster recovery, called *void* changes. A node
-//! accepted them while it was cut off. Meanwhile another node took over the cluster and continued without them.
+//! `flotilla dr divergence`: lists the changes that were lost in disaster recovery. They are called *void* changes. A
+//! node accepted them while it was cut off, but another node took over the cluster without them.
 //!
-//! When the cut-off node rejoined, it kept its old Raft log as a *former log*. The changes are read from there, so
-//! listing them needs no running node. A running node is needed only to push a lost image again (*replay* it), or to
-//! check whether that is possible.
+//! When the cut-off node rejoins, it keeps a copy of its old Raft log, the *former log*. The changes are read from that
+//! copy, so listing them needs no running node.
+//!
+//! The command can also *replay* a lost image, which means pushing it again. Replaying needs a running node, and so
+//! does checking whether an image can be replayed.
 
 mod error;
 mod manifests;
@@ -46,8 +48,8 @@ struct Divergence {
 struct FormerLogReport {
     folder: String,
     reason: SetAsideReason,
-    /// The disaster recovery in which another node took over the cluster and left this log behind. Set only if `reason`
-    /// is `PROMOTION`.
+    /// The takeover that made this log obsolete: another node continued the cluster without this one. Set only if
+    /// `reason` is `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
     changes: Vec<VoidChange>,
@@ -80,8 +82,8 @@ enum SetAsideReason {
     Unknown,
 }
 
-/// A change that this node accepted but that the surviving cluster does not have. The fields follow those of the audit
-/// log.
+/// A change that was lost in a disaster recovery: it is in this node's old log, but the cluster continued without it.
+/// The fields are modelled on those of the audit log.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VoidChange {
@@ -179,8 +181,8 @@ fn read_divergence(folder: &Path, after: Option<u64>) -> Result<Divergence, Dive
 }
 
 impl Divergence {
-    /// Marks which of the pushes that the cluster discarded can be repeated. That depends on which of their layers are
-    /// missing, so it asks the running node.
+    /// Marks the lost pushes that can be repeated. A push needs its layers, so this asks the running `node` which
+    /// layers are missing.
     async fn check_replayable(&mut self, node: &Client) {
         let layers: BTreeSet<Digest> = self.logs.iter().flat_map(FormerLogReport::layers).collect();
         let missing = replay::missing_layers(node, &layers).await.ok();
@@ -207,8 +209,9 @@ impl FormerLogReport {
             LogEnding::Unknown => (SetAsideReason::Unknown, None),
         };
         (log.reason, log.promotion) = (reason, promotion.as_ref().map(promotion_record));
-        // Listing the lost changes requires the last entry that this log shares with the cluster. The promotion's
-        // record names that entry. Without such a record, the operator can give it with `--after`.
+        // The lost changes can be listed only if it is known where this log diverged from the cluster's log. After a
+        // disaster recovery, `promotion` gives that position. Otherwise the operator can give it with `--after`. A node
+        // that was merely absent has lost no changes.
         let can_list = promotion.is_some() || (after.is_some() && reason != SetAsideReason::Absence);
         if can_list && let Err(error) = log.read_changes(disk, folder, promotion.as_ref(), after) {
             log.trouble = Some(causes(&error));
@@ -374,14 +377,14 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
     changes
 }
 
-/// Returns whether a command is shown in the list of lost changes. Two kinds are left out:
-/// - Commands that the system issued. The surviving cluster repeats them by itself.
-/// - Commands for the blobs and manifest parts of a push. The pushed image is listed instead.
+/// Returns whether to show a command in the list of changes that a disaster recovery lost. Two kinds are left out:
+/// - Commands that the nodes issued on their own, except joins. The surviving cluster repeats them by itself.
+/// - Commands that add a blob or a part of a manifest. The pushed image is listed instead.
 fn is_listed(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
-        // List every join, even one that the system issued. The new node joined only the nodes that were cut off, so
-        // the surviving cluster does not know it.
+        // List every join, even one that the system issued. The surviving cluster will not repeat it, because it has
+        // never heard of the node that joined.
         Op::Join(_) => true,
         _ => command.by != PrincipalArn::system(),
     }

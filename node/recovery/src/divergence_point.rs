@@ -1,10 +1,11 @@
 //! Records where an old Raft log diverged from the cluster's log, so that `flotilla dr divergence` can list the lost
-//! entries. A node sets its old log aside when it rejoins the cluster under a new id. Such a log is called a *former
-//! log*.
+//! entries.
 //!
-//! The record is a file beside the log, written in two steps:
-//! 1. When the log is set aside: the log's cluster epoch, a number that rises with each disaster recovery promotion.
-//! 2. When the node has rejoined and received the state: the cluster's current epoch and latest promotion.
+//! A node that rejoins the cluster under a new id starts a new log. It keeps the old one on disk as a *former log*. A
+//! file beside the former log is written in two steps:
+//! 1. Before rejoining, the node stores the cluster epoch that it knew. The epoch rises each time a node is promoted to
+//!    take over the cluster after a disaster.
+//! 2. After rejoining and receiving the state, it adds the cluster's current epoch and latest promotion.
 
 use std::path::{Path, PathBuf};
 
@@ -36,9 +37,11 @@ pub(crate) struct DivergencePoint {
     rejoined: Option<RejoinedCluster>,
 }
 
-/// The cluster's epoch and latest promotion at the time this node rejoined. The epoch rises whenever a node is promoted
-/// to take over after a disaster. So if it is higher than the epoch of this node's old Raft log, the cluster continued
-/// without that log.
+/// What this node found when it rejoined the cluster. It shows whether a disaster recovery took place while the node
+/// was away.
+///
+/// Each disaster recovery raises the cluster's epoch. So there was one if `epoch` is higher than the epoch of this
+/// node's old Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RejoinedCluster {
     pub epoch: Epoch,
@@ -51,7 +54,8 @@ pub(crate) struct RejoinedCluster {
 pub(crate) enum LogEnding {
     /// Another node was promoted for disaster recovery, and the cluster continued without this node.
     Promotion(Promotion),
-    /// The node was down for too long, or its disk was rolled back. The cluster has all of the log's committed entries.
+    /// The node was down for too long, or its disk was rolled back. No committed entry was lost, because the cluster
+    /// has them all.
     Absence,
     /// The node has not rejoined yet, so the reason is not known.
     NotRejoined,
@@ -74,10 +78,11 @@ impl DivergencePoint {
     }
 }
 
-/// Records the cluster epoch in which the current Raft log was written, in a file beside the log. Call this just before
-/// the node sets the log aside to rejoin the cluster.
+/// Notes which cluster epoch the current Raft log belongs to, in a file beside the log. The epoch is needed later, to
+/// find out which entries of this log the cluster discarded.
 ///
-/// A failure is only logged, because it must not prevent rejoining. Does blocking I/O.
+/// Call this just before the node replaces its log to rejoin the cluster. A failure is only logged, because it must not
+/// prevent rejoining. Does blocking I/O.
 pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     if let Err(error) = write(host, &folder.join("raft"), &DivergencePoint { epoch, rejoined: None }) {
         tracing::warn!(
@@ -87,9 +92,10 @@ pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     }
 }
 
-/// Records which cluster this node has rejoined: its epoch and its latest disaster recovery promotion. The record is
-/// saved beside each old Raft log that the node has set aside. It later shows which entries of that log the cluster
-/// discarded.
+/// Saves the information needed to work out later which of this node's log entries the cluster discarded.
+///
+/// A node that rejoins its cluster starts a new Raft log and keeps the old one on disk. This function stores the
+/// cluster's epoch and its latest disaster recovery promotion beside each old log.
 ///
 /// Call this once the node has rejoined and `view` holds the cluster's state.
 pub async fn end(host: &Host, folder: &Path, view: &View) {
@@ -111,8 +117,8 @@ pub async fn end(host: &Host, folder: &Path, view: &View) {
     }
 }
 
-/// Adds `rejoined` to the [`DivergencePoint`] file of each old Raft log in `folder`, unless the file already has such a
-/// value. `rejoined` is the cluster's epoch and latest promotion at the time this node rejoined. Does blocking I/O.
+/// Completes the [`DivergencePoint`] files of the old Raft logs in `folder`, after this node has rejoined the cluster.
+/// Stores `rejoined` in each file that does not have that field yet. Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the folder cannot be listed, or a file cannot be read or written.

@@ -1,11 +1,11 @@
-//! Disaster recovery on one machine: the commands `backup`, `restore`, `dr drill` and `dr divergence`.
+//! The disaster recovery commands that run on one machine:
+//! - [`backup`] implements `backup`, `restore` and `dr drill`. A drill needs a running node, which the binary supplies
+//!   as a [`StartNode`].
+//! - [`divergence`] implements `dr divergence`, which lists the changes that a disaster recovery lost.
 //!
-//! Start at [`backup`] for the first three, and at [`divergence`] for the last. A drill needs a running node, which the
-//! binary supplies as a [`StartNode`].
-//!
-//! The binary also calls this crate while it starts a node. [`root_keys`] creates the root access key of a new or
-//! restored cluster. When a node sets its Raft log aside to rejoin the cluster, [`divergence_point`] records where that
-//! log diverged from the cluster's.
+//! The binary also uses two modules when it starts a node:
+//! - [`root_keys`] creates the root access key of a new or restored cluster.
+//! - [`divergence_point`] records where a rejoining node's old Raft log begins to differ from the cluster's log.
 
 pub mod backup;
 pub mod divergence;

@@ -8,8 +8,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
 
-/// A pull through cache rule. It stores the values as the operator sent them, next to their parsed forms. Replies must
-/// echo them exactly, because otherwise Terraform would replace the rule on every apply.
+/// A pull through cache rule.
+///
+/// Besides the parsed values, it keeps the operator's original input. API replies must repeat that input exactly.
+/// Otherwise Terraform would see a difference and replace the rule on every apply.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRule {
     pub prefix: Prefix,
@@ -64,8 +66,8 @@ static DEFAULT_OPTIONS: CacheRuleOptions =
 
 /// The source of a repository's content: a cache rule, and the repository's name at that rule's upstream.
 ///
-/// It deliberately holds no address. A node can ask a peer to fetch from an origin, but cannot make the peer connect to
-/// an arbitrary host.
+/// It deliberately holds no address, because nodes send it to each other in fetch requests. The receiver looks up the
+/// address in the rule. So one node cannot make another connect to an arbitrary host.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Origin {
     pub rule: Prefix,
@@ -163,7 +165,9 @@ impl CacheRules {
     }
 
     /// Returns the other spelling of a Docker Hub repository: `hub/library/nginx` for `hub/nginx`, and the reverse.
-    /// Returns `None` unless the same rule covers both names and its filters allow the repository.
+    ///
+    /// Both names must belong to the same cache rule, and that rule's filters must allow the repository. Otherwise
+    /// returns `None`.
     pub fn alias_of(&self, repository: &Name) -> Option<Name> {
         let (rule, rest) = self.covering(repository)?;
         let short = rest.strip_prefix("library/").unwrap_or(rest);

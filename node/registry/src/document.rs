@@ -263,8 +263,9 @@ impl Family {
         }
     }
 
-    /// Returns the maximum number of documents of this kind. The limits are low because creating one reads all of them,
-    /// and most kinds are kept in every node's memory.
+    /// Returns the maximum number of documents of this kind. The limits are low for two reasons:
+    /// - Creating a document reads all documents of its kind.
+    /// - Every node keeps most kinds in memory.
     pub fn limit(self) -> usize {
         match self {
             Self::RegistryPolicy

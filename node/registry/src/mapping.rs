@@ -1,8 +1,10 @@
 //! Maps the name in a client's request to exactly one repository. Permissions are checked afterwards.
 //!
-//! A client that uses this registry as a mirror names another registry's host, with `?ns=` or by connecting to the
-//! mirror port. It reaches only the repositories that cache rules fetch from that host, and no locally created ones.
-//! The host is only used to look up a rule, never as an address to connect to.
+//! A client can use this registry as a mirror of another one, such as `docker.io`. It does so with the `?ns=`
+//! parameter, or by connecting to the mirror port. Such a client can reach only the repositories that cache that other
+//! registry.
+//!
+//! The other registry's host name only selects a cache rule. It is never used as an address to connect to.
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
@@ -31,8 +33,8 @@ pub enum MappingError {
     /// Two rules match equally well.
     #[error("cache rules '{}' and '{}' both mirror '{name}' of '{host}'", .rules.0, .rules.1)]
     Ambiguous { host: String, name: String, rules: (Prefix, Prefix) },
-    /// `rule` maps the name to `repository`, but another rule with a longer prefix covers that repository. The content
-    /// would therefore come from the wrong source.
+    /// `rule` maps the name to `repository`, but that repository belongs to another rule with a longer prefix. Serving
+    /// it would return content from the other rule's upstream.
     #[error("'{name}' of '{host}' would be repository '{repository}', which does not belong to cache rule '{rule}'")]
     Shadowed { host: String, name: String, repository: String, rule: Prefix },
     /// A caller created a repository with that name, so its content did not come from `host`.
@@ -90,8 +92,8 @@ impl CacheRules {
     /// checked afterwards, on the repository.
     ///
     /// # Errors
-    /// A name in another registry must match exactly one cache rule, or the call fails. Never fails for
-    /// [`Namespace::Own`].
+    /// Fails if the client asks for an image of another registry, and the name does not map to exactly one cache rule.
+    /// Never fails for [`Namespace::Own`].
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, MappingError> {
         match namespace {
             Namespace::Own => Ok(self.resolve(name)),
@@ -100,7 +102,7 @@ impl CacheRules {
     }
 
     fn map_foreign(&self, host: &str, name: &Name) -> Result<Target, MappingError> {
-        // If the name already starts with the prefix of a rule for this host, it is the local repository name.
+        // The name may already be a local repository name, which starts with the prefix of a cache rule for this host.
         // containerd sends such names when it is configured with `override_path`.
         if let Some(rule) = self.rule_by_local_prefix(host, name) {
             return self.resolve_within_rule(host, name, rule, name.as_str());
@@ -119,8 +121,8 @@ impl CacheRules {
         }
     }
 
-    /// Finds a rule for `host` whose prefix is at the start of `name`. The longest prefix wins. The `ROOT` rule never
-    /// matches, because it adds no prefix to names.
+    /// Finds the rule whose prefix `name` starts with, among the rules that have `host` as their upstream. The longest
+    /// prefix wins. The catch-all `ROOT` rule has no prefix, so it is never returned.
     fn rule_by_local_prefix(&self, host: &str, name: &Name) -> Option<&Prefix> {
         let text = name.as_str();
         let mut end = text.rfind('/');

@@ -62,8 +62,9 @@ impl Quota {
         }
     }
 
-    /// Returns the highest value that may be set. The limits bound memory use: each node keeps all rules and templates
-    /// in memory, and loads all tags of an image or all images of a repository at once.
+    /// Returns the highest value to which this quota may be raised. The maximums bound memory use. For example, each
+    /// node keeps all rules and templates in memory. It also loads all tags of an image, or all images of a repository,
+    /// at once.
     pub fn max(self) -> u64 {
         match self {
             Self::Repositories => 10_000_000,

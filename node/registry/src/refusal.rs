@@ -51,8 +51,8 @@ pub enum Refusal {
     TimeStep,
     #[error("setting '{0}' is unknown, or its value is invalid")]
     BadSetting(String),
-    /// The operation is too old to tell whether it was already applied. The record that would show this has been
-    /// discarded, for example because the proposing node has restarted.
+    /// The operation may be a duplicate, but it is too old to check. The state remembers only a node's recent
+    /// operations, and forgets them when that node restarts.
     #[error("the operation comes from an earlier run of its node, or is too old")]
     StaleOperation,
     #[error("secret '{0}' does not exist")]

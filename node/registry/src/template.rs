@@ -47,8 +47,8 @@ impl Templates {
         self.0.values()
     }
 
-    /// Returns the template for a new repository: among those that apply to `scenario`, the one with the longest
-    /// matching prefix. `ROOT` comes last.
+    /// Returns the template to use for a new repository called `name`. Only templates that apply to `scenario` are
+    /// considered. The longest matching prefix wins. The catch-all prefix `ROOT` is used only if no other matches.
     pub fn covering(&self, name: &Name, scenario: Scenario) -> Option<&Template> {
         let applied = self.0.values().filter(|template| template.applied_for.contains(&scenario));
         applied.filter(|template| template.prefix.rest(name).is_some()).max_by_key(|t| t.prefix.precedence())

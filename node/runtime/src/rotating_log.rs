@@ -184,8 +184,8 @@ impl RotatingLogSnapshot {
         mut visit: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         if let Some((file, len)) = &self.active {
-            // The path is missing if the file was rotated after this snapshot was taken. Such a file was written
-            // recently, so treat it as having the latest possible time.
+            // `stat` fails if the file has been rotated, and so renamed, since this snapshot was taken. The file is
+            // then recent, so use the latest possible time.
             let modified = self.disk.stat(&self.path).map_or(Timestamp(u64::MAX), |found| found.modified);
             if !wants(modified) {
                 return Ok(());

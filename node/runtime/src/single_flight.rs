@@ -17,8 +17,8 @@ type Table<K, T> = Arc<Mutex<HashMap<K, watch::Receiver<Option<T>>>>>;
 
 pub enum Flight<K: Eq + Hash + Clone, T> {
     Lead(Lead<K, T>),
-    /// Another caller is doing the work. The value is `None` until that leader publishes one, and the channel closes
-    /// when the leader is dropped.
+    /// Another caller is already doing the work. The channel holds `None` until that caller publishes a value, and
+    /// closes when that caller drops its [`Lead`].
     Follow(watch::Receiver<Option<T>>),
 }
 

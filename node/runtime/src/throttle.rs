@@ -12,7 +12,7 @@ pub struct Throttle {
     free_at: Mutex<Instant>,
 }
 
-/// The most idle time that the throttle saves up. After a pause, the bytes allowed for that time can be sent at once.
+/// Limits the burst after an idle period. At most this much time's worth of bytes can be sent at once.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Throttle {

@@ -124,8 +124,10 @@ pub struct Access {
 pub struct SignedIn {
     pub principal: PrincipalArn,
     pub scope: Scope,
-    /// The id and generation of the access key. The generation changes when the key is disabled, which invalidates its
-    /// tokens. `None` for anonymous callers and for sessions that were not started with a key.
+    /// The caller's access key, as its id and generation. `None` for anonymous callers, and for sessions that were
+    /// started without a key.
+    ///
+    /// Disabling a key changes its generation, which revokes all tokens that were obtained with it.
     key: Option<(String, u64)>,
     session: Option<Arc<Session>>,
     /// When the token or its principal expires, whichever comes first.
@@ -260,14 +262,17 @@ impl Access {
         Ok(foreign)
     }
 
-    /// Counts a login that was meant for another registry, for the sign-in metrics.
+    /// Updates the metric that counts logins meant for another registry. Such logins arrive because dockerd sends its
+    /// Docker Hub login to every mirror.
     ///
-    /// [`Access::is_foreign`] already calls this. Call it yourself only if you recognize such a login by its format.
+    /// [`Access::is_foreign`] already calls this. Call it directly only if you recognize such a login without that
+    /// method.
     pub fn count_foreign(&self) {
         self.metrics.foreign.inc();
     }
 
-    /// Issues the caller's password for `docker login`. The token contains no colon.
+    /// Issues a token that the caller can use as the password for `docker login`. It contains no colon, so
+    /// `user:password` can be split unambiguously.
     ///
     /// # Errors
     /// [`ServiceError::Invalid`] for a caller without an access key.
@@ -276,8 +281,8 @@ impl Access {
         self.issue(Purpose::Login, signer, LOGIN_TOKEN_TTL, Body::Login)
     }
 
-    /// Returns who signed the call, including the access key or session used. Tokens record that key or session, so
-    /// that revoking it revokes them too.
+    /// Returns the caller's identity, together with the access key or session that signed the call. A token issued to
+    /// the caller names that key or session. Revoking the key or session then revokes the token too.
     async fn signer(&self, caller: &Caller) -> Result<SignedIn, ServiceError> {
         if let Some(session) = &caller.session {
             return Ok(SignedIn::clone(session));
@@ -362,8 +367,9 @@ impl Access {
         let Some(cache_key) = self.sign_in_cache.cache_key(credential) else {
             return self.authenticate(credential, source).await;
         };
-        // The result is cached under this log index. Read the index before looking up the credential, or an outdated
-        // result could be cached under a newer index.
+        // A cached sign-in is valid only for the version of the state in which it was checked. Read that version before
+        // checking the credential. Otherwise a key that is revoked in between would be cached as valid for the new
+        // version.
         let applied = self.view.load().applied;
         match self.sign_in_cache.get(&cache_key, applied, self.clock.now()) {
             // Anonymous access depends on the source address, which the cached result does not cover. So check the

@@ -28,8 +28,10 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
         }
     }
 
-    /// Calls `update` on the key's value, without allocating. If the key is missing and the batch has room, inserts the
-    /// value that `create` returns, if any.
+    /// Calls `update` on the value for `key`. This case allocates nothing.
+    ///
+    /// If the key is missing, inserts the value from `create` instead. Nothing is inserted if the batch is full or
+    /// `create` returns `None`.
     pub(crate) fn update_or_insert<Q>(&self, key: &Q, update: impl FnOnce(&mut V), create: impl FnOnce() -> Option<V>)
     where
         K: Borrow<Q>,

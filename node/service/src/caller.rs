@@ -19,10 +19,10 @@ pub struct Caller {
     /// Whether the connection is safe from eavesdropping.
     pub private: bool,
     pub request: RequestId,
-    /// The region in the SigV4 credential scope. It is used only in responses and in policy conditions. `None` for
-    /// requests to the OCI API (`/v2`).
+    /// The AWS region that the request was signed for. It is used only in responses and in policy conditions. `None`
+    /// for requests to the OCI API (`/v2`).
     pub region: Option<String>,
-    /// The caller's temporary session, if the call was signed with temporary credentials.
+    /// Identifies this call across its retries, so that a retry does not repeat the change.
     pub idempotency: Option<IdempotencyKey>,
     /// The temporary session whose keys signed the call, if any.
     pub session: Option<Arc<SignedIn>>,

@@ -1,10 +1,13 @@
-//! Rate limits on the upstream work that callers cause: misses, new repositories, revalidations and bytes. Each
-//! principal, and each source network of anonymous callers, has its own token buckets.
+//! Limits how much upstream work each caller may cause. There are four rates: cache misses, new repositories, checks of
+//! cached tags (revalidations), and downloaded bytes.
+//!
+//! Each rate is enforced with a token bucket. Every principal has its own buckets. Anonymous callers from the same
+//! network share theirs.
 //!
 //! Invariants:
 //! - Cached content is served without consulting any bucket.
 //! - Memory use is bounded, however many callers there are.
-//! - A caller cannot reset an exhausted bucket by flooding the table with other callers.
+//! - A caller cannot get an exhausted bucket forgotten by sending requests under many other identities.
 //! - A caller who joins work that another caller started is not charged.
 
 mod bucket;
@@ -33,8 +36,8 @@ use crate::Caller;
 /// takes less than 3 MiB.
 const MAX_NETWORKS: usize = 32_768;
 
-/// Maximum number of principals with their own buckets. They have a separate table, so that a flood of networks cannot
-/// affect them.
+/// Maximum number of signed-in principals that get their own token buckets. They are tracked apart from anonymous
+/// callers, so that requests from very many networks cannot crowd them out.
 const MAX_PRINCIPALS: usize = 8_192;
 
 /// Minimum time between two warnings about the same limit.
@@ -133,7 +136,8 @@ impl Limits {
         refused.map_or(Ok(()), |(what, wait)| Err(self.record_refusal(payer, what, wait)))
     }
 
-    /// Counts one check of a cached tag against the payer's rate limit.
+    /// Counts one check of a cached tag against the upstream. `payer` is the principal or network whose rate limit is
+    /// charged.
     ///
     /// # Errors
     /// [`Limited`] if the limit is reached. The cached image is then served without asking the upstream.
@@ -141,16 +145,18 @@ impl Limits {
         self.take(payer, Limit::Revalidations)
     }
 
-    /// Charges for a blob that an upstream has started to send. This never fails, because the request was already
-    /// allowed. If it exceeds the byte limit, the payer's next cache misses have to wait.
+    /// Counts a blob against the payer's byte limit, once the upstream has started to send it.
+    ///
+    /// The download was already allowed, so it continues even if it exceeds the limit. The payer's next cache misses
+    /// then have to wait.
     pub(crate) fn charge_bytes(&self, payer: &Payer, bytes: ByteLen) {
         let rate = self.rate(payer, Limit::UpstreamBytes);
         let now = self.now();
         self.with_buckets(payer, now, |buckets| buckets[Limit::UpstreamBytes as usize].force_take(rate, bytes.0, now));
     }
 
-    /// Returns whether at least half of the payer's rate limits would be left after `misses` upstream requests and
-    /// `bytes` downloaded bytes. This only checks, and uses up nothing.
+    /// Returns whether `payer` could make `misses` upstream requests and download `bytes`, and still have half of each
+    /// rate limit left. Nothing is charged.
     pub(crate) fn leaves_half(&self, payer: &Payer, misses: u64, bytes: ByteLen) -> bool {
         let (now, costs) = (self.now(), [(Limit::Misses, misses), (Limit::UpstreamBytes, bytes.0)]);
         self.with_buckets(payer, now, |buckets| {

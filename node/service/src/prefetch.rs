@@ -1,12 +1,13 @@
-//! Completes cached images: fetches the blobs of each imported image, and the wanted platforms of each imported index.
+//! Downloads the rest of an image once its manifest has been imported. For a multi-platform index, also downloads the
+//! images of the wanted platforms.
 //!
-//! A client that already has an image's layers asks only for its manifest. Without a prefetch, the cache would lack the
+//! A client that already has an image's layers asks only for the manifest. Without a prefetch, the cache would lack the
 //! layers, and other clients could not pull the image during an upstream outage. A prefetch also speeds up pulls,
 //! because clients download only three layers at a time.
 //!
-//! The remaining work is not recorded anywhere. An image needs a prefetch as long as one of its blobs has no link (the
-//! record that the repository has the blob). An evicted blob keeps its link, so it is not prefetched again. [`sweep`]
-//! finds unfinished work after a restart.
+//! No list of pending work is stored. Instead, [`sweep`] finds unfinished images after a restart. An image is
+//! unfinished if one of its blobs is not yet recorded as belonging to the repository. Eviction keeps that record, so an
+//! evicted blob is not prefetched again.
 
 mod admission;
 mod completeness;
@@ -38,8 +39,8 @@ use crate::{
 /// Maximum number of images that this node is prefetching or waiting to retry. Further images are skipped until the
 /// periodic scan in [`sweep`] finds them.
 const MAX_IMAGES: usize = 2_048;
-/// Maximum number of blobs and manifests of one image that are fetched at once. The limit on concurrent requests per
-/// upstream is usually lower.
+/// Maximum number of blobs and manifests of one image that are fetched at once. In practice there are usually fewer,
+/// because the requests to each upstream are limited too.
 const MAX_FETCHES_PER_IMAGE: usize = 24;
 /// Maximum number of blobs that are prefetched at once, over all images. Each takes one of the node's download slots,
 /// which clients' pulls need too.
@@ -198,8 +199,8 @@ impl Prefetch {
             let admitted = self.admit(caller, target, &child, ByteLen(0)).await?;
             self.pull.prefetch_manifest(caller, target, &child).await?;
             drop(admitted);
-            // Start prefetching the child manifest's blobs. An import does that by itself, but a child that was already
-            // stored is not imported again.
+            // Start prefetching the child manifest's blobs. This happens automatically for a newly fetched manifest,
+            // but not for one that was already stored.
             self.begin(caller.clone(), repository.clone(), child);
             Ok(())
         });

@@ -66,13 +66,14 @@ impl Proposer {
         Ok(outcome)
     }
 
-    /// Like [`Proposer::propose`], but without the call's idempotency key. Use it in these cases:
-    /// - The request contains a secret. The key includes a hash of the request, and that hash would be stored in the
-    ///   log.
-    /// - The change generates a secret. With the key, a retry would be reported as successful, but would return a new
-    ///   secret that was never stored. Without the key, the retry gets a conflict.
-    /// - One call proposes several changes. With the same key, the later ones would be mistaken for retries of the
-    ///   first.
+    /// Like [`Proposer::propose`], but without the idempotency key, by which a retry of the same call is normally
+    /// recognized. Use it in these cases:
+    /// - The request contains a secret. The key includes a hash of the request, so a hash of the secret would end up in
+    ///   the log.
+    /// - The call generates a secret. A retry would generate a second secret and report success, although only the
+    ///   first was stored. Without the key, the retry fails with a conflict.
+    /// - The call proposes several changes. They would all have the same key, so the later ones would be mistaken for
+    ///   retries of the first.
     pub async fn propose_without_key(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {
         self.propose_with_key(permit, None, op).await
     }

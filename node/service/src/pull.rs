@@ -1,23 +1,23 @@
 //! Serves manifests and blobs, from the cache or by pulling them through from an upstream.
 //!
-//! Invariants (the numbers refer to `docs/invariants.md`):
-//! - A repository serves a blob or manifest only if the state records that the repository has it (a *link*), or its own
-//!   upstream has just shown that it has it (a *proof*). A proof is then recorded as a link (invariant 6).
-//! - An upstream failure never fails a pull of cached content (invariant 4).
-//! - "Not found" is only reported after this node has caught up with the leader, and after the upstream has confirmed
-//!   it (invariant 13).
-//! - An import moves a tag only if the tag has not changed since the upstream was contacted (invariant 14).
-//!
-//! [`Pull`] is the entry point. It maps names to repositories, and falls back to a repository's second name (its
-//! alias). It leaves the rest to the parts below. Each part owns its caches, and uses only parts that are listed after
-//! it:
+//! [`Pull`] is the entry point. It maps a requested name to a repository, and can fall back to another name for that
+//! repository (its alias). It leaves the rest to these parts:
 //!
 //! - [`ListFetcher`] lists tags and referrers.
 //! - [`ManifestResolver`] resolves tags and digests to manifests.
-//! - [`BlobProver`] opens blobs and proves that a repository may serve them. The two parts above do not use it.
-//! - [`Provisional`] keeps images and links in memory while there is no quorum.
+//! - [`BlobProver`] opens blobs and checks that a repository may serve them.
+//! - [`Provisional`] keeps fetched images in memory while the cluster has no majority to record them.
 //! - [`Importer`] records an upstream's manifest in the replicated state.
 //! - [`PullContext`] holds the handles that all parts share.
+//!
+//! Each part owns its caches, and uses only parts that are listed after it. Only [`Pull`] uses [`BlobProver`].
+//!
+//! Invariants (the numbers refer to `docs/invariants.md`):
+//! - A repository serves only content that is known to belong to it (invariant 6). Either the replicated state records
+//!   this (a *link*), or the repository's upstream has just shown it (a *proof*). A proof is then recorded as a link.
+//! - An upstream failure never fails a pull of cached content (invariant 4).
+//! - Before reporting "not found", this node catches up with the leader and asks the upstream (invariant 13).
+//! - An import moves a tag only if the tag has not changed since the upstream was contacted (invariant 14).
 
 mod alias;
 mod blob;
@@ -79,8 +79,8 @@ use crate::{
 /// another upstream request.
 const CACHE_CAPACITY: usize = 16_384;
 
-/// Maximum number of registry hosts remembered in order to avoid repeating a warning. The warning says that a pull for
-/// the host maps to no repository. It is logged once per host and `MISMAPPED_WARN_INTERVAL`.
+/// Maximum number of registry hosts that are remembered as recently warned about. A warning is logged when a pull for a
+/// host maps to no repository, but at most once per host and `MISMAPPED_WARN_INTERVAL`.
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -133,9 +133,10 @@ impl Pull {
         self.blobs.is_unrecoverable(target, digest).await
     }
 
-    /// Waits until recently pulled blobs are recorded in the replicated state, for at most
-    /// [`blob::SHUTDOWN_LINK_TIMEOUT`]. After a restart, the node then need not ask the upstream about them again. Also
-    /// saves the pull statistics and tag checks that are still in memory.
+    /// Saves what this node knows about recent pulls to the replicated state, so that a restart does not lose it:
+    /// - Which repositories have the pulled blobs. Otherwise the upstream would have to be asked again. This waits for
+    ///   at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// - When images were pulled, and when tags were checked against their upstream.
     ///
     /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
     pub async fn finish_pending_writes(&self) {
@@ -143,10 +144,11 @@ impl Pull {
         self.manifests.flush().await;
     }
 
-    /// Waits until no other node is reading a blob from this node, or waiting for one of its upstream requests.
+    /// Waits until other nodes no longer depend on this one. They depend on it while they read a blob from it, or wait
+    /// for it to ask an upstream.
     ///
-    /// Call it at shutdown, after the tasks were asked to finish. Without this wait, the other nodes would stall until
-    /// they notice that this node is gone. They would then have to fetch the rest of their blobs again.
+    /// Call this at shutdown, after the tasks were asked to finish. Otherwise those nodes would stall until they notice
+    /// that this node is gone, and would then have to fetch the rest elsewhere.
     pub async fn until_free(&self) {
         self.context.transfer.wait_until_idle().await;
     }
@@ -182,12 +184,12 @@ impl Pull {
         self.context.target(name)
     }
 
-    /// Maps the name that a client requested to exactly one repository. This is the only place that does so; handlers
-    /// never use the raw name afterwards.
+    /// Maps the name that a client requested to exactly one repository, without any network request. This is the only
+    /// place that does so. Handlers use only the result, never the requested name.
     ///
     /// # Errors
-    /// `Unmapped` if the name maps to no repository or is ambiguous. No network request is made. If misconfigured rules
-    /// are the cause, a warning is logged too.
+    /// `Unmapped` if the name maps to no repository, or is ambiguous. If misconfigured cache rules are the cause, a
+    /// warning is logged too.
     pub fn map(&self, namespace: Namespace<'_>, name: &Name) -> Result<Target, ServiceError> {
         let view = self.context.view.load();
         let mapped = view.rules.map(namespace, name);
@@ -237,13 +239,10 @@ impl Pull {
     /// Serves a manifest, from the cache or from the upstream.
     ///
     /// # Errors
-    /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. This node catches up with
-    ///   the
-    ///
-    /// leader before it says so.
-    /// - An upstream failure or `Limited`, but never for a manifest that is cached.
-    ///
-    /// See invariants 13 and 4 in `docs/invariants.md`.
+    /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. This node first catches up
+    ///   with the leader, so that it cannot miss a recent push (invariant 13 in `docs/invariants.md`).
+    /// - An upstream error if the fetch fails, or `Limited` if the caller has reached a rate limit. A cached manifest
+    ///   is served despite both (invariant 4 in `docs/invariants.md`).
     pub async fn manifest(
         &self,
         permit: Permit<'_>,
@@ -275,12 +274,13 @@ impl Pull {
         served
     }
 
-    /// Serves a blob. Returns as soon as its length is known, and streams the bytes afterwards. Cancel safe, like all
-    /// pulls: a fetch that has started continues.
+    /// Serves a blob. Returns as soon as its length is known, and streams the bytes afterwards.
+    ///
+    /// Cancel safe. A download that has already started continues in the background.
     ///
     /// # Errors
-    /// `NoBlob` if the repository does not have the blob. This is never a guess: either the repository's upstream said
-    /// so, or this node caught up with the leader first (invariant 13 in `docs/invariants.md`).
+    /// `NoBlob` if the repository does not have the blob. An outdated local state never causes this error: the node
+    /// first asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
@@ -328,11 +328,15 @@ impl Pull {
         self.lists.tag_list(permit, target, after, limit).await
     }
 
-    /// Returns the upstream's referrers of `subject`. The index is empty for a repository that has no upstream.
+    /// Returns the artifacts, such as signatures, that the upstream lists as referring to `subject`. The list is empty
+    /// if the repository has no upstream.
     ///
     /// # Errors
-    /// If the upstream's list is unavailable and nothing is cached, returns the upstream's failure, `Limited` or
-    /// `Filtered`. Returning an empty index instead would wrongly tell the client that the image is not signed.
+    /// Fails if the list is not cached and cannot be fetched. An empty list would wrongly tell the client that the
+    /// image is not signed. The error is one of these:
+    /// - The upstream's own failure.
+    /// - `Limited` if a rate limit prevents the request.
+    /// - `Filtered` if the cache rule's filters exclude the repository.
     pub async fn referrers(
         &self,
         permit: Permit<'_>,

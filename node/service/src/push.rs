@@ -1,14 +1,18 @@
 //! Handles pushes: first the blob uploads, then the manifest that references them.
 //!
-//! Invariants:
-//! - An acknowledged blob is recorded in the state and stored on two nodes (or on one, if there is no other).
-//! - A repository serves a blob only if it has a *link*, which is a record in the state. A push creates a link in three
-//!   ways: by uploading the bytes, by mounting the blob from a repository that the caller may read, or by adopting a
-//!   stored blob (`adopt`). Adopting requires permission to read everything.
-//! - No part of an upload is visible before its digest has matched.
-//!
 //! An upload belongs to the node where it began. The upload id names that node, so any node can accept a request for
 //! the upload and forward it.
+//!
+//! A repository serves a blob only if the replicated state has a *link* between the two. A push can create a link in
+//! three ways:
+//! - It uploads the blob.
+//! - It mounts the blob from a repository that the caller may read.
+//! - It reuses a blob that the cluster already stores (`adopt`). For this, the caller must be allowed to read
+//!   everything.
+//!
+//! Invariants:
+//! - An acknowledged blob is recorded in the state and stored on two nodes (or on one, if there is no other).
+//! - No part of an upload is visible before its digest has matched.
 
 mod adopt;
 mod error;
@@ -76,10 +80,13 @@ impl Push {
         router.mount::<Upload>(&self.owner)
     }
 
-    /// Starts an upload into `repository` and returns the upload id. Creates the repository if a template allows that.
+    /// Starts an upload into `repository` and returns the upload id. A missing repository is created if a creation
+    /// template covers its name.
     ///
     /// # Errors
-    /// [`PushError`]; `Denied` if the repository is missing and the caller may not create it.
+    /// - `Refused(NoRepository)` if the repository is missing and no template covers it.
+    /// - `Denied` if the repository is missing and the caller may not create it.
+    /// - A [`PushError`] if a cache rule forbids the push, too many uploads are open, or the disk is full or fails.
     pub async fn begin(&self, permit: Permit<'_>, repository: &Name) -> Result<String, ServiceError> {
         let incarnation = self.ensure_repository(permit, repository).await?;
         let incarnation = self.view.load().meta.binds_uploads().then_some(incarnation);

@@ -107,7 +107,7 @@ struct Applier<'o, 'b> {
 
 /// The reason why an operation ends early.
 enum OpError {
-    /// The operation is refused. That is its reply, and the next operation is applied as usual.
+    /// The operation is refused. The refusal becomes the operation's reply, and the next operation is applied as usual.
     Refused(Refusal),
     Fatal(ApplyError),
 }
@@ -156,8 +156,8 @@ impl Applier<'_, '_> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
-            // `AdvanceTime` is valid only as the single command of its log entry. In that case `advance_time` has
-            // already moved the clock, so nothing is left to do.
+            // `AdvanceTime` must be the only command in its log entry. If it is, `advance_time` has already handled it
+            // before this function was called.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
             Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),

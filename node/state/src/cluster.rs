@@ -89,7 +89,8 @@ impl ClusterNode {
         takes_part && self.member.as_ref().is_some_and(|member| member.dr)
     }
 
-    /// Returns the node's weight in the ring: 0 unless it is active, and 1 if it has no member record.
+    /// Returns the node's weight, which sets its share of the hash ring. Only an active node has a weight above 0. Its
+    /// weight comes from `member`, and defaults to 1.
     pub fn weight(&self) -> u32 {
         match (self.record.state, &self.member) {
             (NodeState::Active, Some(member)) => member.weight,

@@ -1,5 +1,7 @@
-//! The commands that change the state. They are stored in the log and read by other releases, so variants and fields
-//! may only be appended, and each addition raises [`crate::CLUSTER_VERSION`].
+//! The commands that change the replicated state.
+//!
+//! Commands are stored in the Raft log, and other releases must be able to read them. So add new variants and fields
+//! only at the end, and raise [`crate::CLUSTER_VERSION`] for each addition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +33,8 @@ use crate::{
     UsageReport,
 };
 
-/// Maximum size of an encoded log entry. On a slow link, a larger append would delay heartbeats and depose the leader.
+/// Maximum size of an encoded log entry. A larger entry would delay heartbeats on a slow link, and the other nodes
+/// would then elect a new leader.
 pub const COMMAND_LIMIT: ByteLen = ByteLen::kib(64);
 
 /// Maximum size of one part of a manifest that is split over several log entries. The part and its header must fit into
@@ -67,8 +70,8 @@ pub struct CommandBatch {
 pub struct Command {
     /// Identifies the operation, so that a retry gets the stored reply instead of being applied again.
     pub id: OpId,
-    /// Says which stored replies can be deleted. The proposer has received the replies to all its operations with a
-    /// lower sequence number than this.
+    /// The proposing node has received the replies to all its operations with a sequence number below this. It will not
+    /// retry those operations, so their stored replies can be deleted.
     pub acked_below: u64,
     pub by: PrincipalArn,
     pub idempotency: Option<IdempotencyKey>,
@@ -92,10 +95,11 @@ pub enum Op {
     Found(Box<Founding>),
     /// Advances the state's clock and deletes expired data. Proposed every minute.
     Tick,
-    /// Advances the state's clock to `to`. This is needed for a jump of more than an hour.
+    /// Advances the clock of the replicated state to the time `to`. Only this operation can advance it by more than an
+    /// hour at once.
     ///
-    /// A majority of the nodes must confirm the new time. `clocks` holds their clock readings, and none may be more
-    /// than a few seconds earlier than `to`.
+    /// A majority of the nodes must confirm the new time. `clocks` holds their clock readings. Every reading must be at
+    /// least `to`, with a tolerance of a few seconds.
     AdvanceTime {
         to: Timestamp,
         clocks: Vec<(NodeId, Timestamp)>,
@@ -156,12 +160,13 @@ pub enum Op {
         repository: Name,
         images: Vec<ImageId>,
     },
-    /// Records tag validations and image pulls. Each node proposes this at most once a minute.
+    /// Records when images were pulled, and when tags were checked against their upstream. Each node proposes this at
+    /// most once a minute.
     RecordUse(UsageReport),
 
     // The following operations need cluster version 2.
-    /// Replaces all options of a rule, if it still has `expect_version`. A `revalidate_after` of `None` keeps the
-    /// current value.
+    /// Replaces all options of a cache rule, provided that the rule's version is still `expect_version`. If
+    /// `revalidate_after` is `None`, that one setting is left unchanged.
     PutCacheRuleOptions {
         prefix: Prefix,
         expect_version: u64,
@@ -212,7 +217,8 @@ pub enum Op {
         spki: [u8; 32],
     },
     Join(Box<Join>),
-    /// Readmits a node that lost its log, under a new id but with its old key pair. The old id is never used again.
+    /// Admits a former member again after it lost its Raft log. The node keeps its key pair but gets a new id. The id
+    /// `old` is never used again.
     Rejoin {
         old: NodeId,
         record: Box<NodeRecord>,
@@ -260,25 +266,29 @@ pub enum Op {
     /// Records that these blobs have reached all the nodes that must keep them, so that their temporary copies are no
     /// longer needed. Takes at most [`MAX_BLOBS`] blobs.
     PlaceBlobs(Vec<Digest>),
-    /// Marks up to [`MAX_BLOBS`] unreferenced blobs for deletion from every disk. A blob that does not qualify is
-    /// skipped.
+    /// Marks blobs for deletion from every disk. Skips any blob that is still referenced or whose grace period is not
+    /// over. Takes at most [`MAX_BLOBS`] blobs.
     Condemn(Vec<Digest>),
-    /// Deletes the records of up to [`MAX_BLOBS`] unreferenced blobs. A blob that had to be kept permanently, such as a
-    /// pushed one, must first have been marked by `Condemn`. A blob that does not qualify is skipped.
+    /// Deletes the records of up to [`MAX_BLOBS`] blobs that nothing refers to. Blobs that are still in use are
+    /// skipped.
+    ///
+    /// Pushed blobs and other permanently kept blobs are skipped too, unless `Condemn` has marked them for deletion.
     ForgetCached(Vec<Digest>),
 
     // The following operations need cluster version 4.
-    /// Imports an image under a new tag, unless that tag may have been deleted while the import was on its way. This
-    /// keeps a deleted tag from coming back. The operation is refused if the tag's deletion counter
-    /// ([`crate::Tables::deletions`]) no longer equals `expect_deletions`.
+    /// Imports an image under a tag that does not exist yet.
+    ///
+    /// A slow import must not bring back a tag that was deleted in the meantime. So the proposer reads a counter of
+    /// deletions ([`crate::Tables::deletions`]) beforehand, and passes it as `expect_deletions`. The operation is
+    /// refused if the counter has changed.
     ImportNewTag {
         import: Box<ImportImage>,
         expect_deletions: u64,
     },
 
     // The following operations need cluster version 5.
-    /// Stores a document (a small record such as a user or a policy), if it still has `expect_revision`. Revision 0
-    /// creates a new document.
+    /// Stores a document, which is a small record such as a user or a policy. Refused if the stored document's revision
+    /// is not `expect_revision`. To create a new document, pass revision 0.
     PutDocument {
         expect_revision: u64,
         document: Box<Document>,
@@ -288,8 +298,8 @@ pub enum Op {
         id: DocumentId,
         expect_revision: u64,
     },
-    /// Sets a repository's policy, or removes it if `policy` is `None`. After a removal, the returned repository still
-    /// shows the old policy.
+    /// Sets a repository's policy, or removes it if `policy` is `None`. The outcome is the repository. After a removal,
+    /// that outcome still includes the removed policy.
     PutRepositoryPolicy {
         name: Name,
         policy: Option<String>,
@@ -307,7 +317,8 @@ pub enum Op {
         digest: Digest,
         archived: bool,
     },
-    /// Creates a repository from its template for a push. If it already exists, the outcome is the existing repository.
+    /// Creates a repository because a client is pushing to it. A creation template supplies the settings. If the
+    /// repository already exists, returns it unchanged.
     CreateRepositoryOnPush {
         name: Name,
     },
@@ -330,8 +341,8 @@ pub enum Op {
         /// whose manifest has not arrived yet.
         older_than: Duration,
     },
-    /// Records a region's progress on up to [`crate::MAX_REPLICATIONS`] queued images. Each report is checked
-    /// separately.
+    /// Records the results of replicating queued images to a region. Takes at most [`crate::MAX_REPLICATIONS`] reports.
+    /// An outdated report is skipped without affecting the others.
     RecordReplication(Vec<ReplicationReport>),
     StartBackfill {
         region: String,
@@ -354,8 +365,10 @@ pub enum Op {
     ReplicateListed(Box<ListedImages>),
 
     // The following operations need cluster version 6.
-    /// Deletes a tag. If it is the image's last tag, the image is deleted too, unless an index refers to it. In that
-    /// case the image stays without tags, whereas [`Op::DeleteImages`] would keep both the tag and the image.
+    /// Deletes a tag. An image that loses its last tag is deleted too, unless an index refers to it.
+    ///
+    /// Unlike [`Op::DeleteImages`], this can delete the last tag of an image that an index refers to. The image then
+    /// stays without tags.
     DeleteTag {
         repository: Name,
         tag: Tag,
@@ -413,8 +426,8 @@ pub enum Outcome {
         incarnation: u64,
         /// Version of the tag after the import; 0 without a tag.
         tag_version: u64,
-        /// Whether the tag now points to the imported digest. If `false`, the tag is immutable and only its validation
-        /// time was updated.
+        /// Whether the tag now points to the imported digest. It is `false` if the tag is immutable and kept its old
+        /// digest. The import then only updated the time of the tag's last check.
         moved: bool,
     },
     Linked {
@@ -424,8 +437,8 @@ pub enum Outcome {
     ImagesDeleted(Vec<ImageDeletion>),
     Secret(Box<Secret>),
     Robot(Box<Robot>),
-    /// The node as it was recorded. If a node with the same key pair had already joined, this is that node, and its id
-    /// may differ from the proposed one.
+    /// The record of the node that joined. If the node had already joined with the same key pair, this is its existing
+    /// record. The id may then differ from the one in the request.
     Joined(Box<ClusterNode>),
     /// The digests of the blobs or images that the operation affected, in request order.
     Blobs(Vec<Digest>),
@@ -433,7 +446,8 @@ pub enum Outcome {
     Pushed {
         /// Version of the tag after the push; 0 without a tag.
         tag_version: u64,
-        /// Whether the repository already had the image, with this tag if one was sent.
+        /// Whether the push added nothing new. That means that the repository already had the image, and the image
+        /// already had the pushed tag, if any.
         known: bool,
     },
     Backfill(Box<Backfill>),

@@ -18,8 +18,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::WaitingImage;
 
-/// The applied log index, the state hash, and a record that the `consensus` crate stores for itself. These are local to
-/// each node, so the state hash does not cover them.
+/// Each node's own bookkeeping: the applied log index, the state hash, and a record for the `consensus` crate. The
+/// state hash does not cover this table, because its rows are local to the node.
 pub const BOOKKEEPING: Table = Table(0);
 /// Single rows under fixed keys: `meta`, `counters`, `promotion` and `events`.
 pub(crate) const META: Table = Table(1);
@@ -57,7 +57,8 @@ pub(crate) const ACCESS_KEYS: Table = Table(16);
 pub(crate) const NODES: Table = Table(17);
 /// node → `ProposerSession`
 pub(crate) const PROCESSES: Table = Table(18);
-/// proposing node, id of its process start, sequence number of the operation → `Reply`
+/// The replies to recent operations, kept to answer retries.
+/// proposing node, its boot id, the operation's sequence number → `Reply`
 pub(crate) const REPLIES: Table = Table(19);
 /// BLAKE3 of principal and idempotency key → `StoredOutcome`
 pub(crate) const IDEMPOTENCY: Table = Table(20);
@@ -85,8 +86,8 @@ pub(crate) const RINGS: Table = Table(30);
 pub(crate) const VOTERS: Table = Table(31);
 /// blob's digest → BLAKE3 hash of the entire blob
 pub(crate) const BLOB_ROOTS: Table = Table(32);
-/// short hash of a tag → how often tags with that hash were deleted. The hash is the first two bytes of the BLAKE3 hash
-/// of the repository name and the tag.
+/// Counts tag deletions: two-byte hash → number of deletions. The key is the start of the BLAKE3 hash of the repository
+/// name and the tag, so several tags can share a counter.
 pub(crate) const DELETIONS: Table = Table(33);
 
 /// document's family (its kind, as a number), name → `DocumentRecord`
@@ -105,7 +106,9 @@ pub(crate) const LIFECYCLE_RUNS: Table = Table(39);
 pub(crate) const PUSHED_IMAGES: Table = Table(40);
 /// name, digest, region → `ReplicationRecord`
 pub(crate) const REPLICATIONS: Table = Table(41);
-/// region, time, name, digest → total size of the image's blobs. Indexes the incomplete rows of [`REPLICATIONS`].
+/// The images that still have to be replicated, one for each unfinished row of [`REPLICATIONS`].
+///
+/// region, time, name, digest → total size of the image's blobs
 pub(crate) const REPLICATION_QUEUE: Table = Table(42);
 /// number → `Backfill`
 pub(crate) const BACKFILLS: Table = Table(43);
@@ -117,8 +120,8 @@ pub(crate) const DELETED_IMAGES: Table = Table(45);
 pub(crate) const DELETED_MANIFESTS: Table = Table(46);
 /// time, name, digest → nothing. Indexes [`DELETED_IMAGES`] by deletion time.
 pub(crate) const DELETED_BY_TIME: Table = Table(47);
-/// digest, host → nothing. A row means that this upstream host has sent the blob's bytes. The well-known registries get
-/// no rows, because they are trusted when they say that they have a blob.
+/// digest, host → nothing. A row records that an upstream host has proved that it has a blob, by sending its bytes.
+/// Well-known public registries have no rows, because they need no such proof.
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);
@@ -240,8 +243,10 @@ pub(crate) fn tag_key(name: &Name, tag: &Tag) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], tag.as_str().as_bytes()].concat()
 }
 
-/// Returns the key of a tag's deletion counter. The key is a short hash, so tags share counters and the number of rows
-/// is bounded. Sharing is harmless: at worst, deleting one tag makes the import of another retry.
+/// Returns the key of the counter that records how often a tag was deleted.
+///
+/// The key is a two-byte hash, which limits the number of rows. Different tags can therefore share a counter. That is
+/// harmless: at worst, an import is retried because an unrelated tag was deleted.
 pub(crate) fn deletions_key(name: &Name, tag: &Tag) -> Vec<u8> {
     let hash = blake3::hash(&tag_key(name, tag));
     hash.as_bytes()[..2].to_vec()

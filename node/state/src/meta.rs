@@ -1,14 +1,16 @@
 use flotilla_base::{ClusterId, Epoch, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// The highest cluster version (level) that this program supports. A committed command of a higher version stops the
-/// node.
+/// The newest version of the state's format and rules that this program supports. This version is also called the
+/// *level*.
+///
+/// The node stops if it has to apply a command that needs a newer version.
 pub const CLUSTER_VERSION: u16 = 7;
 
 /// Metadata about the replicated state as a whole.
 ///
-/// The `last_*` counters number the repositories, tag versions and rule versions. Log indexes cannot be used for that,
-/// because they can repeat after a disaster recovery or a restore.
+/// The `last_*` counters give each new repository, tag version and rule version a unique number. The log index would
+/// not be unique, because it can repeat after a disaster recovery or a restore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
     /// `None` until the cluster is founded.
@@ -29,9 +31,10 @@ impl Meta {
         self.cluster_version >= 4
     }
 
-    /// Whether all nodes check strictly that an upstream has a blob: it must answer with 2xx, and a redirect alone is
-    /// not enough. Nodes then also record which upstream hosts have sent each blob. Well-known public registries are
-    /// trusted, and need no such record.
+    /// Whether the cluster's version requires strict proof that an upstream has a blob. If so:
+    /// - The upstream must answer with 2xx. A redirect alone is not enough.
+    /// - Nodes record which upstream hosts have sent each blob. Well-known public registries are trusted, so they are
+    ///   not recorded.
     pub fn has_strict_proofs(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -62,13 +65,14 @@ impl Meta {
         self.cluster_version >= 5
     }
 
-    /// Whether adding a tag to a stored image starts its replication. If so, a replication event also names the image's
-    /// newest tag instead of its first one.
+    /// Whether these two replication rules are in effect:
+    /// - Adding a tag to a stored image starts replicating the image.
+    /// - A replication event names the image's newest tag, rather than its first.
     pub(crate) fn replicates_new_tags(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether pushing an archived image again counts as a new push, and so causes a push event.
+    /// Whether a push event is emitted when a client pushes an image that is currently archived.
     pub(crate) fn counts_restoring_pushes(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -90,7 +94,7 @@ impl Meta {
     }
 }
 
-/// Row counts of the tables whose size is needed for limits or replies.
+/// The number of rows in some tables. They are counted because limits or API replies need these numbers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Counters {
     pub(crate) rules: u64,

@@ -17,11 +17,12 @@ pub struct OpProperties {
     /// after the call has returned (invariant 10 in `docs/invariants.md`). Additions need no wait, because a node asks
     /// the leader before it reports that something is missing.
     pub waits_for_all_nodes: bool,
-    /// Whether the operation must survive the loss of a region, because a client relies on it. If so, the disaster
-    /// recovery settings decide when the client is told that it succeeded (`docs/protocols.md#losing-the-majority`).
+    /// Whether a client relies on the operation, so that it must survive the loss of a region. Depending on the
+    /// disaster recovery settings, the client may then have to wait longer for its reply. See
+    /// `docs/protocols.md#losing-the-majority`.
     ///
-    /// This is `false` for housekeeping, because nodes would simply repeat it if it were lost. It is also `false` for
-    /// operations that deal with unreachable nodes.
+    /// This is `false` for housekeeping, which nodes simply repeat if it is lost. It is also `false` for operations
+    /// that deal with unreachable nodes.
     pub must_survive_region_loss: bool,
 }
 
@@ -56,8 +57,8 @@ impl Op {
             Self::DeleteRepository { .. } => (1, true, true),
             Self::PutMutability { .. } => (1, true, true),
             Self::PutScanOnPush { .. } => (1, false, true),
-            // Wait for all nodes, because policy conditions can depend on resource tags, so changing a tag can revoke
-            // access.
+            // A repository's resource tags can appear in policy conditions, so changing them can revoke access. The
+            // operation therefore waits for all nodes.
             Self::TagRepository { .. } => (1, true, true),
             Self::PutManifestPart { .. } => (1, false, false),
             Self::ImportImage(import) => (1, import.tag.as_ref().is_some_and(|tag| tag.expect_version > 0), false),
@@ -75,8 +76,8 @@ impl Op {
             Self::RetireAuthority { .. } => (3, true, true),
             Self::PutJoinToken(_) => (3, false, true),
             Self::RevokeJoinToken { .. } => (3, true, true),
-            // Joins must also survive the loss of a region. They change a region's size, and so the number of its nodes
-            // that make a majority.
+            // Joins must survive the loss of a region. A join changes how many nodes form a majority of its region, so
+            // the surviving nodes must know about it.
             Self::RequestJoin(_) => (3, false, true),
             Self::RefuseJoin { .. } => (3, false, true),
             Self::Join(_) => (3, false, true),
@@ -101,8 +102,8 @@ impl Op {
             Self::ArchiveImage { .. } => (5, true, true),
             Self::CreateRepositoryOnPush { .. } => (5, false, true),
             Self::PushBlob(_) => (5, false, true),
-            // A push that moves an existing tag must wait until all nodes have applied it. Whether the tag exists is
-            // not known yet, so every push with a tag waits.
+            // Every push with a tag waits until all nodes have applied it. Only a push that moves an existing tag needs
+            // this, but it is not known here whether the tag exists.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
             Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
             Self::RecordEvents(_) => (5, false, false),

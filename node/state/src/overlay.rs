@@ -42,8 +42,8 @@ pub struct Changes {
     pub events: bool,
     /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
-    /// Blobs that may need new copies. They were pushed, were linked to their first repository, or must now be kept in
-    /// another region.
+    /// Blobs that may have to be copied to more nodes. A blob is listed when it is pushed, when it is first added to a
+    /// repository, or when one more region must keep it.
     pub blobs: Vec<Digest>,
 }
 
@@ -59,8 +59,10 @@ impl<'a> Overlay<'a> {
 
     /// Returns the batch to commit, the parts of the state that changed, and the new state hash.
     ///
-    /// The batch also stores `applied` and `extra`. The `consensus` crate uses `extra` for its Raft membership, and
-    /// reads it back with [`crate::Tables::consensus_record`].
+    /// The batch also stores two values for the caller:
+    /// - `applied` is the index of the last applied log entry.
+    /// - `extra` is an opaque record. The `consensus` crate keeps its Raft membership there, and reads it back with
+    ///   [`crate::Tables::consensus_record`].
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
         let Self { mut batch, changes, hash, .. } = self;
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));

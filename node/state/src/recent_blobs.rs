@@ -13,7 +13,7 @@ const MAX_DIGESTS: usize = 16_384;
 
 #[derive(Clone)]
 pub struct RecentBlobs {
-    /// The log index after which `batches` is complete. The blobs of entries up to this index are unknown.
+    /// `batches` covers every log entry after this index. Nothing is remembered about the entries up to it.
     complete_after: LogIndex,
     /// Each batch's last log index and its blobs, oldest first.
     batches: VecDeque<(LogIndex, Arc<[Digest]>)>,
@@ -37,14 +37,15 @@ impl RecentBlobs {
         next
     }
 
-    /// Returns whether any log entry after `index` may have left blobs that need new copies. [`RecentBlobs::after`]
-    /// lists them.
+    /// Returns whether the log entries after `index` may have created repair work, that is, blobs that need more
+    /// copies. [`RecentBlobs::after`] lists those blobs.
     pub fn has_any_after(&self, index: LogIndex) -> bool {
         self.batches.back().map_or(self.complete_after, |(last, _)| *last) > index
     }
 
-    /// Returns the blobs that may need new copies because of the log entries after `index`. Returns `None` if some of
-    /// those entries are not remembered, for example after a snapshot was installed.
+    /// Returns the blobs that may have to be copied to more nodes, as a result of the log entries after `index`.
+    ///
+    /// Returns `None` if this list does not reach back to `index`, for example after a snapshot was installed.
     pub fn after(&self, index: LogIndex) -> Option<Vec<Digest>> {
         let newer = self.batches.iter().filter(|(last, _)| *last > index);
         (index >= self.complete_after).then(|| newer.flat_map(|(_, blobs)| blobs.iter().copied()).collect())

@@ -22,15 +22,16 @@ pub struct TagRecord {
 pub struct ManifestRecord {
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// Number of images that refer to the manifest. 0 if only restorable deleted images do.
+    /// Number of images that refer to the manifest, not counting deleted ones. It can be 0, because the manifest is
+    /// kept while a deleted image can still be restored.
     pub references: u64,
 }
 
-/// Minimum time that a blob must be unreferenced before it may be deleted. It is checked when the deletion is applied.
+/// Minimum time that a blob must have been unreferenced when its deletion is applied.
 ///
-/// The node that proposes the deletion has already waited for the longer, configured grace period. But while its
-/// proposal is under way, the blob may briefly be referenced again. This check catches that, because no proposal takes
-/// this long.
+/// A node proposes a deletion only after the much longer, configured grace period. But the blob could gain a reference
+/// and lose it again before the proposal is applied. This minimum rejects such a deletion, because proposals are
+/// applied in less time than this.
 pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 
 /// A blob's metadata: size, reference counts and placement.
@@ -39,10 +40,10 @@ pub struct BlobRecord {
     /// The blob's size, or `None` until a repository contains the blob. The size that a manifest states is not used,
     /// because it is unverified.
     pub size: Option<ByteLen>,
-    /// Number of repositories that have the blob, plus the number of deleted images that need it in order to be
-    /// restored.
+    /// Number of repositories that have the blob. Each deleted image that uses the blob also counts as one, as long as
+    /// it can be restored.
     pub links: u64,
-    /// Number of cached images that refer to the blob. `pushed_references` counts the pushed ones.
+    /// Number of cached images that refer to the blob. Pushed images are counted separately, in `pushed_references`.
     pub cached_references: u64,
     pub pushed_references: u64,
     /// The regions that must keep the blob.
@@ -54,10 +55,11 @@ pub struct BlobRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// The blob is only cached, and may be evicted. Its locations are not recorded, so a reader asks the nodes instead.
+    /// The blob is only cached, and may be evicted. The state does not record which nodes have it. To find a copy, a
+    /// node asks the other nodes.
     Cached,
-    /// The nodes that had a copy when the client was told that the blob is stored. The list is kept until the blob has
-    /// reached the nodes that must keep it.
+    /// The blob is stored, but has not yet reached the nodes that must keep it permanently. Lists the nodes that had a
+    /// copy when the write was acknowledged to the client.
     Copies(Vec<NodeId>),
     Placed,
 }
@@ -102,8 +104,8 @@ pub(crate) struct StagedPart {
     pub(crate) bytes: Bytes,
 }
 
-/// What the cluster remembers about one node in order to recognize its retried operations. It starts afresh with the
-/// node's first operation after a restart.
+/// The record that lets the cluster recognize when a node retries an operation. There is one per node. It is reset when
+/// the node proposes its first operation after a restart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProposerSession {
     pub(crate) boot: BootId,

@@ -1,10 +1,10 @@
-//! Turns the state in a backup into the initial state of a new cluster, row by row, during a restore.
+//! Converts the state in a backup into the first state of a new cluster. A restore does this row by row.
 //!
-//! User data is kept. Everything about the old nodes is dropped: their records, credentials, hash rings and stored
-//! replies. The new cluster therefore trusts none of them.
+//! User data is kept. Everything about the old nodes is dropped, so the new cluster trusts none of them. That includes
+//! their records, their credentials, the hash rings, and the replies stored for their retries.
 //!
-//! Replication records and queues are dropped too. A backfill job can copy the existing images to the new cluster's
-//! regions.
+//! The records and queues of replication to other regions are dropped too. To replicate the existing images again,
+//! start a backfill job in the new cluster.
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -26,8 +26,8 @@ pub struct Refounding {
     pub cluster: ClusterId,
     /// The new cluster's only node, which owns all content.
     pub node: NodeRecord,
-    /// A new root access key. It is set only if the old cluster's encryption keys are lost, in which case everything
-    /// that they encrypted is dropped.
+    /// A new root access key, for restoring without the old cluster's encryption keys. If this is set, all values that
+    /// those keys encrypted are dropped, because they can no longer be read.
     pub root_key: Option<AccessKey>,
 }
 
@@ -42,8 +42,8 @@ impl Refounding {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS => None,
             ACCESS_KEYS | KEY_USES if keys_are_lost => None,
-            // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. The first
-            // node that needs one creates a new one.
+            // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. A new
+            // authority is created when a node first needs one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
             SECRETS if keys_are_lost => {
                 let secret: Secret = decode_row(table, &row)?;
@@ -77,7 +77,7 @@ impl Refounding {
     }
 
     /// Completes the restored state. Writes the new cluster's first node, its root key, the `applied` index and the
-    /// state hash. `record` is stored unchanged, for the `consensus` crate to read.
+    /// state hash. Also stores `record`, which is opaque data that belongs to the `consensus` crate.
     ///
     /// Does blocking I/O, and reads every row of `store` to compute the hash.
     ///

@@ -25,7 +25,8 @@ use crate::{
     BlobRecord, LinkRecord, ManifestRecord, Meta, StateHash, TagRecord, format::*, meta::Counters, overlay::successor,
 };
 
-/// Maximum rows in one listing: an API page, plus one row to detect a next page.
+/// Maximum number of rows in one listing. It is one more than an API page, because the extra row shows whether another
+/// page follows.
 const MAX_LISTED_ROWS: usize = PAGE_ROWS + 1;
 
 /// Rows read per page when scanning the rows of one image or tag.
@@ -55,7 +56,8 @@ impl<'a> Tables<'a> {
         self.row(BOOKKEEPING, KEY_APPLIED)
     }
 
-    /// Returns the opaque record that the `consensus` crate last stored with a batch. It holds the Raft membership.
+    /// Returns the Raft metadata, such as the membership, that the `consensus` crate stored with the last applied
+    /// batch. This crate does not interpret the bytes.
     pub fn consensus_record(&self) -> Result<Option<Bytes>, StoreError> {
         let row = self.0.get(BOOKKEEPING, KEY_CONSENSUS)?;
         row.map(|row| decode_verbatim(BOOKKEEPING, &row)).transpose()
@@ -150,8 +152,8 @@ impl<'a> Tables<'a> {
         Ok(self.counters()?.repositories)
     }
 
-    /// Returns whether any of the repository's content was fetched through a rule with a credential, even if that rule
-    /// no longer exists.
+    /// Returns whether the repository holds content that was fetched with an upstream credential. The repository stays
+    /// private even after the cache rule with that credential is deleted.
     pub fn is_private(&self, repository: &Name) -> Result<bool, StoreError> {
         Ok(self.0.get(PRIVATE_REPOSITORIES, repository.as_str().as_bytes())?.is_some())
     }
@@ -160,9 +162,10 @@ impl<'a> Tables<'a> {
         self.row(TAGS, &tag_key(repository, tag))
     }
 
-    /// Returns the tag's deletion counter, which grows whenever the tag is deleted. If two reads give the same value,
-    /// the tag was not deleted in between. Several tags share one counter, and it survives the deletion of the
-    /// repository.
+    /// Returns a counter that rises whenever the tag is deleted. If two reads give the same value, the tag was not
+    /// deleted in between.
+    ///
+    /// The counter can also rise because of another tag that shares it. Deleting the repository does not reset it.
     pub fn deletions(&self, repository: &Name, tag: &Tag) -> Result<u64, StoreError> {
         Ok(self.row(DELETIONS, &deletions_key(repository, tag))?.unwrap_or_default())
     }
@@ -213,8 +216,8 @@ impl<'a> Tables<'a> {
         self.row(MANIFESTS, &digest.key())
     }
 
-    /// Returns a manifest's exact bytes. Check [`Tables::image`] first, because this lookup is not limited to a
-    /// repository.
+    /// Returns a manifest's exact bytes, whichever repository it belongs to. Before serving them, use [`Tables::image`]
+    /// to check that the requested repository has the image.
     pub fn manifest_bytes(&self, digest: &Digest) -> Result<Option<Bytes>, StoreError> {
         let row = self.0.get(MANIFEST_BYTES, &digest.key())?;
         row.map(|row| decode_verbatim(MANIFEST_BYTES, &row)).transpose()
@@ -264,9 +267,10 @@ impl<'a> Tables<'a> {
         row.map(|row| decode_row(table, &row)).transpose()
     }
 
-    /// Returns the rows whose keys begin with `prefix`, starting after the key `prefix` + `after`. The prefix is
-    /// stripped from the returned keys. `limit` is capped at [`MAX_LISTED_ROWS`], and a shorter result means that there
-    /// are no more rows.
+    /// Returns one page of the rows whose keys begin with `prefix`. If `after` is given, the page starts after that
+    /// key. `after` and the returned keys do not include the prefix.
+    ///
+    /// The page size is `limit`, but at most [`MAX_LISTED_ROWS`]. A page with fewer rows is the last one.
     pub(crate) fn scan_prefix(
         &self,
         table: Table,

@@ -15,10 +15,13 @@ use flotilla_registry::{
 
 use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, payloads::replication::wanted_regions};
 
-/// This node's view of the replicated state. A new view is published after every batch.
+/// This node's view of the replicated state. A new view is published each time log entries have been applied.
 ///
-/// The small tables (rules, templates, settings) are parsed, immutable and shared, so that reading them needs no lookup
-/// and no lock. The large tables are read through [`View::tables`], which may be newer than `applied`, but never older.
+/// The small tables (rules, templates, settings) are fields of the view. They are already parsed and never change, so
+/// reading them needs no lock.
+///
+/// The large tables are read from the store through [`View::tables`]. They include all entries up to `applied`, and
+/// possibly later ones.
 #[derive(Clone)]
 pub struct View {
     pub applied: LogIndex,
@@ -26,12 +29,12 @@ pub struct View {
     pub rules: Arc<CacheRules>,
     pub templates: Arc<Templates>,
     pub settings: Arc<Settings>,
-    /// Nodes and rings. The same `Arc` is reused until one of them changes.
+    /// The cluster's nodes and hash rings. Successive views share the same `Arc` until a node or ring changes.
     pub cluster: Arc<Cluster>,
     /// The documents (small records such as users and policies) that are needed to decide on requests.
     pub documents: Arc<Documents>,
-    /// The log index at which a repository was last created, changed or deleted. Repository data read at or after it is
-    /// still current.
+    /// The log index at which any repository was last created, changed or deleted. A cached repository record is still
+    /// current if it was read at this index or later.
     pub repositories_since: LogIndex,
     /// The log index at which a replication queue, a backfill or the replication rules last changed.
     pub replication_since: LogIndex,
@@ -108,8 +111,8 @@ impl View {
         Ok(next)
     }
 
-    /// Returns the cluster epoch and the applied log index of this view. Queries through [`Tables`] may already see
-    /// later entries.
+    /// Returns how up to date this view is: its cluster epoch and the index of its last applied log entry. Data that is
+    /// read through [`Tables`] may be newer than that.
     pub fn seen(&self) -> AppliedPosition {
         AppliedPosition { epoch: self.meta.cluster_epoch, index: self.applied }
     }

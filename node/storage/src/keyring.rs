@@ -37,8 +37,8 @@ use wrap::WrappedKeyring;
 
 /// The file format that holds only the keys. The newest key is the active one.
 const FILE_VERSION: u8 = 1;
-/// The file format that also names the active key. It is written only during a key rotation, while the newest key is
-/// not active yet. Afterwards the file returns to the first format, which older releases can read.
+/// The file format during a key rotation. The newest key is not active yet then, so this format also says which key is.
+/// After the rotation the file is written in format 1 again, so that older releases can read it.
 const ROTATING_FILE_VERSION: u8 = 2;
 /// The file format that is encrypted with a passphrase. The decrypted content is in format 1 or 2.
 const WRAPPED_FILE_VERSION: u8 = 3;
@@ -51,9 +51,10 @@ const FILE_LIMIT: ByteLen = ByteLen::kib(64);
 const DERIVATION: &str = "flotilla 2026-11 keyring: key of a purpose";
 /// The permission bits for group and others.
 const GROUP_OTHER_BITS: u32 = 0o077;
-/// Maximum increment from one key id to the next. Increments are random, so that two keys are unlikely to get the same
-/// id. That could otherwise happen when two nodes generate a key at once, or when a key is lost with the only node that
-/// had it.
+/// A new key's id is the newest id plus a random step of at most this size.
+///
+/// The step is random so that different keys are unlikely to share an id. With a fixed step, two nodes that generate a
+/// key at once would choose the same id. The id of a key that was lost with its only node would also be reused.
 const MAX_ID_STEP: u32 = 1 << 16;
 /// When a key is added, its id may be at most this much higher than the newest id in the keyring. Otherwise one node
 /// could use up all ids by choosing a huge one.
@@ -250,11 +251,15 @@ impl Keyring {
         })
     }
 
-    /// Catches up with the keyring of another node, which the caller must trust. Keys newer than the local active key
-    /// are added. An old key is dropped if either node has already dropped it. Blocks until the change is durable.
+    /// Updates this keyring from another node's keyring. The caller must trust that node. Blocks until the change is
+    /// durable.
+    ///
+    /// - Keys that are newer than this node's active key are copied.
+    /// - An old key is kept only if both nodes still have it.
     ///
     /// # Errors
-    /// [`KeyringError::NoKey`] if `other` lacks its own active key. [`KeyringError::Io`] if the file cannot be written.
+    /// - [`KeyringError::NoKey`] if `other` does not contain the key that it names as active.
+    /// - [`KeyringError::Io`] if the file cannot be written.
     pub fn catch_up_with(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
         let other = other.to_keys().ok_or_else(|| KeyringError::NoKey { path: self.path.clone() })?;
         self.change(|keys| {

@@ -2,11 +2,11 @@
 
 use flotilla_base::{Secret, text};
 
-/// A passphrase from a file, in every form that keys may have been encrypted with.
+/// A passphrase that was read from a file, with alternative encodings to try for decryption.
 ///
-/// New keys are encrypted with the file's decoded text. Existing keyrings and backups may be encrypted with its raw
-/// bytes, including any byte order mark and carriage returns. They must open with the original file, and also with a
-/// copy from which these characters were removed.
+/// New keys are encrypted with the file's decoded text. Existing keyrings and backups may instead be encrypted with its
+/// raw bytes, including any byte order mark and carriage returns. The alternatives open these, whether or not the file
+/// still contains those extra characters.
 #[derive(Debug)]
 pub struct Passphrase {
     /// The form that new keys are encrypted with.
@@ -15,8 +15,8 @@ pub struct Passphrase {
 }
 
 impl Passphrase {
-    /// Derives the passphrase from a file's content. Content that is not text, such as random bytes, is used without
-    /// decoding.
+    /// Reads a passphrase from a file's content. Text is decoded. Anything else, such as random bytes, is used as it
+    /// is, apart from line breaks at the end.
     pub fn of(bytes: &[u8]) -> Self {
         let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
         let undecoded = Secret::new(&bytes[..end]);
@@ -27,7 +27,8 @@ impl Passphrase {
         Self { current, earlier: is_another.then_some(undecoded).into_iter().chain([marked]).collect() }
     }
 
-    /// Returns the variants of the passphrase to try when decrypting: the current one first, then the legacy encodings.
+    /// Returns the forms of the passphrase to try when decrypting. The form for new keys comes first. The others, such
+    /// as the file's raw bytes, may be needed for older keys.
     pub fn forms(&self) -> impl Iterator<Item = &Secret> {
         [&self.current].into_iter().chain(&self.earlier)
     }

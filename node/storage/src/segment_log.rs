@@ -2,22 +2,23 @@
 //! cluster, so no third-party storage engine is involved.
 //!
 //! The folder holds one `<first index>.seg` file per segment (see `segment`), and the files `vote`, `purged` and
-//! `committed` (see `slots`).
+//! `committed` (see `slots`). This module does not interpret the entries. The node locks the folder against a second
+//! process at startup.
 //!
-//! Invariants, and the write orders that maintain them:
-//! - Changes acknowledged by `append`, `truncate` or `save` survive a power loss. Each append ends with one
+//! Invariants, and how they are maintained:
+//! - A change survives a power loss once `append`, `truncate` or `save` has returned. Each append ends with one
 //!   `fdatasync`. A new segment's header and name are synced before its first record is written.
-//! - The log has no holes. `purge` deletes segments oldest first and `truncate` newest first, so a crash between two
-//!   deletions leaves a contiguous log.
-//! - `purged` is durable before the first segment is deleted. Purged entries that survive a crash are ignored.
-//! - Opening discards a torn append, and nothing else. A batch is written only after the previous one was synced, so
-//!   damage followed by a record of a *later* batch means that acknowledged data was lost, and the log refuses to open.
-//!   Damage to the very last batch cannot be distinguished from a torn append.
-//! - After a failed write or sync, the log refuses writes until it is reopened, because the kernel may have dropped the
-//!   dirty pages and forgotten the error. Reopening reads through the page cache, which may show a batch that is not on
-//!   the disk, so the last batch is rewritten and synced before it is used.
-//!
-//! Entries are opaque to this module. The node locks the folder against a second process at startup.
+//! - The log has no holes, even after a crash between two deletions. `purge` deletes segments oldest first, and
+//!   `truncate` newest first.
+//! - Purged entries never come back. The file `purged` is synced before any segment is deleted, so entries that a crash
+//!   leaves behind are ignored.
+//! - Opening the log discards only a damaged last append, which looks just like one that a crash interrupted. Damage to
+//!   an earlier append makes opening fail. That append was synced before the next one began, so acknowledged data has
+//!   been lost.
+//! - After a failed write or sync, the log refuses writes until it is reopened. The kernel may have dropped the
+//!   unwritten data and forgotten the error.
+//! - Opening the log rewrites and syncs the last append. After a failed sync, that append may be readable from the page
+//!   cache although it is not on the disk.
 
 mod reader;
 mod segment;
@@ -37,7 +38,7 @@ pub use reader::LogReader;
 use segment::Segment;
 use slots::Slots;
 
-/// Maximum size of an entry. Real entries have at most 64 KiB, so a larger length indicates damage.
+/// Maximum size of a log entry. This is only a sanity check: real entries have at most 64 KiB.
 const MAX_ENTRY_BYTES: usize = 16 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -114,8 +115,8 @@ impl SegmentLog {
         let mut obsolete = Vec::new();
         for (at, (first, path)) in found.iter().enumerate() {
             let next = found.get(at + 1).map(|(first, _)| *first);
-            // If all entries of this segment were purged, a crash prevented its deletion. Do not read it, because there
-            // may be a gap between it and the next segment.
+            // A segment whose entries were all purged is a leftover from a crash during its deletion. Skip it. Later
+            // segments may already be gone, and the gap would look like corruption.
             if next.zip(purge_point).is_some_and(|(next, purge_point)| next.0 <= purge_point.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
@@ -125,8 +126,9 @@ impl SegmentLog {
                 let reason = "the next segment is not contiguous with this one";
                 return Err(LogError::Corrupt { path: path.clone(), offset: segment.len_bytes(), reason });
             }
-            // Delete a segment that has no entries left, even if it is the last one. The last segment is empty if its
-            // first append was interrupted. All of its entries are purged if a snapshot went beyond the end of the log.
+            // Delete a segment without usable entries, even if it is the last one. There are two cases:
+            // - It is empty, because its first append was interrupted.
+            // - All its entries are purged, because a snapshot reaches past the end of the log.
             if segment.is_empty()
                 || purge_point.is_some_and(|purge_point| segment.next().0 <= purge_point.0.saturating_add(1))
             {
@@ -195,11 +197,13 @@ impl SegmentLog {
         }
     }
 
-    /// Discards the entries up to and including `upto`, and stores `purged` in [`Slot::Purged`]. `upto` may exceed the
-    /// last index when a snapshot replaces the entire log.
+    /// Discards the entries up to and including `upto`. `upto` may exceed the last index when a snapshot replaces the
+    /// entire log.
+    ///
+    /// `purged` is the caller's own encoding of the last discarded entry's id. It is saved in [`Slot::Purged`].
     ///
     /// # Errors
-    /// After any error, the log refuses writes until it is reopened.
+    /// Fails on a disk error. The log then refuses writes until it is reopened.
     pub fn purge(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.purge_segments(upto, purged);
@@ -256,10 +260,10 @@ impl SegmentLog {
 
     /// Durably replaces one of the small values that are stored beside the log, such as the vote.
     ///
-    /// Saving [`Slot::Purged`] only stores the value. To purge entries, call [`SegmentLog::purge`].
+    /// This never deletes entries, even if `slot` is [`Slot::Purged`]. Use [`SegmentLog::purge`] for that.
     ///
     /// # Errors
-    /// After any error, the log refuses writes until it is reopened.
+    /// Fails on a disk error. The log then refuses writes until it is reopened.
     pub fn save(&mut self, slot: Slot, value: &[u8]) -> Result<(), LogError> {
         self.writable()?;
         let outcome = self.slots.save(&*self.disk, slot, value);

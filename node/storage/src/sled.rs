@@ -1,17 +1,19 @@
-//! Implements `base::store` on sled 0.34, for state that can be rebuilt.
+//! Implements `base::store` on sled 0.34. Use it only for state that can be rebuilt.
 //!
-//! This module works around these limitations of sled:
-//! - sled has no snapshot reads, and a scan can see half a batch. Reads and writes therefore share one `RwLock`. While
-//!   a snapshot (a *frozen view*) exists, each write first saves the values that it overwrites (`frozen`).
-//! - sled's `flush` uses `sync_file_range`, which does not flush a volatile disk cache. [`Sled::make_durable`] adds an
-//!   `fdatasync` on a separate descriptor.
-//! - Values above 128 KiB go to files that are never reclaimed, so values are split at 16 KiB (`rows`).
-//! - A page with many such pieces still goes to its own file, which sled never syncs (`side_files`).
-//! - sled's log hardly ever shrinks, so it is rewritten at open if it holds too little live data (`compact`,
-//!   `live_size`).
+//! This module and its submodules work around these limitations of sled:
+//! - A scan can see half of a write batch. Reads and writes therefore share one `RwLock`.
+//! - sled has no snapshots. The `frozen` module adds them, as *frozen views*: while one exists, each write first saves
+//!   the values that it overwrites.
+//! - sled's `flush` uses `sync_file_range`, which does not flush the disk's own cache. So [`Sled::make_durable`] also
+//!   calls `fdatasync`, on a separate file descriptor.
+//! - sled puts each value above 128 KiB into a file that it never deletes. So the `rows` module splits values into
+//!   pieces of 16 KiB.
+//! - A large page still gets its own file, which sled never syncs. The `side_files` module syncs these files.
+//! - sled's log hardly ever shrinks. If it holds too little live data when it is opened, the `compact` module rewrites
+//!   it. The `live_size` module measures the live data.
 //! - Opening a damaged log may panic. The panic becomes an error, and the caller rebuilds the state.
-//! - A store stays locked briefly after it is closed, and opening a locked store fails like opening a damaged one
-//!   (`await_lock`).
+//! - A store stays locked briefly after it is closed. Opening it then fails as if it were damaged, so `await_lock`
+//!   waits for the lock first.
 //!
 //! Lock order: first the `RwLock`, then the lock on a frozen view's saved values.
 
@@ -34,8 +36,8 @@ use compact::Threshold;
 use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
 use frozen::{BeforeImages, FrozenView};
 
-/// The size of sled's page cache. The hot part of the replicated state is smaller, and the operating system caches the
-/// rest.
+/// The size of sled's page cache. It is large enough for the frequently read part of the replicated state. The
+/// operating system caches the rest.
 const CACHE_BYTES: u64 = 48 << 20;
 /// Maximum bytes of overwritten values that are saved for one snapshot of the store. Beyond this, the snapshot becomes
 /// unreadable.
@@ -48,8 +50,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Sled(Arc<Inner>);
 
 struct Inner {
-    // `db` must be declared before `log`, so that it is dropped first. `log` is a second handle to sled's log file, and
-    // sled should close that file first.
+    // Keep `db` above `log`, because fields are dropped in this order. Both have sled's log file open, and sled should
+    // close its handle first.
     db: sled::Db,
     log: fs::File,
     dir: PathBuf,
@@ -57,7 +59,7 @@ struct Inner {
     frozen_bytes: usize,
 }
 
-/// The state inside the `RwLock` that every read and write of the sled tree takes.
+/// The data protected by the store's `RwLock`. Every read and write of the store takes that lock.
 struct LockedState {
     /// The open snapshots of the store. Before a write changes a key, it saves the old value in each of them, so that
     /// they keep reading that value.
@@ -121,8 +123,11 @@ impl Sled {
         Self::open_with(dir, Threshold::default(), MAX_BEFORE_IMAGE_BYTES)
     }
 
-    /// Returns a hash of the files in which the store in `dir` keeps large pages. If the hash has changed since the
-    /// store was closed, rows may be missing even though the store opens without an error.
+    /// Returns a hash with which to detect damage to the closed store in `dir`. It covers the separate files in which
+    /// sled keeps large pages.
+    ///
+    /// sled may open without an error even if those files have changed, and rows are then missing. So compare the hash
+    /// from before opening with the one taken after closing.
     ///
     /// # Errors
     /// Fails on a disk error.

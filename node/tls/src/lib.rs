@@ -106,11 +106,13 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// Returns whether the error is one of two that do not matter for a directly trusted certificate: its issuer is
-/// unknown, or it is itself a certificate authority.
+/// Returns whether `error` can be ignored for a certificate that is trusted directly, and not through its issuer. There
+/// are two such errors:
+/// - The issuer is unknown.
+/// - The certificate is itself a certificate authority.
 ///
-/// Ignoring these errors cannot let an expired certificate through, because webpki reports expiry first. A test below
-/// checks that order.
+/// An expired certificate still fails, because webpki reports expiry ahead of both errors. A test below checks that
+/// order.
 fn is_chain_error(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,

@@ -38,10 +38,11 @@ use self::{
 };
 use crate::LeaseKey;
 
-/// Number of replicas of a cached blob in each region whose clients have requested it.
+/// Number of copies of a cached blob per region. A region keeps copies only if its clients have requested the blob.
 pub const COPIES: usize = 2;
 
-/// Maximum number of nodes on the hash ring that are considered for fetching or storing one blob.
+/// Maximum number of nodes that are considered for fetching or storing one blob. They are the first ones that the hash
+/// ring lists for the blob.
 pub(crate) const MAX_CANDIDATES: usize = 8;
 
 /// Returns the blob's position on the hash ring. The position is the same in every region.
@@ -49,9 +50,11 @@ pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// Returns the position of a lease on the hash ring. The nodes at that position vote on who gets the lease.
+/// Returns the position of a lease on the hash ring. A lease is the right to ask the upstream. The nodes at this
+/// position vote on who gets it.
 ///
-/// A blob's lease has the same position as the blob. The node that downloads the blob is therefore one of the voters.
+/// The lease for a blob uses the blob's own position. The node that downloads the blob is chosen from there too, so it
+/// is one of the voters.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),
@@ -107,8 +110,8 @@ impl Cluster {
         let _ = self.obligations.subscribe().wait_for(|obligations| *obligations == 0).await;
     }
 
-    /// Passes each change of the hash ring to the lease table, because the ring decides which leases this node votes
-    /// on. Runs until the node stops.
+    /// Tells the lease table about each change of the hash ring. The table needs this because the ring determines for
+    /// which blobs and tags this node votes on leases. Runs until the node stops.
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
@@ -168,10 +171,11 @@ impl Cluster {
         node != self.node && self.health.load().is_suspect(node)
     }
 
-    /// Returns the blob's region head: the node that fetches the blob for this region, and so is asked first. It is the
-    /// first node in the region's ring order that is alive, accepts new downloads and is not in `avoid`.
+    /// Returns the node that fetches this blob for the whole region, called the *region head*. Other nodes ask it
+    /// first. Returns `None` if this node is the head, or if no node qualifies.
     ///
-    /// Returns `None` if this node is the head itself, or if no node qualifies.
+    /// The head is the first suitable node that the region's hash ring lists for the blob. A node is suitable if it is
+    /// alive, accepts new downloads and is not in `avoid`.
     pub(crate) fn region_head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
         self.first_candidate(digest, avoid).filter(|head| *head != self.node)
     }
@@ -227,7 +231,7 @@ impl Cluster {
         let (peers, request) = (self.peers.clone(), AttachRequest { digest: *digest, len });
         self.host.tasks.spawn("attach", async move {
             for node in others {
-                // If this notification is lost, the repair job copies the blob to that node later.
+                // A failure needs no retry, because the repair job will copy the blob to that node later.
                 if let Err(error) = peers.call::<Attach>(node, &request).await {
                     tracing::debug!(%node, %error, "failed to notify an owner of a fill");
                 }

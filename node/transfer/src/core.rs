@@ -24,8 +24,8 @@ use crate::{
     replicas::handover::Verifier,
 };
 
-/// Maximum number of other nodes to try for a blob that cannot be stored here, before streaming it directly from the
-/// upstream.
+/// If this node cannot store a blob, it asks other nodes to fetch it instead. This is how many it asks. If they all
+/// fail, it streams the blob directly from the upstream.
 const MAX_PASS_THROUGH_NODES: usize = 2;
 
 /// The state shared by `Transfer`, its running downloads and its readers.
@@ -38,9 +38,11 @@ pub(crate) struct Core {
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub failures: FailureCache,
-    /// Blobs that this node recently downloaded in full from an untrusted upstream. Such a download proves that the
-    /// upstream has the blob, but the proof takes a moment to reach the replicated state. Meanwhile, an entry here lets
-    /// other nodes copy the blob from this node.
+    /// Blobs that this node has just downloaded in full from an untrusted upstream, each with the repository that it
+    /// came from.
+    ///
+    /// Other nodes may copy such a blob only with proof that the upstream really has it. The download is that proof,
+    /// but recording it in the replicated state takes a moment. An entry here serves as the proof until then.
     pub delivered: TtlCache<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
@@ -143,8 +145,9 @@ impl Core {
             Some(site) => match (self.pass_through_limiter.try_acquire(&site, wanted.class), opened) {
                 (Some(permit), opened) => (Some(permit), opened),
                 (None, opened) => {
-                    // No pass-through slot is free. Close the open download before waiting for one, so that it does not
-                    // count against the upstream's concurrency limit meanwhile.
+                    // Too many blobs are already being streamed from this upstream, so this request must wait. Close
+                    // its open download first. Otherwise the idle download would count against the upstream's limit on
+                    // concurrent requests.
                     drop(opened);
                     (
                         Some(self.pass_through_limiter.acquire(&site, wanted.class).await.ok_or(TransferError::Busy)?),

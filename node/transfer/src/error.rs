@@ -29,8 +29,10 @@ pub enum TransferError {
     /// The blob is no longer cached and cannot be fetched again, because its repository's upstream is no longer known.
     #[error("blob {0} is no longer cached, and no cache rule says where it came from")]
     Lost(Digest),
-    /// The blob was streamed without being stored, and the client read it too slowly while other clients waited for
-    /// their turn at the same upstream.
+    /// The client read too slowly, and was cut off to free a download slot for other clients.
+    ///
+    /// This happens only if the blob is streamed without being stored. The client then occupies one of the upstream's
+    /// limited slots for as long as it reads.
     #[error("the client is reading blob {0} too slowly")]
     SlowClient(Digest),
 }
@@ -48,14 +50,16 @@ impl TransferError {
         }
     }
 
-    /// Returns whether the upstream request was refused because it would loop between caches. The loop is in the route
-    /// of the one request that started the download. Other requests that were waiting for the download may still
-    /// succeed.
+    /// Returns whether the upstream request was refused because caches were forwarding it to each other in a loop.
+    ///
+    /// Several requests can share one download. Only the one that started it is known to be in the loop, so the others
+    /// may succeed if they retry.
     pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }
 
-    /// Converts an error from an upstream's response body. `source` names the upstream if the error does not.
+    /// Converts an error that occurred while reading an upstream's response body. `source` is the upstream's host, for
+    /// use in the error message.
     pub(crate) fn from_body(digest: &Digest, source: &str, error: StreamError) -> Self {
         match error.0.downcast::<UpstreamError>() {
             // Report a 404 in the middle of a body as a truncated body. The blob is not missing, because the upstream
@@ -65,8 +69,8 @@ impl TransferError {
         }
     }
 
-    /// Recovers the `TransferError` with which a digest-checking stream failed. Any other error is reported as a digest
-    /// mismatch.
+    /// Converts an error from a stream that checks the blob's digest. If `error` wraps a `TransferError`, returns that.
+    /// Any other error becomes a digest mismatch.
     pub(crate) fn from_verified_stream(digest: Digest, error: StreamError) -> Self {
         error.0.downcast::<Self>().map_or(Self::Mismatch(digest), |error| *error)
     }

@@ -18,53 +18,55 @@ use tokio::sync::watch;
 
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
-/// How long a download that still has readers continues after the node begins to stop. Client connections are drained
-/// first, so a download that is still running is either nearly done or stuck.
+/// How long a stopping node lets a download continue if it still has readers. A short time is enough: the node has
+/// already waited for its clients to finish, so any remaining download is nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
 
 /// Maximum number of other nodes' partial copies that a download remembers as possible sources.
 const MAX_OFFERS: usize = 16;
 
-/// The state of a *fill*: a running download of a blob into the store. It is shared between the task that runs it and
-/// its *followers*, the clients and nodes that read the blob meanwhile. Each follower adds its *origins*, the upstream
-/// repositories from which it may fetch the blob.
+/// The shared state of a *fill*, which is a running download of a blob into the store.
 ///
-/// Invariant: no follower can join once the fill is closed. Otherwise it could wait for an origin that is never tried.
+/// One task runs the download. Clients and other nodes can read the blob meanwhile, and are called *followers*. Each
+/// follower adds the upstream repositories that it may fetch the blob from (its *origins*), for the task to try.
+///
+/// Invariant: no follower can join once the fill is closed. The task would never try that follower's origins.
 pub(crate) struct Fill {
     pub digest: Digest,
     /// The blob's length, if it was known when the download started, for example from the replicated state.
     pub len: Option<ByteLen>,
-    /// Set if an untrusted upstream repository must prove that it has the blob, by sending all of it. The download then
-    /// uses only bytes from this repository. It does not even resume an earlier partial file.
+    /// If set, every byte must come from this upstream repository. The upstream is not trusted, so it has to prove that
+    /// it has the blob by sending all of it. Even bytes from an earlier partial download are not reused.
     pub bound_origin: Option<Origin>,
-    /// The rate in bytes per second at which other nodes should send the blob while no client is waiting for it.
+    /// Limits how fast other nodes send the blob to this one, in bytes per second. It applies only while no client is
+    /// waiting for the blob.
     rate_limit: Option<ByteLen>,
     /// The highest priority of any request that has joined this download so far.
     class: watch::Sender<Priority>,
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Set when a client or another node starts to depend on this download. From then on, this node fetches the blob
-    /// itself and ignores `rate_limit`.
+    /// Whether a client or another node has started to wait for this download. The download is then urgent: this node
+    /// fetches the blob itself and ignores `rate_limit`.
     taken_over: watch::Sender<bool>,
     lease_status: watch::Sender<FillLeaseStatus>,
-    /// Other nodes that have the beginning of this blob, each with the number of bytes that it has. A node reports this
-    /// when it asks for the rest.
+    /// Other nodes that already have the first part of this blob, each with the length of that part. A node reports its
+    /// part when it asks this node for the rest.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// An upstream response that is still unread, because the store had no room for the blob. It goes to the first
-    /// waiting request for the same upstream repository, which streams it to its client.
+    /// Keeps the upstream's unread response if the store has no room for the blob. The first waiting request for the
+    /// same upstream repository takes the response and streams it to its client.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<FillState>,
 }
 
 /// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster.
 ///
-/// Other nodes can safely wait for a download that holds the lease. Any other download may itself be waiting for them,
-/// which would be a deadlock.
+/// Another node may wait for this download only if it holds the lease. Without the lease, this download may itself be
+/// waiting for that node, and the two would deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,
-    /// The download may ask the upstream itself, so it never has to wait for a download on another node.
+    /// The download holds the lease. It asks the upstream itself, and never waits for a download on another node.
     Holder,
     /// The download gets its bytes from another node, without a lease.
     Follower,
@@ -77,10 +79,11 @@ pub(crate) enum FillStage {
     /// The store has a partial file of known length, which can be read while it grows.
     Streaming,
     Complete,
-    /// The blob cannot be stored, so each waiting request streams it separately.
+    /// The blob cannot be stored. Each waiting request must fetch the blob itself, and stream it straight to its
+    /// client.
     PassThrough(PassThroughReason),
-    /// The download failed. With `Some`, every waiting request gets that error. With `None`, all sources failed, and
-    /// each request gets the error of the upstream that it asked for.
+    /// The download failed. If an error is given, every waiting request gets it. `None` means that every source was
+    /// tried and failed. Each request then gets the error from its own upstream.
     Failed(Option<TransferError>),
     /// The download was stopped early, usually because nobody was reading it. Its partial file is kept.
     Paused,
@@ -95,7 +98,7 @@ struct FillState {
 
 enum OriginStatus {
     Untried,
-    /// The origin took too long to answer, so untried origins are preferred.
+    /// This upstream repository took too long to answer. It is used again only after the untried ones.
     Unresponsive,
     Confirmed,
     /// The origin is sending the blob, but too slowly to be the first choice.
@@ -143,8 +146,10 @@ impl Fill {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a reader of this download, and adds the upstream repositories that it may use to the possible sources.
-    /// Returns `false` if the download is about to end.
+    /// Registers a new reader of this download. Returns `false` if the download is about to end.
+    ///
+    /// `origins` are the upstream repositories that this reader may pull from. They become possible sources for the
+    /// download.
     pub(crate) fn attach(&self, origins: &[Origin], class: Priority) -> bool {
         let mut shared = self.lock();
         if shared.closed {
@@ -185,8 +190,8 @@ impl Fill {
         *self.taken_over.borrow()
     }
 
-    /// Returns the current rate limit in bytes per second. Returns `None` if there is no limit, or once a client or
-    /// node is waiting for the blob.
+    /// Returns the download's rate limit in bytes per second, if it has one. The limit is lifted as soon as a client or
+    /// another node waits for the blob.
     pub(crate) fn rate(&self) -> Option<ByteLen> {
         self.rate_limit.filter(|_| !self.taken_over())
     }
@@ -282,9 +287,11 @@ impl Fill {
         true
     }
 
-    /// Stops this download to make way for another one of the same blob. This is needed when the download comes from an
-    /// untrusted upstream, and a new request is not allowed to use that upstream's bytes. The current readers switch to
-    /// downloads of their own.
+    /// Stops this download so that another download of the same blob can start. The current readers switch to downloads
+    /// of their own.
+    ///
+    /// This is needed because a blob has only one shared download at a time. If that download comes from an untrusted
+    /// upstream, a new request may be forbidden to use its bytes.
     pub(crate) fn preempt(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -301,8 +308,8 @@ impl Fill {
         let (mut paused, mut followers) = (self.paused.subscribe(), self.followers.subscribe());
         let drained = async {
             drain.begun().await;
-            // Ignore the result: the download stops whether its readers have left or the time has run out. The channel
-            // cannot close, because `self` holds the sender.
+            // Give the readers time to finish, then stop whether or not they have. Only the timeout can fail here: the
+            // channel stays open, because `self` holds the sender.
             let _ = tokio::time::timeout(DRAIN_GRACE, followers.wait_for(|followers| *followers == 0)).await;
         };
         tokio::select! {
@@ -379,17 +386,19 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Returns why this download's readers must stream the blob without storing it. Normally that is `reason`.
+    /// Returns the reason to give this download's readers when they must stream the blob without storing it.
     ///
-    /// If the download must prove that an untrusted upstream has the blob, returns `Unproven` instead. The readers then
-    /// take bytes only from that upstream.
+    /// Normally this is `reason`. It is `Unproven` if the download has to prove that an untrusted upstream has the
+    /// blob. That value makes the readers accept bytes only from that upstream.
     pub(crate) fn pass_through_reason(&self, reason: PassThroughReason) -> PassThroughReason {
         if self.bound_origin.is_some() { PassThroughReason::Unproven } else { reason }
     }
 
-    /// Returns whether this download had to get the blob from one untrusted upstream, and did not. Its readers must
-    /// then get nothing from the store. Any bytes there came from another source, so they do not prove that this
-    /// upstream has the blob.
+    /// Returns whether this download was meant to prove that an untrusted upstream has the blob, but ended without
+    /// storing it.
+    ///
+    /// Its readers must then not be served from the local store. Any bytes there came from another source, and prove
+    /// nothing about this upstream.
     pub(crate) fn is_abandoned_proof(&self) -> bool {
         self.bound_origin.is_some()
             && matches!(*self.stage.borrow(), FillStage::PassThrough(_) | FillStage::Failed(_) | FillStage::Paused)
@@ -426,8 +435,9 @@ impl Fill {
         }
     }
 
-    /// After this download has failed, returns the error that it got from the upstream repository `origin`. Returns
-    /// `None` if the download never tried `origin`; the caller should then retry.
+    /// Returns the error that this failed download got from the upstream repository `origin`.
+    ///
+    /// `None` means that the download never tried `origin`, so the caller should retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::NotFound(self.digest)) };
         self.lock().sources.iter().find_map(|(known, status)| match status {

@@ -14,8 +14,8 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Downloading a blob from an untrusted host, to prove that the host has it. Older nodes, which do not support
-    /// cluster version 6, do not know this variant.
+    /// Downloading a blob from an untrusted host, as proof that the host has it. Nodes know this variant only if they
+    /// support cluster version 6.
     Delivery(String, Digest),
 }
 
@@ -30,22 +30,27 @@ impl fmt::Display for LeaseKey {
     }
 }
 
-/// A cluster-wide lock on upstream fetches. It only prevents duplicate work. Correctness depends on digests and
-/// versions, never on the lease.
+/// A cluster-wide lock that keeps several nodes from fetching the same thing from an upstream.
+///
+/// The lock only saves work. If two nodes fetch anyway, the result is still correct, because blob digests and tag
+/// versions are checked separately.
 pub trait Lease: Send + Sync + 'static {
-    /// Waits until this node holds the lease, or another node is known to hold it. Cancel safe: dropping the future
-    /// releases any votes that it has received.
+    /// Tries to acquire the lease for `key`. Returns a guard on success, or [`HeldBy`] if another node holds the lease.
+    ///
+    /// Cancel safe: dropping the future withdraws the request from the nodes that have already granted it.
     fn claim<'a>(&'a self, key: &'a LeaseKey) -> BoxFuture<'a, Result<Box<dyn LeaseGuard>, HeldBy>>;
 }
 
 /// A lease held by this node. Dropping the guard releases it.
 pub trait LeaseGuard: Send + Sync {
-    /// Returns whether the lease is still valid. The holder checks this before each upstream request and each piece of
-    /// a body, so a process that was suspended stops by itself. On a single-node cluster the lease never expires.
+    /// Returns whether the lease is still valid. On a single-node cluster it never expires.
+    ///
+    /// The holder checks this before each upstream request and while it reads the response. A process that was
+    /// suspended for too long thus notices that it has lost the lease, and stops.
     fn is_valid(&self) -> bool;
 
-    /// Returns whether a majority granted the lease. If no majority was available, the work goes ahead anyway and this
-    /// returns `false`.
+    /// Returns whether a majority of the voting nodes granted the lease. When no majority is available, a node does the
+    /// work anyway, with a guard for which this returns `false`.
     fn has_majority(&self) -> bool {
         true
     }
@@ -56,8 +61,9 @@ pub trait LeaseGuard: Send + Sync {
         None
     }
 
-    /// Marks the work under this lease as finished, so that the next holder can use this node's result. Releasing the
-    /// lease reports this to the nodes that granted it, and they tell the next holder.
+    /// Marks the work under this lease as finished. The next node that claims the lease can then use this node's result
+    /// instead of repeating the work. It learns of this from the voting nodes, which are told when the lease is
+    /// released.
     fn mark_done(&self) {}
 }
 

@@ -1,18 +1,20 @@
-//! The data plane: opens blobs, fetches each missing blob once per cluster, and streams it to clients while it arrives.
-//! This crate deals in digests, origins and nodes. It knows nothing about repositories, permissions or HTTP.
+//! Opens blobs, fetches each missing blob once per cluster, and streams it to clients while it arrives. This crate
+//! knows nothing about repositories, permissions or HTTP.
 //!
-//! A *fill* is the download of a blob into this node's store, and its *followers* are the clients and nodes that read
-//! the blob meanwhile. An *origin* says where to fetch a blob: a cache rule, and a repository name at that rule's
-//! upstream. Start reading at [`Transfer::open`], then `fill/join.rs` and `fill/task.rs`. See also
-//! `docs/protocols.md#fills`.
+//! Terms:
+//! - A *fill* is the download of a blob into this node's store.
+//! - A fill's *followers* are the clients and nodes that read the blob while it arrives.
+//! - An *origin* says where to fetch a blob. It names a cache rule and a repository at that rule's upstream.
+//!
+//! Start reading at [`Transfer::open`], then `fill/join.rs` and `fill/task.rs`. See also `docs/protocols.md#fills`.
 //!
 //! Invariants, numbered as in `docs/invariants.md`:
 //! - There is at most one fill per digest (invariant 1).
-//! - A blob is not published, and its last byte is not sent, until its digest has matched (invariant 2).
-//! - A repository that is not yet recorded as having a blob only gets bytes that its own origin sent (invariant 6).
+//! - A blob's digest must match before the blob counts as complete, and before its last byte is sent (invariant 2).
+//! - Until a repository is recorded as having a blob, it only gets bytes from its own origin (invariant 6).
 //! - Memory use is bounded by the number of fills and readers (invariant 12).
 //! - A blob is reported as missing only if the requester's own origin said so (invariant 13).
-//! - A single upstream cannot occupy all fill slots.
+//! - A single upstream cannot take all of the allowed concurrent fills.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

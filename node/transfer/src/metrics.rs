@@ -48,10 +48,11 @@ pub(crate) enum PassThroughReason {
     DiskFull,
     /// The disk failed for a reason other than being full.
     DiskFailed,
-    /// The disk filled up or failed, or a stored piece was corrupt, after the client had received part of the blob.
+    /// The store failed after the client had already received part of the blob. The cause is a full disk, a disk error
+    /// or corrupt data.
     StoreFailedMidRead,
-    /// The upstream is untrusted, and must prove that it has the blob by sending it. The client therefore gets the
-    /// upstream's bytes, even if the blob is already stored.
+    /// The blob must come from the upstream, even if it is already stored. The upstream is not trusted, so it has to
+    /// prove that it has the blob by sending it.
     Unproven,
 }
 

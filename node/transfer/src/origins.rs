@@ -19,8 +19,10 @@ use flotilla_upstream::{Upstream, Upstreams};
 
 use crate::origins::credentials::{CredentialCache, CredentialError};
 
-/// Resolves an origin (a cache rule and a repository name at its upstream) to an upstream client. Both blob downloads
-/// and the manifest requests of `service::pull` use it, so they share one client, one rate limit and one token cache.
+/// Provides the upstream client for an *origin*: a cache rule together with a repository name at its upstream.
+///
+/// Blob downloads and manifest requests both get their client here. They therefore share its rate limit and its token
+/// cache.
 pub struct Origins {
     view: Published<View>,
     upstreams: Upstreams,
@@ -47,8 +49,8 @@ pub struct ResolvedOrigin {
     pub upstream: Arc<Upstream>,
     pub name: Name,
     pub rule_version: u64,
-    /// Whether the host's answer to a HEAD request is accepted as proof that it has a blob. This is true for the
-    /// well-known registries that are allowed without configuration.
+    /// Whether a successful HEAD request is enough to prove that the host has a blob. This is true for the well-known
+    /// public registries that Flotilla allows by default.
     pub trust_head: bool,
 }
 

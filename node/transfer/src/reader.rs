@@ -23,33 +23,37 @@ use crate::{
     reader::resume::{ResumedRead, take_part},
 };
 
-/// Reads a complete or growing blob on this node, like [`BlobReader`], but survives disk problems.
+/// Reads a blob on this node, like [`BlobReader`], but survives disk problems. The blob may still be downloading.
 ///
-/// If a complete blob turns out to be damaged, the rest comes from another copy (see the `resume` module). If the disk
-/// fills up or fails while the blob is growing, the entire blob is downloaded and verified again, and the reader
-/// continues from that download.
+/// - If a complete blob turns out to be damaged, the reader gets the remaining bytes from another copy (see the
+///   `resume` module).
+/// - If the disk fills up or fails during the download, the entire blob is downloaded and verified again. The reader
+///   continues from that new download.
 pub struct Reader {
     digest: Digest,
     len: ByteLen,
     source: ReadSource,
-    /// The offset of the next byte to return. Only kept up to date after the store has failed.
+    /// The offset of the next byte to return. While the bytes come from the store, the store's reader tracks the offset
+    /// instead, and this field stays at the start of the range.
     position: u64,
     end: u64,
     fallback: ReadFallback,
-    /// Registers this reader with the blob's running download, if the blob is not complete yet.
+    /// Tells the blob's running download that it has a reader, for as long as this value exists. `None` if the blob was
+    /// already complete.
     follow: Option<Follower>,
 }
 
 enum ReadSource {
     Store(BlobReader),
-    /// The local copy turned out to be damaged, so the remaining bytes come from another copy. `damaged` is the old
-    /// reader, from which [`Reader::reopen`] creates a new one.
+    /// The local copy turned out to be damaged, so `rest` streams the remaining bytes from another copy. The reader of
+    /// the local copy is kept in `damaged`, because [`Reader::reopen`] needs it.
     Resumed {
         rest: ByteStream,
         damaged: BlobReader,
     },
     Opening(BoxFuture<'static, Result<ByteStream, TransferError>>),
-    /// The entire blob is streamed without being stored. Bytes that were already returned are skipped.
+    /// The blob is streamed without being stored. `body` starts at the blob's first byte, so the bytes that this reader
+    /// has already returned are skipped.
     PassThrough {
         body: ByteStream,
         passed: u64,
@@ -65,22 +69,24 @@ pub struct FillCompletion {
 }
 
 impl FillCompletion {
-    /// Waits for this download and returns whether its bytes matched the digest. A later download of the same blob does
-    /// not count. `true` does not mean that the blob is stored, because writing it to disk can still fail.
+    /// Waits for this download, and returns whether its bytes matched the digest.
+    ///
+    /// Even after `true`, the blob may be missing from the store, because writing it to disk can still fail. If this
+    /// download fails, the result is `false`; it does not wait for a later download of the blob.
     pub async fn matched(mut self) -> bool {
         if let Some(matched) = self.matched
             && matched.await
         {
             return true;
         }
-        // There is no match yet, but wait for the download to end. If bytes from several sources did not match the
-        // digest, the download starts over and may still succeed.
+        // The digest has not matched so far, but the download may still succeed, so wait for its end. For example, a
+        // download that combined bytes from several sources starts over after a mismatch.
         let ended = self.stage.wait_for(|stage| !matches!(stage, FillStage::Deciding | FillStage::Streaming)).await;
         ended.is_ok_and(|stage| matches!(*stage, FillStage::Complete))
     }
 }
 
-/// The context needed to get the blob from elsewhere if the store fails.
+/// What a reader needs in order to fetch the blob from elsewhere if this node's blob store fails.
 #[derive(Clone)]
 pub(crate) struct ReadFallback {
     pub core: Arc<Core>,
@@ -97,8 +103,10 @@ impl Reader {
         Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow }
     }
 
-    /// Makes the reader fail if its copy of the blob is damaged, instead of switching to another copy. Use this for a
-    /// reader that already replaces a failed one. Otherwise a failing disk would cause endless switching.
+    /// Makes the reader fail if its copy of the blob is damaged. Normally it would continue from another copy.
+    ///
+    /// Use this for a reader that is itself the replacement for a failed one. On a failing disk, replacements could
+    /// otherwise follow each other forever.
     pub(crate) fn without_resume(mut self) -> Self {
         self.fallback.resumes = false;
         self
@@ -181,9 +189,9 @@ impl Reader {
                         self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // The download was stopped because another request needs the blob from a different source.
-                        // Start a new download only if this reader has returned no bytes yet. Otherwise it would mix
-                        // unverified bytes from two downloads.
+                        // The download was stopped because another request needs the blob from a different source. This
+                        // reader may switch to a new download only if it has returned no bytes yet. Otherwise the
+                        // client would get a mix of unverified bytes from two downloads.
                         if reader.position() == self.position
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
                     {
@@ -201,7 +209,8 @@ impl Reader {
                     Ok(body) => self.source = ReadSource::PassThrough { body, passed: 0 },
                     Err(error) => return self.fail(error),
                 },
-                // The requested range has been returned. If it included the blob's last byte, the digest has matched.
+                // The whole requested range has been returned, so end the stream. This does not skip the digest check:
+                // the stream yields a blob's last byte only after the digest has matched.
                 ReadSource::PassThrough { .. } if self.position >= self.end => self.source = ReadSource::Ended,
                 ReadSource::PassThrough { body, passed } => match ready!(body.poll_chunk(cx)) {
                     Some(Ok(bytes)) => {
@@ -247,8 +256,10 @@ struct UnverifiedBytes {
 }
 
 impl UnverifiedBytes {
-    /// Wraps `body`, a second download of the blob, and fails if it differs from the bytes that the client already has.
-    /// Otherwise the client could end up with a complete but corrupt blob.
+    /// Checks the bytes that the client has already received, which were not verified when they were sent.
+    ///
+    /// `body` is a new download of the same blob. The returned stream passes it on, but fails if it differs from those
+    /// bytes. Without this check, the client could end up with a complete but corrupt blob.
     fn check(self, digest: Digest, body: ByteStream) -> ByteStream {
         ByteStream::new(futures_util::stream::unfold((self, body, 0), move |(this, mut body, from)| async move {
             let mut chunk = body.chunk().await?;
@@ -274,7 +285,8 @@ fn is_store_failure(error: &StorageError) -> bool {
 }
 
 impl ReadFallback {
-    /// Returns a stream of the bytes up to `end` that the reader of a damaged copy has not returned yet.
+    /// Continues a read from another copy of the blob, because the local copy is damaged. The returned stream starts
+    /// where the reader `damaged` stopped, and ends at `end`.
     fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
         let (digest, len) = (*damaged.digest(), damaged.len());
         let wanted = BlobRequest { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
@@ -283,8 +295,10 @@ impl ReadFallback {
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
-    /// Starts downloading the blob again, without storing it. `unverified` holds bytes that the client has already
-    /// received. The download fails if it differs from them.
+    /// Starts a second download of the blob, which is streamed to the client without being stored.
+    ///
+    /// `unverified` describes what the client has already received from the first download. The second download fails
+    /// if its bytes differ from those.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
         let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();

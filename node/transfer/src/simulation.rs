@@ -31,10 +31,11 @@ pub struct SimulatedParts {
 /// A lease rule that the simulator makes a node break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A node grants leases immediately after it starts or becomes a voter, without waiting for earlier leases to
-    /// expire.
+    /// A node grants leases as soon as it starts or becomes a voter. It should first wait until any leases that it does
+    /// not know about have expired.
     NoWarming,
-    /// A claim id is used again after its lease was released or has expired.
+    /// A node claims a lease with an id that it has used before. It should use a new id once a lease has been released
+    /// or has expired.
     ReusedFillId,
 }
 

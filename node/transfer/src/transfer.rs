@@ -40,11 +40,12 @@ use crate::{
 /// Maximum number of downloads that keep running although no client is reading them.
 pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
-/// Maximum number of blobs in the cache that remembers which blobs an untrusted upstream has recently sent in full.
+/// Maximum number of entries in the `delivered` cache. Each entry records that an untrusted upstream recently proved
+/// that it has a blob, by sending all of it.
 const MAX_DELIVERED: usize = 4_096;
 
-/// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
-/// moment.
+/// Maximum attempts to share a blob's running download. An attempt fails if that download happens to end at the same
+/// moment, and the request then starts over.
 pub(crate) const MAX_JOIN_ATTEMPTS: usize = 8;
 
 /// How much of a blob this node stores.
@@ -128,7 +129,8 @@ pub struct Transfer {
 }
 
 impl Transfer {
-    /// Creates the node's data plane. Call [`Transfer::mount`] to let it answer other nodes.
+    /// Creates the component that fetches and serves this node's blobs. Call [`Transfer::mount`] to let it answer other
+    /// nodes.
     pub fn new(parts: TransferParts, registry: &mut Registry) -> Arc<Self> {
         let TransferParts { node, host, blobs, origins, peers, health, view, records } = parts;
         let cluster = Cluster::new(node, host, peers, health, view);
@@ -188,12 +190,12 @@ impl Transfer {
     /// Opens a blob. If it is not stored here, starts its download or joins the running one. Returns as soon as the
     /// length is known. Cancel safe.
     ///
-    /// The download is a separate task, so dropping the blob does not stop it. If the disk is full, the blob is
-    /// streamed without being stored.
+    /// The download is a separate task, so dropping the returned `Blob` does not stop it. If the disk is full, the blob
+    /// is streamed without being stored.
     ///
     /// # Errors
-    /// Fails if the blob cannot be read or fetched. If the request names an upstream, [`TransferError::NotFound`] means
-    /// that this very upstream reported the blob as missing.
+    /// Fails if the blob cannot be read or fetched. If `wanted` names an upstream, the error is
+    /// [`TransferError::NotFound`] only if that upstream itself answered "not found".
     pub async fn open(self: &Arc<Self>, wanted: &BlobRequest) -> Result<Blob, TransferError> {
         for _ in 0..MAX_JOIN_ATTEMPTS {
             if let BlobLookup::Complete(reader) = self.core.blobs.find(&wanted.digest).await? {
@@ -233,8 +235,10 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Returns whether the request `wanted` can join a running download of its blob. It cannot if that download accepts
-    /// bytes only from a different upstream repository, because the download would have to be restarted.
+    /// Returns whether the blob is being downloaded, and the request `wanted` can share that download.
+    ///
+    /// Some downloads accept bytes from only one upstream repository. A request for another repository cannot share
+    /// such a download, because it would have to be restarted.
     fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
@@ -243,16 +247,17 @@ impl Transfer {
         })
     }
 
-    /// Opens a blob for a repository that is not yet known to have it. Cancel safe.
+    /// Opens a blob for a repository that must first prove that its upstream, `wanted.origin`, has the blob. Cancel
+    /// safe.
     ///
-    /// The repository's own upstream, `wanted.origin`, must prove that it has the blob. An untrusted upstream does so
-    /// by sending the bytes. A trusted one only has to confirm the blob, and the bytes may then come from any source.
+    /// The download itself serves as the proof. An untrusted upstream must send the bytes. A trusted one only has to
+    /// confirm that it has the blob, and the bytes may come from anywhere.
     ///
-    /// Returns `None` if this call cannot give that proof. That happens if the blob is already stored, is being fetched
-    /// from another source, or cannot be stored. The caller then asks the upstream with [`Transfer::prove`].
+    /// Returns `None` if no download can serve as the proof. That is the case if the blob is already stored, is being
+    /// fetched from another source, or cannot be stored. The caller must then use [`Transfer::prove`].
     ///
-    /// `shared_priority` may rise during the call. If the blob is streamed without being stored, `done` is called once
-    /// it has matched its digest.
+    /// `done` is only used if the blob is streamed without being stored. It is called once the digest has matched.
+    /// Other requests may raise `shared_priority` during this call.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -289,9 +294,8 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // The blob cannot be stored here, so the waiting clients cannot share one download. Return `None`, so that
-            // the caller lets one client go first. Otherwise all of them would download from the untrusted upstream at
-            // once.
+            // Keep all waiting clients from downloading from the untrusted upstream at once. They cannot share one
+            // download, because the blob cannot be stored here. `None` makes the caller let a single client go first.
             if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
@@ -300,11 +304,11 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Streams the blob from the upstream that `wanted` names, even if a copy is already stored. Calls `done` once the
+    /// Streams the blob from the upstream `wanted.origin`, even if a copy is already stored. Calls `done` once the
     /// digest has matched.
     ///
-    /// This is how an untrusted upstream proves that it has the blob. Until it has, repositories that cache this
-    /// upstream may not serve the stored copy.
+    /// This lets an untrusted upstream prove that it has the blob. Without that proof, a client of this upstream could
+    /// read a stored copy that came from someone else.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -342,8 +346,8 @@ impl Transfer {
         })
     }
 
-    /// Raises the priority of the running download of `digest`, if any. This is for a caller that needs the blob but
-    /// has not joined the download yet.
+    /// Raises the priority of the running download of `digest`, if any. Use this when a request will need the blob but
+    /// is not reading from the download yet.
     pub fn raise_priority(&self, digest: &Digest, class: Priority) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
@@ -352,8 +356,10 @@ impl Transfer {
         }
     }
 
-    /// Lets the running download of `digest`, if any, continue at full speed. Call this before waiting for a download
-    /// that you do not read from, as an upload of the same blob does.
+    /// Removes the rate limit from the running download of `digest`, if there is one.
+    ///
+    /// Call this before you wait for a download without reading from it. For example, an upload has to wait for a
+    /// running download of the same blob.
     pub fn lift_rate_limit(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
@@ -362,12 +368,13 @@ impl Transfer {
         }
     }
 
-    /// Waits, at shutdown, until no other node depends on this one. Cancel safe.
+    /// Waits until no other node depends on this one, so that it can shut down. Cancel safe.
     ///
-    /// That is when other nodes have finished downloading from this node, and this node has released all its leases.
-    /// Rate-limited downloads are not waited for.
+    /// It waits for two things:
+    /// - Other nodes have finished their downloads from this node, except for rate-limited ones.
+    /// - This node has released all its leases (its exclusive rights to fetch something from an upstream).
     ///
-    /// During shutdown this node starts no new downloads. Downloads that still have readers continue for a while.
+    /// Meanwhile this node starts no new downloads. Its running downloads continue for a while if they have readers.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_obligations().await;
     }
@@ -381,17 +388,19 @@ impl Transfer {
     /// this node.
     pub async fn wait_for_fill(&self, digest: &Digest) -> bool {
         if let Some(mut flight) = self.core.fills.follow(digest) {
-            // The channel closes when the download's task ends. An `Ok` only means that the download has been
-            // registered, so keep waiting.
+            // Wait until the channel closes, which happens when the download's task ends. Ignore any values that it
+            // sends before that.
             while flight.changed().await.is_ok() {}
         }
         matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
-    /// Returns whether to believe an upstream that says it has the blob, without making it send the blob. Two kinds of
-    /// host are believed:
-    /// - The well-known public registries that this program lists.
-    /// - A host that has sent this blob before. It could send the bytes again, so lying would gain it nothing.
+    /// Returns whether the upstream is believed when it says that it has the blob. Any other upstream must prove that
+    /// by sending the blob.
+    ///
+    /// Two kinds of upstream are believed:
+    /// - A well-known public registry from this program's built-in list.
+    /// - A host that has sent this blob before. It already knows the bytes, so it has nothing to gain from lying.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -470,11 +479,11 @@ impl Transfer {
         }
     }
 
-    /// Waits until the joined download can serve the blob, like [`Transfer::follow`]. But if the blob cannot be stored,
-    /// this does not start streaming it. The caller decides that.
+    /// Waits until the download `joined` can serve the blob.
     ///
-    /// The reason is that the stream may come from another node. A caller that checks whether an upstream has the blob
-    /// must not accept such bytes.
+    /// If the blob cannot be stored, this only reports that, whereas [`Transfer::follow`] starts streaming it. Such a
+    /// stream may come from another node. That would be wrong for a caller that needs the upstream's own bytes as proof
+    /// that the upstream has the blob.
     async fn wait_for_outcome(
         &self,
         joined: JoinedFill,
@@ -490,9 +499,9 @@ impl Transfer {
                 }
                 BlobLookup::Absent => Ok(None),
             },
-            // The caller will stream the blob without storing it, and may first wait for a free slot at the upstream.
-            // Do not return `follow`. It would keep the shared download alive during that wait, and with it any
-            // upstream response that is open for another request.
+            // Leave `follow` out of the result, so that it is dropped here. The caller may have to wait a long time
+            // before it can stream from the upstream. Holding `follow` would keep the shared download alive meanwhile,
+            // including any upstream response that it has open.
             Some(FillStage::PassThrough(reason)) => {
                 let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
                 Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
@@ -511,8 +520,8 @@ impl Transfer {
 #[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
-    /// The blob cannot be stored, so it is streamed straight to the client. If the shared download had already got a
-    /// response from this request's upstream, `opened` holds that response, still unread.
+    /// The blob cannot be stored, so it is streamed straight to the client. `opened` is an unread response from this
+    /// request's upstream, if the shared download already got one. Using it saves a second request.
     PassThrough {
         reason: PassThroughReason,
         opened: Option<Download>,

@@ -27,8 +27,10 @@ pub struct UpstreamConfig {
     /// `connect_timeout_seconds`: time limit for name resolution, connecting and the TLS handshake together. Default 5.
     #[serde(rename = "connect_timeout_seconds", deserialize_with = "seconds")]
     pub connect_timeout: Duration,
-    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Default 10. A
-    /// manifest request also waits at most this long for a free `concurrency` slot, and is not retried after this long.
+    /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Default 10.
+    ///
+    /// For manifest requests, the same limit also applies to waiting for a free `concurrency` slot, and to the time in
+    /// which retries may start.
     #[serde(rename = "head_timeout_seconds", deserialize_with = "seconds")]
     pub head_timeout: Duration,
     /// `progress_timeout_seconds`: how long a body may deliver no bytes before it is aborted and resumed. Default 10.
@@ -84,8 +86,8 @@ pub struct UpstreamConfig {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct HostConfig {
-    /// The URL to use instead of `https://HOST`. It may be `http://`, and may have a path, which is put before `/v2/`.
-    /// The host's name still identifies the upstream.
+    /// The URL to connect to instead of `https://HOST`. It may start with `http://`. If it has a path, that path goes
+    /// before `/v2/`. The upstream is still known by the name `HOST`.
     #[serde(deserialize_with = "url")]
     pub base_url: Option<Url>,
     /// PEM file with certificate authorities that are trusted for this upstream, in addition to the system's.

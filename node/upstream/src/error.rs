@@ -19,7 +19,8 @@ pub enum UpstreamError {
     /// 429: the upstream's rate limit is exceeded.
     #[error("{host} throttles us")]
     Throttled { host: Arc<str>, retry_after: Option<Duration> },
-    /// The rate limit is nearly used up. The rest is reserved for signed-in callers and for revalidating cached tags.
+    /// This node did not send an anonymous caller's request, because the upstream's rate limit is nearly used up. What
+    /// is left of the limit is reserved for signed-in callers and for revalidating cached tags.
     #[error("the rest of {host}'s rate limit is reserved for signed-in callers")]
     Reserved { host: Arc<str>, retry_after: Duration },
     /// The upstream was unreachable, timed out, closed the connection, or answered 5xx.
@@ -28,7 +29,8 @@ pub enum UpstreamError {
         host: Arc<str>,
         #[source]
         source: HttpError,
-        /// The wait that the upstream asked for, or that the circuit breaker imposes after this failure.
+        /// How long to wait before retrying. Either the upstream asked for this wait, or this node has paused its
+        /// requests after repeated failures.
         retry_after: Option<Duration>,
     },
     /// The request waited too long because this node already had the maximum number of requests to the upstream in
@@ -51,10 +53,12 @@ pub enum UpstreamError {
     Mismatch { host: Arc<str>, reason: &'static str },
     #[error("{host} sent more than the limit of {limit}")]
     TooLarge { host: Arc<str>, limit: ByteLen },
-    /// The target of a redirect, a token service or a resolved address is one that the node may not connect to.
+    /// The request would need a connection to a forbidden destination. `target` may be a redirect's target, a token
+    /// service, or an address that a host name resolved to.
     #[error("{host} leads to {target}, which is refused: {reason}")]
     Blocked { host: Arc<str>, target: Arc<str>, reason: BlockReason },
-    /// 508: the upstream, or one behind it, sent the request back to a cluster that it had already passed through.
+    /// The upstream answered 508: caches are configured in a loop. The request reached a cluster that it had already
+    /// passed through.
     #[error("{host} leads back to a cluster that this request came through")]
     Loop { host: Arc<str> },
     #[error("{host} has this image only as a Docker schema 1 manifest, which is not supported")]

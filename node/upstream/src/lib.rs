@@ -1,9 +1,12 @@
-//! All outgoing HTTP traffic of the node: requests to upstream registries and to webhook receivers. This crate handles
-//! tokens, redirects, resumption, concurrency limits and the circuit breaker; the caller chooses the upstream, the
-//! credentials and the name. Start reading at [`Upstreams`] and [`Upstream`].
+//! All outgoing HTTP traffic of the node: requests to upstream registries and to webhook receivers. Start reading at
+//! [`Upstreams`] and [`Upstream`].
 //!
-//! Invariant: a credential or token is only sent to the upstream's own origin, and to token services allowed for it.
-//! The query string of a redirect never appears in a log or an error.
+//! The caller chooses the upstream, the credentials and the repository. This crate handles tokens, redirects, resumed
+//! downloads, concurrency limits and the circuit breaker.
+//!
+//! Invariants:
+//! - A credential or token is sent only to the upstream itself, and to the token services that are allowed for it.
+//! - The query string of a redirect never appears in a log or an error.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 

@@ -6,7 +6,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
-/// The metrics of all upstreams, labelled by canonical host. The cache rules bound the number of hosts.
+/// The metrics of all upstreams, labelled by host. The number of label values is bounded, because only hosts that a
+/// cache rule names can appear.
 #[derive(Clone)]
 pub(crate) struct Metrics {
     requests: Family<RequestLabels, Counter>,
@@ -104,8 +105,8 @@ impl HostMetrics {
     }
 
     pub(crate) fn remaining(&self, requests: i64) {
-        // Create the gauge only when a header arrives: most upstreams send none, and a zero would look like an
-        // exhausted limit.
+        // Create the gauge only now that the upstream has reported a rate limit. Most upstreams never report one. A
+        // gauge created in advance would show zero for them, as if their limit were used up.
         self.remaining.get_or_create(&HostLabels { upstream: self.upstream.to_string() }).set(requests);
     }
 }

@@ -1,4 +1,5 @@
-//! The state of one account at one upstream, which decides the credential or token to send with each request.
+//! Keeps the authentication state of one account at one upstream. From that state, it chooses the credential or token
+//! to send with each request.
 
 use std::{
     sync::{
@@ -52,11 +53,12 @@ pub(crate) struct SharedState {
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
     pub(crate) head_timeout: Duration,
-    /// Total time limit for obtaining a token, including waiting for another task's fetch.
+    /// Total time limit for getting a token. If another task is already fetching the token, the wait for that task
+    /// counts too.
     pub(crate) token_timeout: Duration,
     pub(crate) realm_allow: Vec<String>,
-    /// The origins of the upstream hosts in the configuration. The operator chose these hosts, so a redirect to one of
-    /// them may lead to a private address.
+    /// The upstream hosts that are named in the configuration, each with its scheme and port. The operator chose these
+    /// hosts, so redirects to them are allowed even if they have private addresses.
     pub(crate) listed: Vec<Origin>,
     /// The blocked destinations that were logged recently, so that the warning is not repeated for every request.
     logged_blocks: TtlCache<(Arc<str>, Arc<str>, &'static str), ()>,
@@ -92,10 +94,11 @@ impl SharedState {
 
 /// The state shared by all accounts of one upstream.
 pub(crate) struct HostState {
-    /// The canonical host, which identifies the upstream even if `base` points elsewhere.
+    /// The upstream's host name, in canonical form. It identifies the upstream, even if requests are sent to a
+    /// different URL (`base`).
     pub(crate) name: Arc<str>,
-    /// The URL to which `/v2/...` paths are appended, with its scheme, host and port as an `Origin`. `None` if `name`
-    /// is not a valid host.
+    /// The upstream's base URL, to which `/v2/...` paths are appended. The `Origin` holds that URL's scheme, host and
+    /// port. `None` if `name` is not a valid host.
     pub(crate) base: Option<(Url, Origin)>,
     pub(crate) profile: ClientProfile,
     /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
@@ -122,15 +125,17 @@ pub(crate) struct Session {
 
 pub(crate) struct Challenges {
     by_name: LruMap<Name, CachedChallenge>,
-    /// The most recent challenge, used for repositories that have not been requested yet.
+    /// The most recent challenge for any repository. It serves as a guess for a repository that is not in `by_name`.
     latest: Option<CachedChallenge>,
     /// The earliest time at which to ask the upstream's `/v2/` endpoint again how to sign in. Set when the last such
     /// request found no way to sign in.
     pub(crate) no_ping_before: Option<Instant>,
 }
 
-/// A remembered `WWW-Authenticate` challenge, which says how to sign in to an upstream. If it came from a loopback
-/// address, it may name a token service on this machine.
+/// A remembered `WWW-Authenticate` challenge, which says how to sign in to an upstream.
+///
+/// `from_loopback` is set if the sender of the challenge runs on this machine. The challenge is then allowed to name a
+/// token service on this machine.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct CachedChallenge {
     pub(crate) challenge: Challenge,
@@ -184,8 +189,8 @@ impl Session {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Records whether the upstream accepted the credential, and logs changes. Do not call this for errors that concern
-    /// one repository or an outage.
+    /// Records whether the upstream accepted the credential, and logs when that changes. Call this only with a verdict
+    /// on the credential itself. An outage, or an error about one repository, is no such verdict.
     pub(crate) fn set_credential_accepted(&self, accepted: bool) {
         if self.credential.is_some() && self.refused.swap(!accepted, Ordering::Relaxed) == accepted {
             let host = &self.site.name;
@@ -205,7 +210,8 @@ impl Session {
         self.credential.clone()
     }
 
-    /// Returns the challenge that requests for `name` will probably have to answer.
+    /// Returns the authentication challenge that the upstream is expected to send for the repository `name`. This is
+    /// the one remembered for that repository, or else the upstream's latest one.
     pub(crate) fn learned(&self, name: Option<&Name>) -> Option<CachedChallenge> {
         let mut challenges = self.challenges();
         let own = name.and_then(|name| challenges.by_name.get(name)).cloned();
@@ -261,8 +267,8 @@ impl Session {
         }
     }
 
-    /// Counts and logs a blocked destination, and returns its error. It is logged as a warning because only the
-    /// operator can allow the destination.
+    /// Returns the error for a destination that this node is not allowed to connect to. Also updates a metric and logs
+    /// a warning, because only the operator can allow the destination.
     pub(crate) fn blocked(&self, target: Arc<str>, reason: BlockReason) -> UpstreamError {
         let host = &self.site.name;
         self.site.profile.metrics.blocked(reason.label());

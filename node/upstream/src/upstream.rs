@@ -49,8 +49,8 @@ pub struct FetchedManifest {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BlobHead {
-    /// The blob's length. This is never `None`: if the upstream's headers give no length, the blob is downloaded to
-    /// count its bytes.
+    /// The blob's length. Although it is an `Option`, [`Upstream::blob_head`] always sets it. If the upstream's headers
+    /// give no length, that method downloads the blob and counts the bytes.
     pub len: Option<ByteLen>,
 }
 
@@ -111,7 +111,9 @@ impl Upstream {
     /// Sends a HEAD request for a manifest.
     ///
     /// # Errors
-    /// If [`UpstreamError::may_be_specific_to_head`] is true for the error, [`Upstream::manifest`] may still succeed.
+    /// Fails if the request fails, or if the upstream answers with a web page or another digest. Some upstreams fail
+    /// only for HEAD requests. [`UpstreamError::may_be_specific_to_head`] says whether a GET with
+    /// [`Upstream::manifest`] is worth trying.
     pub async fn head(&self, name: &Name, reference: &Reference) -> Result<ManifestHead, UpstreamError> {
         let _permit = self.acquire_slot().await?;
         let request = manifest(Method::HEAD, name, reference);

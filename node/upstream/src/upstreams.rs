@@ -30,8 +30,8 @@ use crate::{
     session::{HostState, Session, SharedState},
 };
 
-/// Maximum number of cached clients, and of cached upstream hosts. An evicted one is recreated without its tokens or
-/// its circuit breaker state.
+/// Maximum number of upstream accounts, and of upstream hosts, whose state is kept in memory. An entry that is dropped
+/// loses its tokens or its circuit breaker state, and starts afresh on its next use.
 const MAX_ACCOUNTS: usize = 1024;
 
 /// The metric label for all webhook receivers together. No host can have this name.
@@ -54,11 +54,10 @@ struct Inner {
 struct Clients {
     sites: LruMap<String, Arc<HostState>>,
     accounts: LruMap<AccountKey, Arc<Upstream>>,
-    /// The waiting periods that upstreams have demanded with a 429. The key is an account id that is the same on all
-    /// nodes.
+    /// For each account, how long to pause because its upstream answered 429. The key is an account id that is the same
+    /// on all nodes.
     ///
-    /// This is not part of `accounts`, because another node can report a pause for an account that this node has not
-    /// used yet.
+    /// Nodes tell each other about pauses, so this map can include accounts that are not in `accounts` yet.
     pauses: LruMap<u64, Arc<Pauses>>,
     /// Number of nodes that share each upstream's concurrency limit.
     nodes: usize,
@@ -96,7 +95,8 @@ impl AccountKey {
         Self { host: canonical(&account.host), credential }
     }
 
-    /// Returns the account's number for [`UpstreamPause::account`], which is the same on every node.
+    /// Returns a number that identifies this account in [`UpstreamPause::account`]. It is a hash of the host and
+    /// credential, so every node computes the same number.
     fn number(&self) -> u64 {
         let mut hash = digest::Context::new(&digest::SHA256);
         let (user, secret) = self.credential.as_ref().map_or(("", &[][..]), |(user, secret)| (user, secret));
@@ -188,8 +188,8 @@ impl Upstreams {
         all.take(limit).collect()
     }
 
-    /// Applies the rate limit pauses that another node has reported, so that this node does not send those requests
-    /// either.
+    /// Pauses this node's requests to upstreams that have throttled another node. `pauses` is that node's report of
+    /// which requests to hold back, and for how long.
     pub fn add_peer_pauses(&self, pauses: impl IntoIterator<Item = UpstreamPause>) {
         for UpstreamPause { account, kind, left_ms } in pauses {
             let pauses = self.lock().pauses(account);
@@ -205,7 +205,7 @@ impl Upstreams {
         }
     }
 
-    /// Returns whether `host` rejects the credential of an account that is in use.
+    /// Returns whether `host` currently rejects any of the credentials that this node uses there.
     pub fn account_refused(&self, host: &str) -> bool {
         let host = canonical(host);
         self.lock().accounts.values().any(|upstream| upstream.is_refused_at(&host))

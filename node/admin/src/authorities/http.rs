@@ -15,18 +15,20 @@ use flotilla_state::Op;
 
 use super::Authorities;
 
-/// How far the authority's certificate is backdated. A freshly booted machine's clock may be hours ahead because of a
-/// wrong time zone. Without backdating, it would create a certificate that is not valid yet, and the authority is
-/// created only once.
+/// How far in the past the validity of the authority's certificate begins.
+///
+/// This protects against a clock that is hours ahead, as on a freshly booted machine with the wrong time zone. Clients
+/// would otherwise reject the certificate as not yet valid. Correcting the clock would not help, because the
+/// certificate is created only once.
 const BACKDATE_MS: u64 = 24 * 3600 * 1000;
 
 impl Authorities {
-    /// Issues this node's server certificate for `names` (host names or addresses), with a new key that is not stored
-    /// anywhere else.
+    /// Issues this node's server certificate for `names`, which are host names or addresses. The certificate gets a new
+    /// private key, which is only returned and not stored. Creates the certificate authority if there is none yet.
     ///
     /// # Errors
-    /// `Unavailable` if the authority has to be created while there is no leader or this node's clock is wrong.
-    /// `Decrypt` while this node lacks the cluster's newest key.
+    /// - `Unavailable` if the authority cannot be created, because there is no leader or this node's clock is wrong.
+    /// - `Decrypt` if this node does not have the cluster's newest encryption key yet.
     pub async fn certify_server(&self, names: Vec<String>) -> Result<ServerCertificate, ServiceError> {
         let stored = self.http_authority().await?;
         let key = self.keyring.decrypt(HTTP_AUTHORITY_PURPOSE, &stored.key);

@@ -182,8 +182,8 @@ impl Cluster {
         };
         let evicted = self.blobs.evict(eviction).await.map_err(|error| ServiceError::Transfer(error.into()))?;
         if evicted.end == EvictionEnd::OutOfTime && evicted.blobs() == 0 {
-            // Nothing could be evicted yet, because other nodes are still verifying that they have good copies of the
-            // blobs. Pause here, because the client retries immediately.
+            // Time ran out with nothing evicted, because eviction is waiting for other nodes to verify their copies.
+            // The client will call again at once, so pause here to avoid a busy loop.
             tokio::time::sleep(VERIFY_PAUSE).await;
         }
         if !is_dry_run && evicted.blobs() > 0 {

@@ -12,17 +12,17 @@ use flotilla_state::{Op, Outcome};
 
 use super::{Cluster, NodeView};
 
-/// Allowed durations of the recovery lease. A node stops acknowledging changes if it has not heard from the disaster
-/// recovery regions for that long.
+/// The allowed durations of the recovery lease. If a node has not heard from the disaster recovery regions for this
+/// long, it stops acknowledging changes.
 ///
-/// Below this range, the lease would expire while a node restarts. Above it, disaster recovery would take too long,
-/// because it waits for the lease to expire.
+/// A shorter lease would expire during an ordinary node restart. A longer one would delay disaster recovery, which has
+/// to wait until the lease has expired.
 const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 /// Number of nodes in a disaster recovery region that must have a change before it is acknowledged.
 const SYNC_COPIES: usize = 2;
 
-/// How to make sure that cut-off nodes stop acknowledging changes. This matters in a disaster recovery, when a
-/// surviving node continues the cluster without them.
+/// How a disaster recovery makes sure that the lost nodes have stopped accepting changes. They may only be cut off and
+/// still running, and any change that they accept would be lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fence {
     /// The operator confirms that the lost nodes are shut down.
@@ -37,10 +37,10 @@ pub struct RecoveryUpdate {
     pub fence: Option<Fence>,
     /// Whether a change must reach the disaster recovery regions before it is acknowledged.
     pub sync: Option<bool>,
-    /// Whether to change the settings even if the disaster recovery nodes cannot be told.
+    /// Whether to change the settings even if the disaster recovery nodes are unreachable.
     ///
-    /// Before such a node takes over the cluster, it waits only for the lease duration that it knows. So the operator
-    /// must not promote a node that missed the change.
+    /// A node that missed the change must not be promoted afterwards. A promoted node waits for the other nodes' leases
+    /// to expire, and with the old lease duration it might not wait long enough.
     pub by_force: bool,
 }
 
@@ -78,9 +78,9 @@ impl Cluster {
         let mut revision = record.map_or(0, |record| record.revision);
         let extends_lease = current.lease.is_some_and(|current| lease.is_none_or(|lease| lease > current));
         if extends_lease && !update.by_force {
-            // Keep the old, shorter lease in force until the disaster recovery nodes have seen the change. Before such
-            // a node takes over the cluster, it waits for the lease to expire. If it knew only the old lease, it would
-            // not wait long enough.
+            // The lease is being lengthened or removed. Keep the old lease in force until the disaster recovery nodes
+            // know this. Otherwise one of them could take over the cluster as soon as the old lease has run out, while
+            // the other nodes are still acknowledging changes.
             revision = self.record_recovery(permit, revision, Recovery { is_ending: true, ..current }).await?;
         }
         let needs_confirmation = (wanted.sync && !current.sync) || lease != current.lease;

@@ -37,8 +37,8 @@ pub struct IntegrityReport {
     pub unrepaired: u64,
     /// Number of blobs that must be kept permanently, but of which no node has a good copy.
     pub unrecoverable: u64,
-    /// Whether a repair is under way that has not yet failed repeatedly. While this is true, the operator gets no
-    /// warning about `unrepaired` copies.
+    /// Whether the node is still repairing a damaged copy, and has not failed at it repeatedly. While this is true, the
+    /// warning about `unrepaired` copies is held back.
     pub is_repairing: bool,
     /// A sample of the damaged blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,
@@ -71,8 +71,8 @@ pub struct NodeIntegrity {
     pub report: Result<IntegrityReport, String>,
 }
 
-/// Asks another node for its report on damaged blobs. Older releases, which support only cluster versions below 7, do
-/// not know this request.
+/// Asks another node for its report on damaged blobs. Only releases that support cluster version 7 or later understand
+/// this request.
 pub struct GetIntegrityReport;
 
 impl Protocol for GetIntegrityReport {

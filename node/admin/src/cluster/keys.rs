@@ -1,9 +1,10 @@
-//! Distributes the cluster's encryption keys between nodes. The peer layer has verified that each requester is a
-//! member, and members are already trusted with these keys.
+//! Distributes the cluster's encryption keys between nodes. Every member may have these keys, and the `peer` crate has
+//! already verified that the requester is a member.
 //!
-//! Invariant: when a node's removal causes a key rotation, no node gives the new key to the removed node. This holds
-//! because a node accepts the new key only after it has applied the removal, and checks that a requester is still a
-//! member before it hands out keys.
+//! Invariant: if the keys are rotated because a node was removed, that node never gets the new key. Two rules ensure
+//! this:
+//! - A node accepts the new key only after it has applied the removal.
+//! - Before a node hands out keys, it checks that the requester is still a member.
 
 use std::{sync::Arc, time::Duration};
 
@@ -103,8 +104,10 @@ impl Cluster {
         changed.map_err(ServiceError::Keyring)
     }
 
-    /// Spawns a task that syncs the keyring from the other nodes whenever the state shows that a key is missing. The
-    /// task also syncs periodically, because the state does not show that an old key was dropped.
+    /// Spawns a task that keeps this node's keyring in sync with those of the other nodes.
+    ///
+    /// The task syncs at once if the replicated state shows that this node lacks a new key. It also syncs periodically,
+    /// because the removal of an old key is not visible in that state.
     pub(super) fn spawn_key_sync(self: &Arc<Self>) {
         let (cluster, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("keys", async move {
@@ -145,8 +148,8 @@ impl Cluster {
         }
     }
 
-    /// Adopts the keys received from another node. Outdated keys are ignored; that node will later get the newer keys
-    /// from this one.
+    /// Updates this node's keyring with `keys`, which another node sent. Does nothing if those keys are outdated. The
+    /// sender will then catch up from this node later.
     async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
@@ -167,10 +170,10 @@ fn newest(view: &View) -> Option<&Authority> {
     view.cluster.trusted().max_by_key(|authority| authority.id)
 }
 
-/// Returns whether this node missed a rotation of the cluster key.
+/// Returns whether this node missed a rotation of the cluster's encryption key.
 ///
-/// Every rotation ends by creating a certificate authority whose private key is encrypted with the new cluster key. So
-/// the newest authority shows which cluster key this node should have.
+/// Every rotation ends by creating a new certificate authority, and encrypting its private key with the new cluster
+/// key. So a node has missed a rotation if it cannot decrypt the newest authority, or still encrypts with an older key.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view).is_some_and(|newest| {
         keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()

@@ -14,8 +14,8 @@ use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Memb
 #[derive(Clone, Debug)]
 pub struct NodeView {
     pub record: NodeRecord,
-    /// The node's addresses, certificate and weight. `None` for a node that started as a standalone node and has not
-    /// registered them yet.
+    /// The node's addresses, certificate and weight. `None` if the node first ran alone and has not yet registered
+    /// these details with the cluster.
     pub member: Option<Member>,
     pub role: NodeRole,
     /// The fraction of its region's blobs that the node owns, from 0 to 1.
@@ -158,8 +158,10 @@ impl Cluster {
         .await
     }
 
-    /// Checks that a majority of the voters is still reachable if `node` is removed. A removed node is shut out at
-    /// once, so it cannot vote for the change that gives its vote to another node.
+    /// Checks that a majority of the current voters is reachable without `node`.
+    ///
+    /// Removing a node disconnects it at once. Raft still counts it as a voter until the voters are changed, and that
+    /// change needs a majority from the remaining nodes.
     pub(super) fn check_majority_without(&self, node: &NodeView) -> Result<(), ServiceError> {
         let voters = self.membership().voters;
         let id = node.record.id;

@@ -13,8 +13,8 @@ use super::{Cluster, NodeIntegrity, NodeView, ReplicaBacklog, integrity, report:
 /// such a certificate must have failed.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// Warn about a node whose clock is off by more than this. A leader with such a clock stops advancing the time that is
-/// recorded in the replicated state (invariant 19 in `docs/invariants.md`).
+/// Warn about a node whose clock is off by more than this. If such a node is the leader, it stops updating the current
+/// time in the replicated state (invariant 19 in `docs/invariants.md`).
 const CLOCK_WARNING_MS: u64 = 5_000;
 
 /// The status of the entire cluster, as seen by this node.
@@ -37,8 +37,8 @@ pub struct Overview {
     pub nodes: Vec<NodeView>,
     /// The integrity reports of those members.
     pub integrity: Vec<NodeIntegrity>,
-    /// The nodes that a change of the hash ring is still waiting for, described in one sentence each. They have not yet
-    /// confirmed that they have all their blobs.
+    /// One sentence for each node that is holding up a change of the hash ring. Such a node has not yet confirmed that
+    /// it has all blobs assigned to it.
     pub ring_waits_for: Vec<String>,
     /// Problems that need the operator's attention, one sentence each.
     pub warnings: Vec<String>,
@@ -60,8 +60,8 @@ impl Cluster {
         let membership = self.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
-        // Keep only the versions of the hash ring whose blobs are still being moved. That is all but the oldest, for
-        // which every node already has its blobs.
+        // List only the versions of the hash ring for which blobs are still being moved. The move is always finished
+        // for the oldest version, which comes last, so drop that one.
         unsettled.pop();
         Overview {
             isolated: membership.is_isolated,
@@ -165,8 +165,8 @@ impl Cluster {
                 warnings.push(format!("{lost} blobs that node '{name}' must keep are not on any reachable node"));
             }
         }
-        // Skip a node that has no certificate, which its record shows as authority id 0. That is a node that created
-        // its cluster without a port for other nodes.
+        // Skip a node without a certificate, which is marked by `authority == 0`. A node has none if it founded the
+        // cluster without a peer port.
         let certificate = node.member.as_ref().filter(|member| member.authority > 0);
         if let Some(ends_at) = certificate.map(|member| member.certificate_not_after) {
             if ends_at <= now {

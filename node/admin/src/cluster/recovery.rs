@@ -30,8 +30,10 @@ const MAX_LINK_PAGES: usize = 100;
 const MAX_LISTED_REPOSITORIES: usize = 20;
 /// Number of copies that a region needs to survive the loss of one node.
 const SAFE_COPIES: usize = 2;
-/// Longest wait for the lost nodes' leases to expire before this node takes over the cluster. Without a lease, those
-/// nodes cannot acknowledge changes. This must stay below the command line's two-minute timeout.
+/// How long a takeover of the cluster may wait for the unreachable nodes to stop acknowledging changes. They stop when
+/// their time-limited permission (their lease) expires.
+///
+/// This must stay below two minutes, after which the command line client gives up.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
 /// The lowest version (level) of the cluster's state format that supports promoting a node for disaster recovery.
 const MIN_PROMOTION_LEVEL: u16 = 5;
@@ -48,8 +50,8 @@ pub struct RecoveryStatus {
     pub has_leader: bool,
     /// The time since this node last heard from a leader.
     pub leader_heard: Duration,
-    /// The name of the node that this node has agreed to promote for disaster recovery, if any. This node takes no part
-    /// in Raft while that promise stands.
+    /// The name of the node that is preparing to take over the cluster after a disaster, if this node has promised to
+    /// support it. While this is set, this node takes no part in Raft.
     pub promised_to: Option<String>,
     /// The most recent disaster recovery promotion, which started the current cluster epoch. `None` if there has never
     /// been one.
@@ -89,8 +91,8 @@ pub struct RegionStatus {
     pub bytes_behind: ByteLen,
     /// When the oldest image in the region's replication queue was queued. `None` if the queue is empty.
     pub oldest_waiting: Option<Timestamp>,
-    /// Every copy on the region's reachable nodes has been verified or newly written since this time. `None` if one of
-    /// those nodes has never finished verifying its blobs.
+    /// When the region's blobs were last known to be intact. Each copy on its reachable nodes was verified or written
+    /// at this time or later. `None` if one of these nodes has never finished verifying its blobs.
     pub verified_at: Option<Timestamp>,
     /// Whether the region has every acknowledged change and blob.
     pub is_safe: bool,
@@ -105,8 +107,9 @@ pub struct PromotionOptions {
     pub region: Option<String>,
     /// Whether to proceed even if too few nodes agree, or if nodes have already agreed to promote another node.
     pub by_force: bool,
-    /// How to make sure that the unreachable nodes no longer acknowledge changes. If true, wait for their leases to
-    /// expire. If false, rely on the operator's confirmation that they are shut down.
+    /// Chooses how to make sure that unreachable nodes have stopped acknowledging changes:
+    /// - `true`: wait until their leases expire. A lease is a time-limited permission to acknowledge changes.
+    /// - `false`: trust the operator's confirmation that they are shut down.
     pub by_lease: bool,
 }
 
@@ -321,10 +324,11 @@ impl Cluster {
         }
     }
 
-    /// Asks the other nodes to promise their support for promoting this node. On failure, all promises are released.
+    /// Asks the other surviving nodes to agree that this node takes over the cluster. On failure, releases them from
+    /// their promises.
     ///
-    /// With `options.by_lease`, also waits for the recovery lease of the lost nodes to expire. After that they cannot
-    /// acknowledge changes.
+    /// With `options.by_lease`, also waits until the lost nodes can no longer acknowledge changes. They need a lease
+    /// for that, and this waits for the lease to expire.
     async fn collect_promises(
         &self,
         view: &View,

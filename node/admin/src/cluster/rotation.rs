@@ -1,10 +1,12 @@
 //! Rotates the cluster's encryption key and its certificate authority while the cluster runs.
 //!
-//! A key rotation has four steps:
-//! 1. The new key is distributed to every reachable node, before any node encrypts with it.
+//! Rotating the encryption key has four steps:
+//! 1. The new key is sent to every reachable node, before any node encrypts with it.
 //! 2. All secrets in the state are re-encrypted.
-//! 3. A new authority is created, because an existing authority's key cannot be re-encrypted.
-//! 4. The old key is dropped. Anything encrypted with it is then rejected, including tokens forged with a stolen copy.
+//! 3. A new certificate authority is created. The existing authority's private key is encrypted with the old key, and
+//!    cannot be re-encrypted.
+//! 4. The old key is dropped. From then on, tokens made with it are rejected, so a stolen copy of it is useless for
+//!    signing in.
 
 use std::{sync::Arc, time::Duration};
 
@@ -47,8 +49,8 @@ pub struct AuthorityRotation {
 pub struct KeyRotation {
     pub key_id: u32,
     pub reencrypted: u64,
-    /// Names of the nodes that did not receive the new key or did not drop the old one. They catch up automatically
-    /// when they return.
+    /// Names of the nodes that missed part of the rotation: they lack the new key, or still have the old one. They
+    /// catch up automatically once they are reachable.
     pub nodes_without: Vec<String>,
 }
 
@@ -166,8 +168,8 @@ impl Cluster {
         self.change_own_keys(KeyChange::EncryptWith { id }).await?;
         let mut reencrypted = self.reencrypt(permit, id).await?;
         if !others.is_empty() {
-            // Another node may have proposed a value encrypted with the old key just before it switched keys. Wait
-            // until such proposals have completed, so that the second pass below re-encrypts them.
+            // Wait for proposals that are still on their way. Another node may have encrypted a value with the old key
+            // just before it switched keys. The second `reencrypt` call below must see that value.
             tokio::time::sleep(PROPOSAL_TIMEOUT).await;
         }
         self.proposer.barrier().await?;
@@ -330,8 +332,10 @@ impl Cluster {
         Ok(AuthorityRotation { fingerprint, nodes_to_renew: self.not_renewed(newest.id), retired })
     }
 
-    /// Returns the names of the nodes whose certificate may not be from `authority` yet. All unreachable nodes are
-    /// included. Even if the state lists a new certificate for such a node, the node may not have saved it.
+    /// Returns the names of the nodes that might still lack a certificate from `authority`.
+    ///
+    /// Unreachable nodes are always included. The state may list a new certificate for such a node, but that does not
+    /// prove that the node has saved it.
     fn not_renewed(&self, authority: u64) -> Vec<String> {
         let mut names = self.certified_by_others(authority);
         let nodes = self.all_nodes().into_iter().filter(|node| node.suspect && !names.contains(&node.record.name));

@@ -28,10 +28,10 @@ pub enum EnrolRequest {
     /// A member's request to join again, with a new id but the same key. It is sent by a member that has lost its Raft
     /// log, or that the cluster has declared lost.
     Rejoin(Box<RejoinParams>),
-    /// Like `Rejoin`, but from a member that was told that it has been declared lost.
+    /// Like `Rejoin`, but sent by a member after another node told it that it has been declared lost.
     ///
-    /// The receiver agrees only if its own state also lists the member as lost. Otherwise the receiver's state is
-    /// outdated, because it was cut off from the cluster too.
+    /// The receiver refuses if its own state still lists the sender as a member. Such a receiver is out of date,
+    /// because it was cut off from the cluster too.
     Return(Box<RejoinParams>),
     /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
     /// receiver (see `docs/protocols.md#losing-the-majority`).
@@ -137,8 +137,8 @@ impl EnrolAnswer {
 }
 
 impl EnrolledMember {
-    /// Maximum number of members in a response. This is enough to find the rest, and stays far below the transport's
-    /// size limit.
+    /// Maximum number of members listed in a response. It keeps the response far below the size limit for messages. A
+    /// joining node needs only some members, and learns about the others from them.
     pub(super) const MAX: usize = 64;
     const MAX_ADDRESSES: usize = 2;
 

@@ -134,8 +134,10 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Implements [`Handle`] for operations whose handler is a plain function. Each operation requires the permission of
-/// the same name, either on the registry or on the repository that its input names.
+/// Implements [`Handle`] for operations whose handler is a plain function.
+///
+/// Each operation requires the permission that has its name. For the operations under `registry`, it is checked on the
+/// whole registry. For those under `repository`, it is checked on the repository named in the input.
 macro_rules! calls {
     ($service:literal registry { $($on_registry:ident: $registry_handler:path,)* } repository { $($on_repository:ident: $repository_handler:path,)* }) => {
         $(impl $crate::aws::Handle for $on_registry {

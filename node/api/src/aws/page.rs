@@ -1,6 +1,8 @@
-//! Pagination of listings. A page token is the last key that was examined, in encrypted form. It needs no server-side
-//! state, so it works on every node, after a restart, and after that entry is deleted. The encryption hides names that
-//! the caller may not see.
+//! Pagination of listings. A page token holds the key of the last entry that was examined, and the next page starts
+//! after that key. The server stores nothing. So a token works on every node, after a restart, and even if that entry
+//! has been deleted.
+//!
+//! Tokens are encrypted, because the key could be a name that the caller is not allowed to see.
 
 use flotilla_aws::{Operation, validate::InvalidParameter};
 use flotilla_service::ServiceError;

@@ -46,7 +46,8 @@ impl Protocol {
     /// Finds the operation that a request names, and returns it with the undecoded input.
     ///
     /// # Errors
-    /// Fails if the form is malformed, or with `UnknownOperationException` and a hint if the operation is not served.
+    /// - `UnknownOperationException`, with a hint, if this server does not offer the operation.
+    /// - `SerializationException` if a form-encoded body cannot be parsed.
     pub(super) fn read(
         self,
         table: &'static [Row],

@@ -29,8 +29,10 @@ use super::{AwsError, Call, Failure, Handle, shapes::resource_tags_shape};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const DEFAULT_WINDOW_DAYS: u32 = 30;
 
-/// Returns the resource for the permission check on secret `id`, which is a name or an ARN. If an ARN ends in `-` and
-/// six letters or digits, that is taken as AWS's random suffix, although it could be part of the name.
+/// Returns the resource for the permission check on a secret. `id` is the secret's name or ARN.
+///
+/// An ARN that ends like `db-AbC123` is ambiguous: the last six characters may be AWS's random suffix, or part of the
+/// name. This function treats them as the suffix, and so returns the secret `db`.
 fn resource(id: &str) -> Result<Resource, InvalidParameter> {
     match SecretId::candidates(id).into_iter().next() {
         Some(reading) => Ok(Resource::Secret(reading.name)),

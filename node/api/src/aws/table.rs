@@ -21,9 +21,9 @@ use super::dispatch::{Row, row};
 
 /// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
 ///
-/// Keep this a `const`, and use it only in [`crate::AppState::new`]. The handlers are then compiled in the binary's
-/// crate, which calls that function and is optimised for size. In this crate they would be larger, because it is
-/// optimised for speed.
+/// To keep the binary small, this must stay a `const` that only [`crate::AppState::new`] uses. The handlers are then
+/// compiled in the crate that calls that function, the binary's crate. That crate is optimised for size, whereas this
+/// one is optimised for speed.
 pub(crate) const TABLE: &[Row] = &[
     row::<CreatePullThroughCacheRule>(),
     row::<DescribePullThroughCacheRules>(),

@@ -75,8 +75,8 @@ impl RangeSource for Reader {
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BodyError>>> {
         let polled = Self::poll_chunk(self, cx);
-        // The blob is no longer read from disk, but streamed straight from its source without being stored. Such a
-        // stream cannot seek, so each remaining part would download the entire blob again. Fail instead.
+        // Fail if the reader has switched from the disk to streaming the blob from its source. Such a stream cannot
+        // seek, so every remaining range of this response would download the whole blob again.
         if self.is_pass_through() { Poll::Ready(Some(Err(BodyError::Lost))) } else { polled.map_err(BodyError::from) }
     }
 }

@@ -6,8 +6,8 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// The number of open connections per client. An entry exists only while its client is connected, so the connection
-/// limit bounds the map.
+/// The number of open connections per client. A client is removed when its last connection closes, so the map never has
+/// more entries than the server has connections.
 #[derive(Default)]
 pub(super) struct ClientConnections(Mutex<HashMap<IpAddr, u32>>);
 

@@ -20,12 +20,14 @@ pub struct HttpConfig {
     pub listen: Vec<SocketAddr>,
     /// Serves TLS on every address of `listen`. Default: plain HTTP.
     pub tls: Option<TlsConfig>,
-    /// The URL at which clients reach this node, `https://registry.example.com[:port]`. Replies use it for the token
-    /// realm, `proxyEndpoint` and `repositoryUri`.
+    /// The URL at which clients reach this node, `https://registry.example.com[:port]`. Replies use it wherever they
+    /// refer to this node: in the token realm, `proxyEndpoint` and `repositoryUri`.
     ///
-    /// By default, replies use the request's Host if it is a configured name, a loopback name or the local address. For
-    /// any other Host they use the local address. A node behind NAT therefore needs this setting, or its external
-    /// address in `allowed_hosts`.
+    /// If it is not set, replies use the request's Host header, provided that it is a configured name or a loopback
+    /// name. Otherwise they use the node's local address.
+    ///
+    /// Behind NAT, clients cannot reach the local address. Set this option there, or add the external address to
+    /// `allowed_hosts`.
     pub public_url: Option<String>,
     /// The URLs at which clients can reach this node. Other nodes pass them on to clients and operators. Default:
     /// derived from `listen`.
@@ -33,9 +35,11 @@ pub struct HttpConfig {
     /// Additional names that clients use in Host, as `name` or `name:port`. Loopback listeners reject any other name.
     /// Default: none.
     pub allowed_hosts: Vec<String>,
-    /// Amazon ECR host names that have been pointed at this cluster, `<account>.dkr.ecr.<region>.amazonaws.com`.
-    /// Requests may use them as Host. In replies, `repositoryUri` and `proxyEndpoint` use the name for the caller's
-    /// region, or else the first name. Default: none.
+    /// Amazon ECR host names whose traffic is sent to this cluster instead of AWS. Each has the form
+    /// `<account>.dkr.ecr.<region>.amazonaws.com`. Default: none.
+    ///
+    /// Clients may send these names in the Host header. Replies also use them, in `repositoryUri` and `proxyEndpoint`.
+    /// A reply uses the name for the caller's region, or the first name if none matches.
     pub ecr_hosts: Vec<String>,
     /// Maximum concurrent connections; further ones wait in the listen queue. Must exceed the number of addresses in
     /// `listen`. Default: 4096.
@@ -78,8 +82,8 @@ pub struct HttpConfig {
 pub struct MirrorConfig {
     /// Addresses on which the node acts only as a mirror of `upstream`. `http.tls` applies to them too. Default: none.
     pub listen: Vec<SocketAddr>,
-    /// Host names under which the node acts as a mirror of `upstream` on the addresses of `http.listen`, as `name` or
-    /// `name:port`. Default: none.
+    /// Host names that select the mirror, as `name` or `name:port`. If a request to `http.listen` is addressed to one
+    /// of them, the node answers as a mirror of `upstream`. Default: none.
     pub hosts: Vec<String>,
     /// The registry that is mirrored. Default: `docker.io`.
     pub upstream: String,

@@ -1,5 +1,8 @@
 //! Tracks the activity of one connection: requests in flight, partly received headers, blocked writes and completed
-//! flushes. The socket wrapper records it; the timeout watchdog and response bodies read it.
+//! flushes.
+//!
+//! A wrapper around the socket records this activity. The task that enforces the connection's timeouts reads it, and so
+//! do response bodies.
 
 use std::{
     io::{self, IoSlice},

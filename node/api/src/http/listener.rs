@@ -90,8 +90,10 @@ impl BoundListeners {
         Ok(Self { config, settings, tls, issuer: None, listeners, socket: None })
     }
 
-    /// Tries to issue the first certificate if `http.tls` is `"internal"`. This fails if the cluster has no certificate
-    /// authority for HTTPS yet, and no leader to create one. The server then keeps retrying in the background.
+    /// Starts issuing this node's own TLS certificate, if `http.tls` is `"internal"`.
+    ///
+    /// The first attempt fails if the cluster has no certificate authority for HTTPS yet, and no leader to create one.
+    /// This still returns normally, and the attempt is repeated in the background.
     pub(crate) async fn with_internal_certificate(mut self, authorities: &Authorities, host: &Host) -> Self {
         if let Some((certificates, _)) = &self.tls
             && certificates.are_issued()

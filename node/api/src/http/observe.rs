@@ -44,8 +44,8 @@ pub(crate) struct LogFields {
     pub(crate) error: Option<String>,
 }
 
-/// The log fields of one request. They are shared with its `Observation`, which writes the log line, so that they are
-/// logged even if the handler is cancelled.
+/// A shared handle on the log fields of one request. The handler fills in the fields, and the request's `Observation`
+/// writes the log line. The fields outlive the handler, so even a cancelled request is logged with them.
 #[derive(Clone, Default)]
 pub(crate) struct RequestLog(Arc<Mutex<LogFields>>);
 
@@ -155,11 +155,11 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// A response body that counts its bytes, enforces the announced length, and aborts on failure in a way that the client
-/// can detect.
+/// A response body that counts its bytes and enforces the announced length.
 ///
-/// Invariant: a truncated response never looks complete. On HTTP/1, the bytes before a failure are flushed first, so
-/// that the client can resume from there; the connection is then closed without a reset.
+/// If the body fails midway, the response is aborted, so that it never looks complete to the client. On HTTP/1, the
+/// bytes before the failure are still delivered, and the connection is then closed without a reset. The client can
+/// resume from there.
 pub(crate) struct ObservedBody {
     body: Body,
     /// Bytes still to be sent. The length of every response body is known in advance.

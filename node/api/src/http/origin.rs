@@ -1,5 +1,6 @@
-//! Validates the Host of a request, and chooses the host name that replies use for this node. Care is needed because
-//! the client supplies Host, and token realms, endpoints and links are built from it.
+//! Validates the `Host` header, and chooses the host name for URLs that point back to this node. Replies contain such
+//! URLs, for example the address of the token service. The client controls `Host`, so it cannot simply be copied into
+//! them.
 
 use std::{
     collections::BTreeSet,
@@ -48,8 +49,10 @@ pub enum InvalidHost {
 pub(crate) enum HostRefused {
     /// Host is missing, repeated or invalid. Answered with 400.
     Malformed,
-    /// A loopback listener received a name that is not this node's. Answered with 421. This prevents DNS rebinding: a
-    /// web page whose name resolves to 127.0.0.1 must not reach a registry meant for local use only.
+    /// The request reached a loopback listener, but its `Host` does not name this node. Answered with 421.
+    ///
+    /// This prevents DNS rebinding. Otherwise a web page could point its own host name at 127.0.0.1, and so reach a
+    /// registry that is meant for local use only.
     Foreign,
 }
 
@@ -117,8 +120,9 @@ impl HostPolicy {
         Ok(())
     }
 
-    /// Returns the kind of listener that the request counts as arriving on. A request on the main listener counts as a
-    /// mirror request if its Host is in `mirror.hosts`.
+    /// Returns whether to treat a request as one to the registry or to the registry mirror. This normally depends on
+    /// the `listener` that received it. A request to the main listener is also a mirror request if its `Host` header is
+    /// listed in `mirror.hosts`.
     pub(crate) fn listener_kind(&self, host: &Authority, listener: ListenerKind) -> ListenerKind {
         match listener {
             ListenerKind::Registry if contains_host(&self.mirror, host) => ListenerKind::Mirror,
@@ -130,10 +134,10 @@ impl HostPolicy {
         !self.mirror.is_empty()
     }
 
-    /// Returns the scheme, host and port to use when a reply contains this node's URL.
+    /// Returns the scheme, host and port for URLs that point back to this node.
     ///
-    /// `public_url` applies only to the main listener. Clients of the mirror listener must keep using the mirror's
-    /// address.
+    /// The setting `public_url` is used only for requests on the main listener. A client that connected to the separate
+    /// mirror port must get URLs with that address, so that it stays on that port.
     pub(crate) fn origin(
         &self,
         host: Option<&Authority>,
@@ -178,8 +182,10 @@ impl HostPolicy {
         contains_host(&self.allowed, name) || is_host || (is_loopback && name.port_u16() == Some(local.port()))
     }
 
-    /// Returns whether `host` is a loopback name, a configured name or an IP address. Any IP address is accepted,
-    /// because a DNS rebinding attack always puts a domain name in Host.
+    /// Returns whether a request may have `host` in its Host header. Loopback names, configured names and IP addresses
+    /// are accepted.
+    ///
+    /// The check prevents DNS rebinding attacks. These need a domain name, so any IP address is safe.
     fn is_acceptable_host(&self, host: &Authority) -> bool {
         let name = bare_name(host);
         let below_localhost = name.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));

@@ -1,5 +1,5 @@
-//! Settings that can be reloaded while the server runs. They are loaded once per connection or request, so that each
-//! sees consistent values.
+//! Settings that can be reloaded while the server runs. A connection or request reads them only once, so it never sees
+//! a mix of old and new values.
 
 use std::{
     collections::BTreeSet,

@@ -74,14 +74,15 @@ impl Drop for Reservation<'_> {
 /// Reads an entire request body into memory.
 ///
 /// # Errors
-/// Fails if the body is too long, too slow or truncated, or if the budget is exhausted.
+/// Fails if the body is longer than `limit_bytes`, arrives too slowly or is cut off. Also fails if `budget`, the memory
+/// that all request bodies share, is used up.
 pub(crate) async fn collect<B>(body: B, limit_bytes: usize, budget: &MemoryBudget) -> Result<Bytes, CollectError>
 where
     B: http_body::Body<Data = Bytes>,
 {
     let max_read = DISCARD_LIMIT_BYTES.max(limit_bytes);
-    // An oversized body is normally read to its end, so that the client gets the error and not a connection reset. This
-    // one is too long even for that, so reject it at once.
+    // Reject a huge body without reading it. A body that is only somewhat too long is read to its end first, because
+    // the client would otherwise see a connection reset instead of the error.
     if body.size_hint().lower() > max_read as u64 {
         return Err(CollectError::TooLong(limit_bytes));
     }

@@ -29,8 +29,8 @@ use super::{
     shared::{ConnectionInfo, ServerState, ShutdownStage, wait_for_stage},
 };
 
-/// A connection is dropped if its peer acknowledges nothing, or keeps its receive window closed, for this long. Longer
-/// than any pause that a client makes while unpacking a layer.
+/// A connection is dropped if the client accepts no data for this long. That covers a client that has vanished and one
+/// that has stopped reading. Clients do stop reading while they unpack a layer, but for a shorter time.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 

@@ -34,8 +34,8 @@ const MAX_STREAMS: u32 = 32;
 /// Ping interval of an idle HTTP/2 connection, to detect a peer that has vanished.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Bytes buffered per HTTP/2 stream while the client is not reading. The body is polled again as soon as there is
-/// space.
+/// Maximum bytes that wait to be sent on one HTTP/2 stream. While this buffer is full, the server takes no more data
+/// from the response body.
 const H2_SEND_BUFFER: usize = 64 << 10;
 /// The smallest read buffer that hyper accepts.
 const MIN_HEAD_BYTES: usize = 8 << 10;
@@ -72,8 +72,8 @@ impl Server {
         let (mirror_addresses, admin_addresses) =
             (bound.addresses_of(ListenerKind::Mirror), bound.addresses_of(ListenerKind::Admin));
         let BoundListeners { config, settings, tls, issuer, listeners, socket } = bound;
-        // A failure to duplicate a descriptor is ignored. That port is then briefly closed when the sockets are handed
-        // to a replacement process.
+        // Keep a duplicate of each listening socket, so that the ports can stay open across a restart. Errors are
+        // ignored: a port without a duplicate is merely closed for a moment during the restart.
         let sockets = listeners.iter().filter_map(|one| one.listener.as_fd().try_clone_to_owned().ok());
         let sockets = Mutex::new(sockets.map(TcpListener::from).collect());
         let (stage, watch_stage) = watch::channel(ShutdownStage::Open);
@@ -169,12 +169,11 @@ impl Server {
         self.finish(self.timeout).await
     }
 
-    /// Stops serving and returns the listening sockets. The replacement server passes them to
-    /// [`BoundListeners::take_over`].
+    /// Stops serving and returns the listening sockets, so that a new server can pass them to
+    /// [`BoundListeners::take_over`]. Running requests get time to finish: the shorter of `within` and `drain_timeout`.
     ///
-    /// The sockets stay open, so new connections wait instead of being refused. There is thus no need to report "not
-    /// ready" on `/readyz` first. Running requests may finish until `within` or `drain_timeout` has passed, whichever
-    /// is shorter.
+    /// Unlike a shutdown, this does not first report "not ready" on `/readyz`. The sockets stay open, so new
+    /// connections just wait for the new server.
     pub async fn hand_over(&self, within: Duration) -> Vec<TcpListener> {
         self.finish(within.min(self.timeout)).await;
         self.take_sockets()

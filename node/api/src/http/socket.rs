@@ -38,8 +38,11 @@ pub(super) fn listen(path: &Path) -> io::Result<UnixListener> {
     UnixListener::from_std(socket.into())
 }
 
-/// Returns the socket address for `path`. A path that is too long for a socket address is reached through
-/// `/proc/self/fd`; the returned folder must then stay open while the address is used.
+/// Returns the socket address for `path`.
+///
+/// Socket addresses have a length limit. If `path` is too long, this opens its folder and uses the short path
+/// `/proc/self/fd/<fd>/<file name>`. The open folder is then returned too, and must stay open while the address is in
+/// use.
 fn address(path: &Path) -> io::Result<(SockAddr, Option<File>)> {
     if let Ok(address) = SockAddr::unix(path) {
         return Ok((address, None));

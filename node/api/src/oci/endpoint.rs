@@ -11,8 +11,8 @@ use percent_encoding::percent_decode_str;
 
 use super::OciError;
 
-/// A parsed request to the distribution API. HEAD and GET requests use the same variant. Only blobs have a separate
-/// `BlobHead`, because a HEAD request does not need to open the blob.
+/// A parsed request to the distribution API. Most variants stand for both GET and HEAD. The exception is `BlobHead`,
+/// which is separate because a HEAD request does not need to open the blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Ping,
@@ -71,8 +71,8 @@ pub(crate) enum UploadStep {
 
 pub(crate) const LIST_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 
-/// The actions for pulling a manifest through a cache rule: the read, then the import and repository creation that a
-/// first pull may cause.
+/// The permissions involved in pulling a manifest through a cache rule. Every pull needs the first. A first pull may
+/// also have to import the image and create its repository.
 const PULL_MANIFEST: [Action; 3] =
     [Action("ecr:BatchGetImage"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 /// The actions for listing tags through a cache rule. The upstream is asked for its tags only if the caller would be
@@ -81,8 +81,9 @@ const LIST_TAGS: [Action; 3] =
     [Action("ecr:ListImages"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// The actions for a HEAD request for a blob through a cache rule. Even HEAD can create the repository: if the upstream
-/// has the blob, the node records that in the local repository.
+/// The permissions for a HEAD request for a blob through a cache rule. They include `CreateRepository`, because even a
+/// HEAD can create the repository. If the upstream has the blob, the node records it in the local repository, which
+/// must then exist.
 const HEAD_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
@@ -151,10 +152,10 @@ impl Endpoint {
         }
     }
 
-    /// Returns the permissions that the request needs, starting with the one for the request itself.
+    /// Returns the permissions that the request may need. The first one is for the request itself.
     ///
-    /// `covered` says whether a cache rule covers the repository. If so, a pull may import an image and create the
-    /// repository, so those two permissions are listed too.
+    /// Set `covered` if a cache rule covers the repository. A pull may then have to import the image and create the
+    /// repository, so the permissions for those two steps are returned too.
     pub(crate) const fn actions(&self, covered: bool) -> &'static [Action] {
         const fn pull(actions: &[Action; 3], covered: bool) -> &[Action] {
             if covered { actions } else { actions.split_at(1).0 }

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::http::{Body, RequestContext};
 
-/// An error response of the distribution API. `reason` is a stable identifier for programs. The reason and the hint are
-/// shown only to signed-in callers.
+/// An error response of the OCI distribution API. Besides the standard code and message, it has a stable `reason` for
+/// programs and an optional `hint` for people. Only signed-in callers see those two.
 #[derive(Debug)]
 pub(crate) struct OciError(Box<ErrorDetails>);
 
@@ -27,8 +27,8 @@ struct ErrorDetails {
     retry_after: Option<Duration>,
     challenge: Option<String>,
     headers: Vec<(HeaderName, String)>,
-    /// The digests that a pushed manifest refers to but the repository lacks. If there are any, the response has one
-    /// error for each instead of `message`.
+    /// The blobs or child images that a pushed manifest needs but the repository lacks. If this is not empty, the
+    /// response lists one error per digest and omits `message`.
     missing: Vec<Digest>,
     upstream_status: Option<u16>,
     cause: Option<String>,

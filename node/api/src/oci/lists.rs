@@ -108,8 +108,8 @@ pub(super) async fn tags(
 
 /// Lists the repositories that the caller may see.
 ///
-/// The cursor for the next page is the last name that was scanned. If that name is not on this page, the cursor is
-/// encrypted, because the caller may not be allowed to see the name.
+/// The cursor for the next page is the name of the last repository examined. That may be a repository that was left out
+/// because the caller may not see it. The cursor is then encrypted, to keep the name secret.
 pub(super) async fn catalog(
     app: &AppState,
     permit: Permit<'_>,
@@ -159,8 +159,8 @@ pub(super) async fn referrers(
     let last = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "last");
     let last: Option<Digest> = last.and_then(|(_, last)| last.parse().ok());
     let types = artifact_type.iter().map(ToString::to_string).collect();
-    // Archived referrers must not appear in the response, even if the upstream lists them. Fetch them anyway, so that
-    // `merge_referrers` can remove them from the upstream's list.
+    // Include archived referrers in the local lookup, although the response must not show them. The upstream may still
+    // list them, and `merge_referrers` needs to know which entries to remove from its list.
     let filter = ReferrerFilter { types, archived: None };
     let (images, repository) = (&app.services.images, &target.repository);
     // The upstream's referrers are added to the first page.
@@ -195,10 +195,11 @@ pub(super) async fn referrers(
     Ok(response)
 }
 
-/// Merges one page of local referrers with the upstream's `index`. Archived referrers are left out.
+/// Builds one page of referrers from the `local` ones and those in the upstream's `index`. Archived referrers are left
+/// out.
 ///
-/// No referrer is listed twice: an upstream entry is dropped if it is in `local`, or if `comes_later` says that it is
-/// on a later page.
+/// An upstream referrer is skipped if it is also stored locally, so that it is not listed twice. `comes_later` says
+/// whether a referrer is stored locally but appears on a later page.
 fn merge_referrers(index: &[u8], local: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
     let mut seen: BTreeSet<String> = local.iter().map(|referrer| referrer.digest.to_string()).collect();
     let active = local.iter().filter(|referrer| !referrer.is_archived);

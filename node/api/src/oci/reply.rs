@@ -28,8 +28,8 @@ impl ETag {
             .any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag) == self.tag)
     }
 
-    /// Returns whether `Range` should be honoured: `If-Range` is absent or equals this tag. A date never matches,
-    /// because responses have no `Last-Modified`.
+    /// Returns whether the request's `Range` header should be honoured. That is so if `If-Range` is absent or equals
+    /// this ETag. A date in `If-Range` never matches, because the registry sends no `Last-Modified` header.
     pub(super) fn allows_range(&self, headers: &HeaderMap) -> bool {
         headers.get(header::IF_RANGE).is_none_or(|value| value.as_bytes() == self.tag.as_bytes())
     }

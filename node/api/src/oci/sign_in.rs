@@ -250,8 +250,10 @@ impl TokenRequest {
         params
     }
 
-    /// Returns the form's credentials. Only the password grant is supported. A refresh token sent to the registry
-    /// mirror is ignored instead of rejected, because dockerd sends its Docker Hub token to every mirror.
+    /// Returns the credentials in the login form. Only `grant_type=password` is supported.
+    ///
+    /// A refresh token is normally an error, but the mirror listener ignores it. dockerd sends its Docker Hub refresh
+    /// token to every mirror, and its pulls must still work.
     fn credential(&self, listener_kind: ListenerKind) -> Result<FormCredentials, OciError> {
         match (self.grant.as_str(), &self.user, &self.password) {
             ("password", Some(user), Some(password)) => Ok(FormCredentials::Credential(RequestCredentials::Basic {

@@ -21,8 +21,8 @@ pub struct PullThroughCacheRule {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
-    /// the rule.
+    /// Present only if the client set it. If a default were filled in, tools such as Terraform would see a difference
+    /// from their configuration, and replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -124,8 +124,8 @@ pub struct UpdatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
-    /// the rule.
+    /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as Terraform
+    /// would see a difference from their configuration and recreate the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -154,8 +154,8 @@ pub struct DeletePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
-    /// the rule.
+    /// Returned only if the client set it. If a default were returned, tools such as Terraform would see a difference
+    /// from their configuration, and would replace the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }
@@ -184,8 +184,8 @@ pub struct ValidatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. Tools such as Terraform would see a default value as a change, and replace
-    /// the rule.
+    /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as Terraform
+    /// would see a difference from their configuration and recreate the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
     pub is_valid: bool,

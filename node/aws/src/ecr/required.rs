@@ -6,8 +6,10 @@ use serde_json::Value;
 
 use crate::validate::{Checked, InvalidParameter};
 
-/// Returns the dotted paths of an operation's required members. A member is required only where its parent is present.
-/// A path through a list applies to each item.
+/// Returns the required input members of an operation, as paths such as `tags.Value`.
+///
+/// That example means: if `tags` is present, it must contain `Value`. Since `tags` is a list, this applies to each of
+/// its items.
 fn paths(operation: &str) -> &'static [&'static str] {
     match operation {
         "CreateRepository" => &["tags.Value", "encryptionConfiguration.encryptionType"],

@@ -180,8 +180,8 @@ fn check_update(input: &UpdateRepositoryCreationTemplateInput) -> Checked {
         validate::length("description", description, 0, 256)?;
     }
     check_encryption(input.encryption_configuration.as_ref(), 0)?;
-    // Exclusion filters are valid only with some mutability modes. If the request sets no mode, the template keeps its
-    // stored one, which is not known here. So assume a mode that allows filters.
+    // Only some tag mutability modes allow exclusion filters. A request without a mode keeps the template's current
+    // mode, which this function cannot see. In that case, assume that filters are allowed.
     let mode = input.image_tag_mutability.as_deref().or(Some("MUTABLE_WITH_EXCLUSION"));
     match &input.image_tag_mutability_exclusion_filters {
         None if input.image_tag_mutability.is_none() => {}

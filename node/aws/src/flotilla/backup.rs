@@ -17,9 +17,11 @@ const MIN_PASSPHRASE_LEN: usize = 12;
 const MAX_PASSPHRASE_LEN: usize = 1024;
 
 operation!(
-    /// Takes a snapshot of the entire state, which expires unless it is read within minutes. With a passphrase, the
-    /// output also contains the cluster's keys, encrypted under that passphrase. Anyone who has both the backup and its
-    /// passphrase has full access.
+    /// Takes a snapshot of the entire state for a backup. Download it with `ReadBackup` within a few minutes, or it
+    /// expires.
+    ///
+    /// If a passphrase is given, the output also contains the cluster's keys, encrypted with it. Anyone who has both
+    /// the backup and the passphrase has full access.
     Flotilla::CreateBackup(CreateBackupInput) -> CreateBackupOutput, check = |input| match &input.passphrase {
         Some(passphrase) => validate::length("passphrase", &passphrase.0, MIN_PASSPHRASE_LEN, MAX_PASSPHRASE_LEN),
         None => Ok(()),

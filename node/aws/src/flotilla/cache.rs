@@ -15,8 +15,10 @@ operation!(
     Flotilla::DescribeCache(DescribeCacheInput) -> DescribeCacheOutput
 );
 operation!(
-    /// Evicts cached blobs on one node, working for a few seconds per call. Copies that other nodes also keep are
-    /// evicted first, then the least recently used blobs. Pushed blobs are never evicted.
+    /// Evicts cached blobs on one node. One call works for a few seconds at most.
+    ///
+    /// Blobs that other nodes also keep are evicted first. The least recently used blobs come next. Pushed blobs are
+    /// never evicted.
     Flotilla::EvictCache(EvictCacheInput) -> EvictCacheOutput, check = check_evict
 );
 operation!(

@@ -23,8 +23,8 @@ shapes! {
         repository_name: String,
         image_digest: String,
         +
-        /// A tag to give the restored image instead of its former tags. If another image has this tag, the tag is
-        /// moved, unless tags are immutable.
+        /// Restore the image under this tag instead of its former tags. If another image has the tag, that image loses
+        /// it. An immutable tag is never taken from another image.
         image_tag: String,
     }
 

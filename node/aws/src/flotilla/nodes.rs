@@ -172,8 +172,10 @@ pub struct DrainNodeOutput {
 #[serde(rename_all = "camelCase", default)]
 pub struct RemoveNodeInput {
     pub node: String,
-    /// Whether an attacker may have the node's data. If so, the cluster's keys and authority are replaced, user tokens
-    /// are revoked, and the output lists the upstream secrets to replace.
+    /// Whether an attacker may have the node's data. If so:
+    /// - The cluster replaces its keys and its certificate authority.
+    /// - User tokens are revoked.
+    /// - The output lists the upstream secrets that the operator must replace.
     pub compromised: bool,
 }
 

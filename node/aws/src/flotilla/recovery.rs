@@ -21,8 +21,8 @@ operation!(
     Flotilla::PromoteNode(PromoteNodeInput) -> PromoteNodeOutput, check = check_promotion
 );
 operation!(
-    /// Withdraws the answering node from an unfinished `PromoteNode`, so that it takes part in Raft again. Call this on
-    /// the node that was to be promoted, or on a node that agreed to support it. Available only through the node's
+    /// Cancels this node's part in an unfinished `PromoteNode`, so that it takes part in Raft again. It works on the
+    /// node that was to be promoted, and on any node that agreed to the promotion. Available only through the node's
     /// admin socket.
     Flotilla::AbortPromotion(AbortPromotionInput) -> AbortPromotionOutput
 );
@@ -49,8 +49,8 @@ pub struct GetRecoveryStatusOutput {
     pub leader_heard_seconds_ago: u64,
     /// Log index that the answering node has applied.
     pub last_applied: u64,
-    /// The number of changes that the answering node lacks but an unreachable node has. It is based on that node's last
-    /// report, so the true number may be higher.
+    /// How many changes the answering node is behind the unreachable nodes. This is based on their last reports, so the
+    /// true number may be higher.
     pub missing_changes: u64,
     /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
     /// checked.
@@ -63,16 +63,16 @@ pub struct GetRecoveryStatusOutput {
     pub complete: bool,
     /// One entry per region, sorted by name.
     pub regions: Vec<RegionRecovery>,
-    /// The node whose takeover (`PromoteNode`) the answering node has agreed to support. The answering node takes no
-    /// part in Raft while this is set.
+    /// Set while the node that answers this call has agreed to let a node take over the cluster (`PromoteNode`). The
+    /// value names the node that takes over. Meanwhile the answering node takes no part in Raft.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promised_to: Option<String>,
     /// The most recent takeover of the cluster by `PromoteNode`; absent if there was none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promotion: Option<PromotionRecord>,
     pub settings: RecoverySettings,
-    /// How much longer the answering node may acknowledge changes without hearing from the disaster recovery regions.
-    /// At 0 it acknowledges none. Present only if `settings.fence` is `LEASE`.
+    /// The seconds until the answering node stops acknowledging changes, unless it hears from the disaster recovery
+    /// regions first. 0 means that it has stopped. Present only if `settings.fence` is `LEASE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_left_seconds: Option<u64>,
 }
@@ -105,14 +105,14 @@ pub enum RecoveryFence {
 pub struct PutRecoverySettingsInput {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fence: Option<RecoveryFence>,
-    /// How long a node may acknowledge changes without hearing from the disaster recovery regions, from 10 to 600.
-    /// Required if `fence` is `LEASE`, and forbidden otherwise.
+    /// How many seconds (10 to 600) a node may keep acknowledging changes after it loses contact with the disaster
+    /// recovery regions. Required if `fence` is `LEASE`, and forbidden otherwise.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease_seconds: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sync: Option<bool>,
-    /// Whether to apply the settings even if too few disaster recovery nodes answer. This is safe only if those nodes
-    /// are off or will not take over the cluster.
+    /// Whether to apply the settings even if too few disaster recovery nodes answer. A node that misses the change
+    /// keeps the old settings. So this is safe only if such nodes are off, or will never take over the cluster.
     pub force: bool,
 }
 
@@ -146,8 +146,9 @@ pub struct RegionRecovery {
     /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own region.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_heard_at: Option<f64>,
-    /// All blobs on the region's reachable nodes have been verified or written since this time, in seconds since the
-    /// Unix epoch. Absent if one of the nodes has not finished verifying its blobs (a scrub) yet.
+    /// How recently the region's blobs are known to have been intact, in seconds since the Unix epoch. Every blob on
+    /// its reachable nodes was verified or written after this time. Absent if one of those nodes has never finished
+    /// verifying its blobs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub verified_at: Option<f64>,
     /// Whether the region has everything that was acknowledged, so that losing all other regions would lose nothing.
@@ -177,11 +178,12 @@ pub struct PromoteNodeInput {
     /// region of the node that receives this call is used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// Whether to promote this node even if too few nodes agree, or if they already support the promotion of another
-    /// node. This is dangerous: if two nodes are promoted, the cluster splits in two.
+    /// Whether to promote this node even if too few other nodes support it, or if some already support another node.
+    /// This is dangerous: if two nodes are promoted, the cluster splits in two.
     pub force: bool,
-    /// Whether to wait until the lost nodes' leases have expired, which may take more than a minute. A node without a
-    /// lease cannot acknowledge changes. If this is not set, an operator must confirm that the lost nodes are off.
+    /// Whether to wait until the lost nodes have stopped accepting changes by themselves. They stop when their
+    /// time-limited permission (lease) expires, which may take more than a minute. Without this, an operator must
+    /// confirm that the lost nodes are switched off.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub by_lease: bool,
 }

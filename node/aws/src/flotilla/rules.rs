@@ -61,8 +61,8 @@ pub struct OptionsToSet {
     pub max_bytes: Option<u64>,
 }
 
-/// A rule's current options. It includes the upstream host and prefix, which are needed to configure a client to use
-/// the rule as a mirror.
+/// A cache rule's current options. The upstream host and prefix are included, because tools need them to configure a
+/// mirror.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CacheRuleOptions {

@@ -3,8 +3,8 @@
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// Starts a scrub on every reachable node: it reads all its blobs and repairs the damaged ones. A node that is
-    /// still working on an earlier request continues that scrub instead. `GetStatus` shows the progress.
+    /// Starts a scrub on every reachable node. In a scrub, a node reads all its blobs and repairs the damaged ones. If
+    /// an earlier call's scrub is still running on a node, that scrub simply continues. `GetStatus` shows the progress.
     Flotilla::StartScrub(StartScrubInput) -> StartScrubOutput
 );
 

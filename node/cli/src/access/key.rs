@@ -224,8 +224,9 @@ fn discard_file(file: Option<PrivateFile>, error: CliError) -> CliError {
     error
 }
 
-/// Outputs the secret of a new key, which is only available once. With a `file`, moves the secret out of `key` into
-/// that file; otherwise includes it in the returned text.
+/// Returns the text to print for a new access key. This is the user's only chance to get the key's secret.
+///
+/// If `file` is given, the secret is written there and removed from `key`. Otherwise it is part of the returned text.
 fn output_secret(key: &mut NewAccessKey, file: Option<PrivateFile>) -> Result<String, CliError> {
     let Some(file) = file else {
         return Ok(facts([("key", Some(key.access_key_id.clone())), ("secret", Some(key.secret_access_key.clone()))])

@@ -38,8 +38,11 @@ pub(super) struct ResourceKind {
     pub(super) handler: &'static dyn ResourceHandler,
 }
 
-/// A cluster resource as the template wants it to be, with its physical id. Most template resources expand to exactly
-/// one `DesiredResource`. A user or role expands to one for itself and one for each of its policies.
+/// The state that the template wants for one resource in the cluster. `id` is the resource's id in the cluster (its
+/// physical id).
+///
+/// Usually one resource in the template yields one `DesiredResource`. A user or role yields one more for each of its
+/// policies.
 pub(super) struct DesiredResource {
     pub(super) kind: &'static ResourceKind,
     pub(super) id: String,
@@ -50,8 +53,8 @@ pub(super) struct DesiredResource {
 pub(super) enum Identity {
     /// The id is the value of this required property.
     Named(&'static str),
-    /// The id is the value of the property named by the first field. If the template omits that property, an id is
-    /// generated, with the second field as its prefix.
+    /// The id is the value of an optional property, and is generated if the template omits it. The fields are the
+    /// property's name and the prefix for generated ids.
     Generated(&'static str, &'static str),
     /// A registry has only one such resource, and its id is the registry's id.
     Registry,
@@ -103,14 +106,14 @@ pub(super) trait ResourceHandler: Sync {
     /// Lists all existing resources of this kind by physical id, using the largest page size.
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>>;
 
-    /// Adds to an existing resource the properties that `list` does not return, if they are needed for the comparison
-    /// with the template.
+    /// Fetches the properties of an existing resource that `list` does not return, and adds them to the resource. Only
+    /// properties that must be compared with the template are fetched.
     fn fetch_details<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut LiveResource) -> Pending<'a, ()> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Returns whether the resource counts as not yet created. This is for settings that always exist: they count as
-    /// not created while they have their default value.
+    /// Returns whether to treat the resource as not yet created. Some resources are settings that always exist. Such a
+    /// setting is treated as not created while it has its default value.
     fn is_unset(&self, _: &LiveResource) -> bool {
         false
     }
@@ -128,17 +131,19 @@ pub(super) trait ResourceHandler: Sync {
         Ok(vec![resource])
     }
 
-    /// Returns the kind of this resource's children, if it has any. For example, `expand` yields a role's policies as
-    /// its children.
+    /// Returns the kind of the child resources that `expand` creates, if any. For example, a role's children are its
+    /// policies.
     ///
-    /// Resources are applied in groups, in dependency order. Within a group, children are created last. A child that is
-    /// no longer in the template is deleted even without `--prune`.
+    /// Children are treated specially in two ways:
+    /// - Among resources that are applied in the same step, children are created last.
+    /// - A child that was removed from the template is deleted even without `--prune`.
     fn child_kind(&self) -> Option<&'static ResourceKind> {
         None
     }
 
-    /// Returns the key of the record in which the node stores the resource `id`. Calls that change the same record run
-    /// one at a time, because the node would accept only one of several concurrent changes.
+    /// Returns a key for the server-side record that holds the resource `id`. Several resources can share one record.
+    /// Changes with the same key are sent one at a time, because the server would accept only one of several concurrent
+    /// changes.
     fn record_key<'a>(&self, id: &'a str) -> &'a str {
         id
     }

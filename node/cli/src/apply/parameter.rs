@@ -41,8 +41,8 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
         return Err(must("have strings as its Default and AllowedValues, not lists or functions".to_owned()));
     }
     let value = value(name, parameter, given)?;
-    // In AWS, a parameter of this type names an entry in the Parameter Store, and the constraints apply to that name.
-    // Here the user gives the value itself, so skip them.
+    // Skip the constraints for a Parameter Store type. They are written for the name of a Parameter Store entry, which
+    // is what AWS expects as input. Here the user gives the entry's value instead.
     if kind.starts_with(PARAMETER_STORE_PREFIX) {
         return Ok(());
     }

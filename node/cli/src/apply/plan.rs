@@ -66,8 +66,8 @@ pub(super) struct Orphan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OrphanAction {
-    /// Delete the resource. This normally needs `--prune`. A policy that was removed from its parent, such as a role,
-    /// is deleted even without it.
+    /// Delete the resource. This normally needs `--prune`. The exception is a policy that the template no longer lists
+    /// under its parent resource, such as a role.
     Delete,
     /// Remove the resource from the stack without deleting it. This applies if its `DeletionPolicy` retains it, if it
     /// existed before the stack took it over, or if another stack has it now.
@@ -271,8 +271,8 @@ impl Planner<'_> {
                         for step in steps {
                             let is_child = kind.has_child_kind(step.kind.name);
                             match taken.insert(id(&step.resource), name) {
-                                // Attaching a managed policy to a user or role can be declared on both sides. Such a
-                                // duplicate is not a conflict.
+                                // A template may attach the same managed policy twice: once in the policy's definition,
+                                // and once in the user's or role's. That is not a conflict.
                                 Some(_) if is_child && step.wanted.is_empty() => {}
                                 Some(other) => {
                                     return Err(TemplateError::DuplicateResource(other.to_owned(), name.to_owned())
@@ -318,8 +318,8 @@ impl Planner<'_> {
         }
         let live = step.live.as_ref().map(|live| &live.properties);
         step.differences = differences(step.kind.properties, &step.wanted, live.unwrap_or(&Properties::new()));
-        // Ignore a difference in the property that identifies the resource, such as its name. The resource was looked
-        // up by that property, so the template and the cluster can only spell the same value differently.
+        // Ignore the property that identifies the resource, such as its name. The resource was found by that property,
+        // so any difference in it is only one of spelling.
         step.differences.retain(|difference| Some(difference.property) != step.kind.identity.property());
         if live.is_none() {
             step.action = Action::Create;
@@ -347,8 +347,10 @@ impl Planner<'_> {
     }
 }
 
-/// Plans the steps for the template resource `name`. Each step includes the matching resource in the cluster, if one
-/// exists. Also returns the resource's attributes, as far as they are known yet.
+/// Plans the steps that apply the template's resource `name`. If a step's resource already exists in `cluster`, the
+/// step includes its current state.
+///
+/// Also returns those attributes of the resource that are known before the plan runs.
 ///
 /// # Errors
 /// `Unsupported` if the template sets a property that this kind of resource does not have.

@@ -6,10 +6,10 @@ use serde_json::{Map, Value, json};
 use super::TemplateError;
 use crate::files::yaml::{Content, Node, Scalar};
 
-/// Converts a YAML node to JSON, expanding short forms.
+/// Converts a YAML node to JSON. CloudFormation's short forms are expanded, so `!Ref x` becomes `{"Ref": "x"}`.
 ///
 /// # Errors
-/// Fails for aliases of collections, and for keys that are duplicated or not strings.
+/// Fails if a YAML alias refers to a list or map, or if a key is duplicated or is not a string.
 pub(super) fn expand(node: &Node) -> Result<Value, TemplateError> {
     let value = match &node.content {
         Content::Scalar(scalar) if node.tag.is_some() => Value::String(scalar.text.to_string()),

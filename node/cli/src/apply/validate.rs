@@ -34,8 +34,8 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Ignores the error that a parameter from AWS's parameter store has no value. Every CDK template has such a parameter
-/// and a rule that checks it, so all of them would fail otherwise.
+/// Lets a template pass validation although a parameter that comes from AWS's parameter store has no value. Every CDK
+/// template has a rule that checks such a parameter, so no CDK template would pass otherwise.
 ///
 /// The value is still required if a resource or an output uses it.
 fn ignore_parameter_store(result: Result<(), TemplateError>) -> Result<(), TemplateError> {

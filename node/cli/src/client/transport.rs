@@ -204,10 +204,12 @@ impl Transport {
 }
 
 impl Transport {
-    /// Sends a request and returns the response with a streaming body. `timeout` applies only to the response head.
+    /// Sends a request and returns the response with a streaming body. `timeout` covers only the wait for the response
+    /// headers.
     ///
     /// # Errors
-    /// Fails like [`Transport::exchange`], and always on an admin socket, which serves only API calls.
+    /// Fails like [`Transport::exchange`]. Always fails if this transport uses the admin socket, because images cannot
+    /// be transferred through it.
     pub(crate) async fn open(
         &self,
         request: Request<Full<Bytes>>,

@@ -38,7 +38,8 @@ pub enum NodeCommand {
         #[arg(long)]
         end: bool,
     },
-    /// Move all blobs and the Raft vote off a node before it leaves; this can only be undone by joining the node again
+    /// Prepare a node to leave: other nodes take over its blobs and its Raft vote. To undo this, the node must join
+    /// again
     Drain(DrainOptions),
     /// Remove a node for good; its certificate is void from now on
     Remove {

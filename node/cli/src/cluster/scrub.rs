@@ -18,8 +18,8 @@ use crate::{
     session::{Report, Session},
 };
 
-/// Number of consecutive polls after which `--wait` gives up on a node that has stopped answering. This leaves enough
-/// time for the node to restart.
+/// `--wait` gives up on a node after this many unanswered polls in a row. This leaves enough time for the node to
+/// restart.
 const MAX_UNANSWERED_POLLS: u32 = 120;
 
 #[derive(Args, Clone, Debug)]

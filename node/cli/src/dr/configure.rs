@@ -12,9 +12,9 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// How to stop cut-off nodes from acknowledging changes after `dr promote`. `operator`: you make sure that they are
-    /// shut down. A time from 10s to 10m: a node stops by itself if it cannot reach the disaster recovery regions for
-    /// that long
+    /// How cut-off nodes are kept from accepting changes after `dr promote`. With `operator`, you shut them down
+    /// yourself. With a time (10s to 10m), a node stops accepting changes once it has not reached the disaster recovery
+    /// regions for that long
     #[arg(long, value_name = "operator|TIME")]
     pub fence: Option<String>,
     /// Acknowledge a change only after it has reached the disaster recovery regions, including an image's layers

@@ -1,9 +1,9 @@
-//! Parses YAML into a tree that keeps the tags and the position of each scalar in the text.
+//! Parses YAML into a tree. The tree keeps YAML tags such as `!Ref`, and the position of each scalar in the text.
 //!
 //! Invariants:
-//! - The tree is never larger than the text or deeper than [`DEPTH_MAX`], because aliases of collections are not
-//!   expanded.
-//! - Aliases of scalars share their text. Their number and total size are limited, because callers copy them.
+//! - The tree is never deeper than [`DEPTH_MAX`].
+//! - A small text cannot produce a huge tree, because aliases of lists and maps are not expanded.
+//! - Aliases of scalars are limited in number and total size. They share their text in the tree, but callers copy it.
 //! - [`Scalar::raw`] lies within the text, on character boundaries.
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
@@ -19,8 +19,12 @@ const ALIAS_BYTES_MAX: usize = 4 << 20;
 
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Node {
-    /// The node's tag, such as `Ref` for `!Ref`. YAML's standard tags are dropped, with two exceptions. `!!str` becomes
-    /// `str`, and tags of types that JSON lacks, such as `!!binary`, stay as written.
+    /// The node's tag, such as `Ref` for `!Ref`.
+    ///
+    /// YAML's standard tags are treated specially:
+    /// - `!!str` becomes `str`.
+    /// - Tags for types that JSON lacks, such as `!!binary`, stay as written.
+    /// - All others become `None`.
     pub(crate) tag: Option<String>,
     pub(crate) content: Content,
     /// The line number, starting at 1.

@@ -1,5 +1,7 @@
-//! Reads an OCI image layout from a tar archive or a folder. Files are looked up only by the names that the
-//! specification defines and by digest, so other file names in an archive are never used as paths.
+//! Reads an OCI image layout from a tar archive or a folder.
+//!
+//! File names in an archive are untrusted, and are never used as paths. Files are looked up only by digest, or by the
+//! fixed names in the OCI specification.
 
 use std::{
     collections::BTreeMap,

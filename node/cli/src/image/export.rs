@@ -1,8 +1,8 @@
-//! `flotilla image export`: writes images as an OCI image layout in a tar archive, which skopeo, podman, containerd and
-//! docker read.
+//! `flotilla image export`: writes images to a tar archive in the OCI image layout. skopeo, podman, containerd and
+//! docker can read this format.
 //!
-//! Manifests are written as they are traversed, then the blobs, then the index, so only a list of digests is kept in
-//! memory. The file is renamed to its final name once it is complete.
+//! Each manifest is written as soon as it is fetched, so only a list of digests stays in memory. The blobs follow, and
+//! then the index. The file gets its final name only when it is complete.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -135,8 +135,8 @@ fn targets(layout: &Layout, to: Option<&ImageName>) -> Result<(Named, Vec<Descri
     }
 }
 
-/// Returns the image's name from its annotations, without the registry host. If the annotation is only a tag, the
-/// repository is empty.
+/// Reads the image's name from its annotations, and drops the registry host. If they give only a tag, the returned name
+/// has an empty repository part.
 fn name_of(descriptor: &Descriptor) -> Option<ImageName> {
     let without_host = |name: &str| match name.split_once('/') {
         Some((host, rest)) if rewrite::is_host(host) => rest.to_owned(),

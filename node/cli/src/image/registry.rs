@@ -18,7 +18,8 @@ use crate::{access::login, client::transport::Transport, error::CliError, output
 /// The `Accept` header for manifest requests: the four media types that all clients accept.
 pub(crate) const ACCEPT: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
-/// Timeout of one request. It is long because a first pull waits for the upstream, and a chunk may cross a slow link.
+/// Timeout of one request. It is long because the node may first have to fetch an image from its upstream. Sending an
+/// upload chunk over a slow link also takes time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time between two frames of a response body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -108,8 +109,10 @@ impl RegistryClient {
         }
     }
 
-    /// Streams a blob to `each`, starting at offset `from`, and returns the number of bytes received. If the connection
-    /// breaks, this returns `Ok` before the end of the blob.
+    /// Streams a blob to `each`, starting at offset `from`, and returns the number of bytes received.
+    ///
+    /// A connection that breaks in the middle of the blob is not an error. The caller must check the returned count to
+    /// see whether the blob is complete.
     pub(super) async fn blob(
         &self,
         repository: &str,
@@ -182,8 +185,8 @@ impl RegistryClient {
         let reply = expect("upload", &known, reply)?;
         *upload = location(reply.headers())?;
         let last = text(reply.headers(), "range").rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
-        // The `Range` header says `0-0` both for an empty upload and for one byte. This client sends only full chunks
-        // here, so `0-0` means empty.
+        // The `Range` header is `0-0` both for an empty upload and after one byte. Treat it as empty, because this
+        // function never sends a chunk of just one byte.
         Ok(last.filter(|last| *last > 0).map_or(0, |last| last.saturating_add(1)))
     }
 

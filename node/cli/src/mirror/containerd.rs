@@ -21,8 +21,8 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     };
     let mirrored =
         folders.into_iter().map(|folder| (folder, hosts(config, folder, config.fail_closed, MIRROR_CAPABILITIES)));
-    // For the host names in `--ecr-hosts`, the nodes replace Amazon ECR, and only they have the images. The files for
-    // these hosts therefore allow pushes and never fall back to AWS.
+    // `--ecr-hosts` lists Amazon ECR host names whose images are stored on the Flotilla nodes instead of at AWS. So
+    // configure these hosts to allow pushes, and never to fall back to AWS.
     let own = config.ecr_hosts.iter().map(|host| (host.as_str(), hosts(config, host, true, REGISTRY_CAPABILITIES)));
     let files = mirrored
         .chain(own)
@@ -60,15 +60,16 @@ fn check_ipv6(config: &MirrorConfig) -> Result<Option<String>, CliError> {
     }
 }
 
-/// Returns a warning if containerd could still pull directly from some registries despite `--fail-closed`. The option
-/// is written to the `_default` configuration. containerd ignores that for any registry that has its own subfolder in
-/// `folder`.
+/// Returns a warning if containerd could still pull directly from some registries despite `--fail-closed`.
+///
+/// The option is written only to containerd's `_default` configuration. A registry with its own subfolder in `folder`
+/// does not use that configuration, so the option does not cover it.
 pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> Option<String> {
     if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
-    // Recognize a file that this command wrote with `--fail-closed`. Only such a file has `capabilities` at the top
-    // level, outside its `[host]` tables.
+    // Returns whether a file was written by this command with `--fail-closed`. Only such a file has a `capabilities`
+    // line that is not indented, that is, outside the `[host]` tables.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
@@ -87,8 +88,8 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
 
 /// Splits the endpoints into those written as `[host]` tables and the one written as `server`.
 ///
-/// containerd tries `server` last. Without a `server`, it falls back to the upstream registry. If `closed` is set, that
-/// must not happen, so the last endpoint becomes the `server`.
+/// containerd tries `server` last, and by default that is the upstream registry. `closed` means that pulls must never
+/// fall back to the upstream. In that case the last endpoint becomes the `server`.
 fn split(config: &MirrorConfig, closed: bool) -> (&[Endpoint], Option<&Endpoint>) {
     match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),

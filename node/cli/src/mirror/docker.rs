@@ -48,8 +48,9 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
 
 /// Returns the text of daemon.json with a new mirror list: first `mirrors`, then the user's own mirrors.
 ///
-/// `existing` is the current file. `before` is the backup from before this command first changed it. The user's own
-/// mirrors are read from the backup, which leaves out those that an earlier run added.
+/// `existing` is the current file. `before` is a backup of the user's original file, if this command has changed it
+/// before. The user's mirrors are then taken from the backup, so that mirrors from earlier runs are not mistaken for
+/// theirs.
 pub(super) fn merge(
     existing: Option<&str>,
     before: Option<&str>,
@@ -66,9 +67,10 @@ pub(super) fn merge(
     Ok(render(merged, &all))
 }
 
-/// Undoes the change to docker's daemon.json. Returns the current text `existing`, with the mirror list taken from the
-/// backup `before`. Returns `None` if all other keys are equal in both. The caller can then simply restore the backup
-/// file.
+/// Undoes the change to the mirror list in docker's daemon.json, and keeps any other edits made since. `existing` is
+/// the file's current text, and `before` is its backup.
+///
+/// Returns the new text. Returns `None` if there are no other edits, so the caller can simply restore the backup.
 pub(super) fn unmerge(existing: &str, before: &str) -> Result<Option<String>, serde_json::Error> {
     let (mut existing, mut original) = (parse(Some(existing))?, parse(Some(before))?);
     existing.remove(KEY);

@@ -1,5 +1,7 @@
-//! Generates a `registries.conf.d` file for podman, buildah, skopeo and CRI-O. These clients do not send a mirror the
-//! name of the original registry, so each entry maps a registry to the prefix of its cache rule.
+//! Generates a `registries.conf.d` file for podman, buildah, skopeo and CRI-O.
+//!
+//! When these clients pull from a mirror, they do not say which registry the image comes from. So the file has one
+//! entry per registry, which sends its pulls to the prefix of the matching cache rule.
 
 use flotilla_aws::flotilla::CacheRuleOptions;
 
@@ -134,8 +136,8 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
 }
 
 fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
-    // If all mirrors fail, the container engine falls back to `location`, normally the upstream registry. With `closed`
-    // it must never contact the upstream, so the last node is used as `location`.
+    // If all mirrors fail, the container engine falls back to the `location` setting, normally the upstream registry.
+    // `closed` forbids contacting the upstream. In that case, the last node becomes the `location` instead of a mirror.
     let (mirrors, last) = match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
         _ => (config.endpoints.as_slice(), None),

@@ -48,8 +48,8 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<FileChange, CliError
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|source| CliError::WriteFile { path: parent.to_owned(), source })?;
     }
-    // If the existing file lacks this command's header comment, a person or another tool wrote it. Back it up, even if
-    // that replaces an earlier backup.
+    // Back up a file that a person or another tool wrote, even if that overwrites an earlier backup. Such a file lacks
+    // the header comment that this command writes.
     let foreign = existing
         .as_deref()
         .filter(|text| matches!(file.content, Content::Text(_)) && !text.starts_with(HEADER_COMMENT));

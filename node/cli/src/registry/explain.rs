@@ -35,7 +35,7 @@ pub struct ExplainCommand {
     live: bool,
 }
 
-/// The exit code if the pull would fail at its first step. The second step uses the next number, and so on.
+/// The exit code tells at which step a pull would fail: 10 for the first step, 11 for the second, and so on.
 const FIRST_EXIT_CODE: u8 = 10;
 
 pub(crate) async fn run(command: ExplainCommand, session: &Session) -> Result<Report, CliError> {

@@ -286,8 +286,10 @@ fn unfiltered_warning(prefix: &str, upstream: &str) -> String {
     )
 }
 
-/// Returns the upstream host, either as given or implied by a well-known prefix. `https://` is removed because the API
-/// takes hosts. `http://` is kept, since plain HTTP has to be explicit.
+/// Returns the upstream for a new cache rule. That is `given`, or else the host that a well-known `prefix` stands for.
+///
+/// A leading `https://` is removed, because HTTPS is the API's default. A leading `http://` is kept, because it selects
+/// plain HTTP.
 fn upstream_of(prefix: &str, given: Option<&str>) -> Result<String, CliError> {
     if let Some(given) = given {
         return Ok(given.strip_prefix("https://").unwrap_or(given).trim_end_matches('/').to_owned());

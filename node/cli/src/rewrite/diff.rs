@@ -5,8 +5,10 @@ use flotilla_base::text;
 /// Number of unchanged lines shown before and after a change.
 const CONTEXT: usize = 3;
 
-/// Returns the diff with the original bytes of each line, so that the patch applies. UTF-16, which `patch` cannot read,
-/// is shown as UTF-8.
+/// Returns a unified diff from `before` to `after`. Each line keeps its original bytes, so that `patch` can apply the
+/// diff.
+///
+/// UTF-16 files are the exception. `patch` cannot read them anyway, so they are shown as UTF-8.
 pub(super) fn unified(name: &str, before: &[u8], after: &[u8]) -> Vec<u8> {
     if text::is_utf16(before)
         && let (Ok(before), Ok(after)) = (text::decode(before), text::decode(after))

@@ -32,8 +32,9 @@ impl Dockerfile {
                 file.add_stage(&instruction)?;
                 continue;
             }
-            // An `ONBUILD` instruction runs as part of another Dockerfile, whose stage names are unknown here. So a
-            // name in it counts as an image only if it contains `:`, `/` or `@`.
+            // `--from=NAME` can name an image or a build stage. An `ONBUILD` instruction runs inside another
+            // Dockerfile, whose stages are unknown here. So in `ONBUILD`, treat a name as an image only if it contains
+            // `:`, `/` or `@`, which a stage name cannot.
             let may_be_image =
                 |source: &Mention| !instruction.is_trigger || source.name.value.contains([':', '/', '@']);
             sources.extend(instruction.flags().filter_map(|flag| source(&instruction, flag)).filter(may_be_image));
@@ -86,8 +87,10 @@ fn mention(instruction: &Instruction, word: Word<'_>) -> Mention {
 }
 
 /// Returns whether a text looks like a Dockerfile: its first instruction is `FROM` or `ARG`, or any line starts with
-/// `FROM`. The second case catches damaged Dockerfiles. They often parse as a single YAML string, and would then pass
-/// `--check` unnoticed.
+/// `FROM`.
+///
+/// The search in all lines catches Dockerfiles whose beginning is damaged. Otherwise such a file would be read as YAML,
+/// where it is often one valid string, and `--check` would report no problem.
 pub(super) fn is_dockerfile(text: &str) -> bool {
     let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
     let mut words = first.unwrap_or_default().split_whitespace();

@@ -142,10 +142,10 @@ impl Edits {
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }
 
-    /// Records that the text of `mention` must stay unchanged.
+    /// Records that the text of the image reference `mention` must stay unchanged.
     ///
-    /// Through a YAML alias, several image references can share the same text. If one of the others needs that text
-    /// changed, the result is a `SkipReason::Shared` error.
+    /// This matters because a YAML alias lets several references share one piece of text. Fails with
+    /// `SkipReason::Shared` if another reference needs to change that text.
     fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), SkipReason> {
         for range in mention.registry.iter().chain([&mention.name]).filter_map(|field| field.range.clone()) {
             self.claim(range.clone(), text[range].to_owned(), mention.line)?;

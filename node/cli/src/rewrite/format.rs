@@ -39,10 +39,11 @@ impl Format {
     }
 }
 
-/// Returns whether the file is a Helm template. Call it for files that fail to parse as YAML.
+/// Returns whether a file that is not valid YAML is a Helm template. `--check` tolerates such templates, but fails for
+/// other invalid files.
 ///
-/// Finding `{{` is not enough, because alerting rules and CI pipelines use it too. If such a file counted as a
-/// template, `--check` would not report its syntax error.
+/// Merely containing `{{` does not make a file a template. Alerting rules and CI pipelines use `{{` too, and their
+/// syntax errors must still be reported.
 pub(super) fn is_helm_template(path: &Path, text: &str) -> bool {
     let is_templates = |folder: &Path| folder.ends_with("templates") && folder.with_file_name("Chart.yaml").is_file();
     let has_action = |line: &str| {

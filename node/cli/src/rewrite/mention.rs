@@ -36,9 +36,10 @@ impl Field {
         let value = scalar.text.trim_end_matches('\n');
         let range = match ['"', '\''].into_iter().find_map(|quote| raw.strip_prefix(quote)?.strip_suffix(quote)) {
             Some(inner) => {
-                // Replace everything between the quotes, including escapes such as JSON's `\/`. If the value contains a
-                // quote, a backslash or a line break, its replacement would need escaping. It then gets no range, and
-                // is not replaced.
+                // The range to replace is everything between the quotes, including escapes such as JSON's `\/`.
+                //
+                // Leave the value alone if it contains a quote, a backslash or a line break. Its replacement would need
+                // escaping.
                 let needs_escapes = inner.contains('\n') || value.contains(['"', '\'', '\\', '\n']);
                 (!needs_escapes).then(|| start + 1..start + 1 + inner.len())
             }

@@ -53,8 +53,8 @@ impl<'a> Walk<'a> {
     fn entry(&mut self, map: &'a Node, key: &str, name: &str, value: &'a Node) {
         let Content::Scalar(scalar) = &value.content else { return };
         let is_image = match name {
-            // Custom resources also use `image` for virtual machine images. So a value without `:`, `/` or `@` counts
-            // only if the map also has a `name`, as a container does.
+            // In a custom resource, `image` can also name a virtual machine image. Take it for a container image if it
+            // contains `:`, `/` or `@`. Also do so if it has a `name` field beside it, as in a container spec.
             "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
             // In a compose service with `build`, `image` names the result and is not pulled.
             "image" => map.get("build").is_none(),

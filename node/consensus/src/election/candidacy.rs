@@ -1,13 +1,13 @@
 //! Decides when this node starts an election.
 //!
-//! openraft's own election timer is switched off, for two reasons:
-//! - It lets any voter that hears no leader start an election. The higher term then deposes the leader, even if all
-//!   other nodes still follow it.
-//! - After a node loses an election to a node with a longer log, it delays that node's next election by two extra
-//!   timeouts, even much later.
+//! The node first holds a pre-vote. It starts the election only if a majority of the voters hear no leader and have no
+//! newer log than this node.
 //!
-//! Here a node starts an election only after a pre-vote. In it, a majority must confirm that they hear no leader and
-//! that their logs are not ahead of this node's.
+//! This replaces openraft's own election timer, which has two problems:
+//! - One voter that hears no leader can start an election. That raises the term and deposes the leader, even if all
+//!   other nodes still follow it.
+//! - A node that once lost an election because its log was shorter waits two extra timeouts before its next one. That
+//!   delay applies even much later.
 
 use std::{
     collections::BTreeSet,
@@ -37,18 +37,19 @@ use crate::{
 
 /// Maximum wait between two election attempts, as a multiple of the election timeout.
 ///
-/// The wait grows with each attempt, to give other nodes a chance to win. A node with a longer log normally stops this
-/// node's attempts by rejecting its pre-vote. Nodes of older releases cannot do that, so they need this chance.
+/// The wait grows with each attempt, so that this node does not keep disrupting the election of a node with a longer
+/// log. This matters if that node runs an older release. A current release simply stops this node's attempts by
+/// rejecting its pre-vote.
 const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
     leader_client: LeaderClient,
     leader_contact: LastContact,
     log: LogStore,
-    /// Number of snapshots being received or installed. This node starts no election while there are any.
+    /// Number of snapshots being received or installed. While this is above zero, this node starts no election.
     ///
-    /// The leader sends no heartbeats during a snapshot transfer, which would normally cause an election. That would
-    /// raise the term, and openraft would then reject the snapshot after the whole transfer.
+    /// The leader sends no heartbeats while it sends a snapshot, so it looks dead. An election would raise the term.
+    /// openraft would then reject the snapshot as outdated, and the whole transfer would be wasted.
     snapshots: AtomicUsize,
 }
 
@@ -84,8 +85,8 @@ impl Candidacy {
         let (mut vote, mut voted_at) = (current_vote(), Instant::now());
         let (mut timeout, mut attempts) = (random_timeout(), 0);
         loop {
-            // Other nodes grant no votes for `quorum_timeout` after they last heard from the leader, so wait at least
-            // that long.
+            // Start no election until the leader has been silent for at least `quorum_timeout`. Before that, the other
+            // nodes would refuse to vote.
             let silence_left = (writer.quorum_timeout + timeout).saturating_sub(self.leader_contact.elapsed());
             if !silence_left.is_zero() {
                 attempts = 0;
@@ -135,10 +136,11 @@ impl Candidacy {
             requests.spawn(async move { (node, would_vote(&peers, node, last).await) });
         }
         let mut granted = BTreeSet::from([own]);
-        // During a membership change, a majority of both voter sets is required.
+        // During a membership change, there is an old and a new set of voters. A majority of each set is required.
         let is_majority =
             |granted: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(granted).count() * 2 > set.len());
-        // Stop waiting for answers before the calls time out. Otherwise one dead node would delay the next attempt.
+        // Use a deadline that is shorter than the timeout of the requests. Otherwise, waiting for one dead node would
+        // delay the next attempt to start an election.
         let mut deadline = std::pin::pin!(sleep(self.leader_client.writer.quorum_timeout / 2));
         while !is_majority(&granted) {
             let answer = tokio::select! {

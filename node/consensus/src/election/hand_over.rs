@@ -19,9 +19,10 @@ const MAX_SUCCESSORS: usize = 3;
 const ELECTION_ATTEMPTS: usize = 2;
 
 impl Consensus {
-    /// Hands leadership to the most up-to-date reachable voter. Returns `false` if this node is still the leader
-    /// afterwards, and `true` at once if it is not the leader. Tries at most three nodes, and proposals wait meanwhile.
-    /// Cancel safe.
+    /// Hands leadership to the most up-to-date reachable voter. Returns `true` if this node is not the leader
+    /// afterwards, even if it never was.
+    ///
+    /// At most three voters are tried. Proposals wait during the hand-over. Cancel safe.
     pub async fn hand_over(&self) -> bool {
         self.leader_client.hand_over().await
     }
@@ -62,7 +63,8 @@ impl LeaderClient {
         }
         // From here on, proposals wait for the next leader.
         let leaving = HandOverGuard::begin(writer);
-        // Followers refuse to vote for a short time after hearing from the leader, so allow time for that.
+        // Give each successor enough time to win an election. It cannot win at once, because followers refuse to vote
+        // for a while after they last heard from this leader.
         let attempt_timeout = writer.quorum_timeout * 3;
         let mut asked = Vec::new();
         let mut handed_over = false;
@@ -78,8 +80,8 @@ impl LeaderClient {
                     tracing::debug!(node = %next, %error, "a node did not take over leadership");
                     return;
                 }
-                // The successor has finished its election attempts. Never complete, so that `another` decides the
-                // result in the `select!` below.
+                // The node did not refuse, so this future must never complete. The `select!` below then waits for
+                // `another`, which reports whether a new leader was elected.
                 std::future::pending::<()>().await;
             };
             handed_over = tokio::select! {
@@ -115,9 +117,8 @@ impl LeaderClient {
     }
 }
 
-/// How long the leader waits for another node to answer a `TakeOver` request. That node may need two elections, and
-/// must wait between them for the old leader's lease to expire. This is enough for that, even if the nodes are far
-/// apart.
+/// How long the leader waits for the answer when it asks another node to take over (`TakeOver`). This is enough for two
+/// elections and the pause between them, even if the nodes are far apart.
 pub(crate) const TAKE_OVER_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Consensus {
@@ -127,13 +128,13 @@ impl Consensus {
     /// This node then tries again as soon as that time is over, before any other node would start an election.
     pub(crate) async fn take_over(&self) -> Result<(), Fatal<NodeId>> {
         let mut metrics = self.raft.metrics();
-        // Give each attempt slightly longer than the old leader's lease, during which the other nodes refuse to vote.
-        // This is still too short for any of them to start its own election.
+        // The other nodes refuse to vote for `quorum_timeout` after they last heard from the old leader. Wait slightly
+        // longer than that before the next attempt. The wait still ends before any other node starts its own election.
         let lease = self.leader_client.writer.quorum_timeout * 17 / 16;
         for _ in 0..ELECTION_ATTEMPTS {
             self.raft.trigger().elect().await?;
-            // A committed vote shows that this election was won. `current_leader` alone is not enough, because it may
-            // be left over from before the election.
+            // Wait until this node has won the election, which openraft shows by marking the vote as committed.
+            // `current_leader` alone could be a stale value from before the election.
             let elected = metrics.wait_for(|now| now.vote.is_committed() && now.current_leader == Some(self.node));
             if timeout(lease, elected).await.is_ok_and(|now| now.is_ok()) {
                 break;

@@ -7,8 +7,8 @@ use tokio::time::Instant;
 
 /// The time of the last contact with another node. Clones share the same value.
 ///
-/// As `leader_contact`, it records when this node last heard from the leader. On the leader itself, it records when a
-/// majority last confirmed its leadership.
+/// Its main use is in fields named `leader_contact`. On a follower, they record when the leader was last heard. On the
+/// leader, they record when a majority last confirmed its leadership.
 #[derive(Clone)]
 pub(crate) struct LastContact(Arc<Mutex<Instant>>);
 

@@ -1,8 +1,9 @@
-//! A file next to the log that records the last entry this node has applied.
+//! A file next to the Raft log that records the last entry this node has applied. It keeps the node from serving an
+//! older state after a crash.
 //!
-//! The state store loses its latest writes in a crash. The entries are still in the log, but without a leader the node
-//! cannot tell which of them are committed. This file tells it, so it can apply them again at startup and never serves
-//! an older state than before.
+//! A crash loses the state store's latest writes. The log still has the entries, but only committed ones may be
+//! applied, and the node may have no leader to ask which those are. All entries up to the recorded one are committed,
+//! so the node applies them again at startup.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -12,16 +13,16 @@ use flotilla_runtime::{Disk, File};
 use crate::types::LogId;
 
 const FORMAT: u8 = 1;
-/// The file holds a BLAKE3 checksum, the length of the record, and the record. It is smaller than a disk's sector, so it can
-/// be overwritten in place.
+/// The size of the file. It holds a BLAKE3 checksum, the record's length and the record. The file fits into one disk
+/// sector, so it is safe to overwrite it in place.
 const FILE_BYTES: usize = 96;
 
 /// The open file that records the last applied entry. All methods do blocking I/O.
 pub(crate) struct AppliedMark(Arc<dyn File>);
 
 impl AppliedMark {
-    /// Opens or creates the file. It is in the log's folder, so that both are moved away together when the node rejoins
-    /// under a new id.
+    /// Opens or creates the file in `log_dir`, the folder of the Raft log. A node that rejoins under a new id moves
+    /// that folder away, and this file must go with it.
     pub(crate) fn open(disk: &dyn Disk, log_dir: &Path) -> io::Result<Self> {
         let path = log_dir.join("applied");
         match disk.open(&path) {
@@ -34,8 +35,8 @@ impl AppliedMark {
         }
     }
 
-    /// Returns the id of the last applied entry, or `None` if the file is empty or damaged. `None` is not fatal: the
-    /// node then learns from a leader which entries to apply.
+    /// Returns the id of the last applied entry, or `None` if the file is empty or damaged. The node can start without
+    /// this id. It then has to wait for a leader to say which entries are committed.
     pub(crate) fn read(&self) -> Option<LogId> {
         let mut content = [0; FILE_BYTES];
         self.0.read_at(0, &mut content).ok()?;

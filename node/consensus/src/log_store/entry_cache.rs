@@ -2,8 +2,8 @@ use std::collections::VecDeque;
 
 use crate::types::Entry;
 
-/// Maximum size of the cached entries. It holds a few appends, so that applying and replicating them needs no file
-/// read.
+/// Maximum total size of the cached entries. It is enough for the last few batches of entries, so they can be applied
+/// and sent to followers without reading the log file.
 const MAX_CACHED_BYTES: usize = 1 << 20;
 
 /// A cache of the newest log entries, without gaps.
@@ -25,8 +25,8 @@ impl EntryCache {
         }
     }
 
-    /// Returns the entries from `from` up to `end`, limited to `limit_bytes` but at least one entry. Returns `None`
-    /// unless the entire range is cached.
+    /// Returns the entries in `from..end`, or `None` if any of them is not cached. Stops before the total size exceeds
+    /// `limit_bytes`, but always includes the first entry.
     pub(crate) fn range(&self, from: u64, end: u64, limit_bytes: u64) -> Option<Vec<Entry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(from.checked_sub(first)?).ok()?;

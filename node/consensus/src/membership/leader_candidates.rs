@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::clocks::{MAX_CLOCK_SKEW, clock_of};
 
-/// How long a node must have been healthy before it may take over leadership. Each new leader starts counting from
-/// zero, so this is also the minimum time between two such moves.
+/// How long the leader must have seen a node healthy before it hands leadership over to that node. A new leader
+/// restarts the count for all nodes, so these handovers are at least this far apart.
 const MIN_ELIGIBLE_TIME: Duration = Duration::from_secs(300);
 /// The leader only hands over to a node that is at least this far away, measured as round-trip time. Moving leadership
 /// to a closer node would gain almost nothing.

@@ -28,7 +28,7 @@ pub(crate) struct MembershipSnapshot {
     /// Whether joining nodes must wait to be activated, because blobs are still being moved for too many earlier
     /// changes of the hash ring.
     pub is_ring_busy: bool,
-    /// The version to raise the cluster to, if all nodes have supported it for long enough.
+    /// The cluster version to upgrade to. It is set once all nodes have supported that version for long enough.
     pub raise_to: Option<u16>,
 }
 
@@ -41,8 +41,8 @@ pub(crate) struct NodeInfo {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
-    /// Whether this disaster recovery node may not become active yet. These nodes are added or removed one at a time.
-    /// The next change waits until a majority of them knows about the previous one.
+    /// Whether this joining node must wait before it becomes active. Only disaster recovery nodes have to wait, because
+    /// they are added or removed one at a time. A majority of them must learn of one change before the next begins.
     pub must_wait: bool,
     pub is_alive: bool,
     /// Whether the node has been silent for long enough to be declared lost.
@@ -78,7 +78,8 @@ pub(crate) enum MembershipStep {
     RaiseVersion(u16),
 }
 
-/// The cluster version that introduced the commands for node states and desired voters.
+/// The lowest cluster version at which a node's state and the desired set of voters can be changed. Older versions lack
+/// the commands for that.
 const MIN_LEVEL: u16 = 3;
 
 /// Returns the next step from the actual membership towards the desired one, if any.
@@ -106,8 +107,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
         let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
-        // `target` may include a lost node, which stays a voter until another node can replace it. Such a set is only
-        // temporary, so do not record it as the desired voters.
+        // Record `target` as the desired voters, unless it includes a node that is gone. Such a node stays a voter only
+        // until a replacement is available, so the set would be temporary.
         if target != snapshot.desired.set && !target.iter().any(is_gone) {
             return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
         }
@@ -155,8 +156,8 @@ fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<V
         zone: node.zone.clone(),
         home: node.is_home,
         dr: node.dr,
-        // A voter in maintenance counts as alive, so that it keeps its vote. A non-voter in maintenance must really be
-        // up, so that no vote goes to a node that is down.
+        // A voter that is down for maintenance counts as alive, so that it stays a voter. Other nodes get no such
+        // exception, because a node that is down must not become a voter.
         alive: node.is_alive || (node.in_maintenance && voters.contains(&node.node)),
         lag: node.lag,
         disposition: match node.state {
@@ -168,8 +169,8 @@ fn candidates(snapshot: &MembershipSnapshot, voters: &BTreeSet<NodeId>) -> Vec<V
     snapshot.nodes.iter().filter(takes_part).map(candidate).collect()
 }
 
-/// Returns whether both the old and the new voter set have a live majority. A change that cannot be finished would
-/// block every write.
+/// Returns whether it is safe to change the voters from `from` to `to`. A majority of each set must be alive. Otherwise
+/// the change could not finish, and would block every write.
 fn can_change(snapshot: &MembershipSnapshot, from: &BTreeSet<NodeId>, to: &BTreeSet<NodeId>) -> bool {
     let is_alive = |id: &&NodeId| snapshot.nodes.iter().any(|node| node.node == **id && node.is_alive);
     [from, to].into_iter().all(|set| set.iter().filter(is_alive).count() * 2 > set.len())

@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_peer::{Health, PeerHealth};
 
-/// Warns about nodes that do not fit this leader's Raft timer settings (`raft.profile`). It remembers its warnings, so
-/// that it does not repeat them.
+/// Warns if a node does not suit the leader's Raft timeouts (`raft.profile`). Either the node is too far away for them,
+/// or it is configured with another profile. Each warning is logged only once while the problem lasts.
 pub(crate) struct ProfileCheck {
     heartbeat: Duration,
     reported: BTreeMap<NodeId, ProfileMismatch>,

@@ -1,14 +1,17 @@
-//! Limits how fast the set of disaster recovery (DR) nodes may change.
+//! Limits how fast the set of disaster recovery (DR) nodes may change, so that a takeover cannot leave two working
+//! clusters.
 //!
-//! Two things need a majority of the DR nodes:
-//! - the lease that lets a node acknowledge changes (see `promotion::lease`);
-//! - a forced promotion, in which one node takes over the cluster.
+//! Two things need the consent of a majority of the DR nodes:
+//! - A node's permission to acknowledge changes (see `promotion::lease`).
+//! - A takeover of the cluster by one node (a forced promotion).
 //!
-//! These two majorities must share a node. Otherwise the old cluster could still acknowledge changes after a takeover.
-//! They are sure to overlap only if both are counted from nearly the same set of nodes.
+//! The two majorities must share a node. Otherwise the old cluster could still acknowledge changes after a takeover. If
+//! the set changed quickly, the two sides could count their majorities from quite different sets, with no node in
+//! common.
 //!
 //! Therefore only one DR node is added or removed at a time, and only after a majority knows about the previous change.
-//! A node whose set is too old cannot be promoted: it finds a node with a longer log than its own, and fails.
+//! A node that has missed several changes cannot take over. When it asks for consent, it meets a node with a longer log
+//! and gives up.
 
 use std::collections::BTreeMap;
 
@@ -32,14 +35,14 @@ impl RecoveryQuorum {
         }
     }
 
-    /// Returns whether another disaster recovery node may be added or removed now. That requires a majority of these
-    /// nodes to have the log entry of the previous change.
+    /// Returns whether another disaster recovery (DR) node may be added or removed now. The previous such change must
+    /// first have reached the logs of a majority of the DR nodes.
     ///
-    /// If `region` is given, a majority of its nodes must have the entry too. This is for `dr.sync`, which lets a
-    /// region take over the cluster with the support of only its own nodes.
+    /// If `region` is given, the change must also have reached a majority of that region's DR nodes. The setting
+    /// `dr.sync` needs this, because it lets a single region take over the cluster without asking other regions.
     ///
-    /// `applied` is the number of entries applied to the state. `entries_on` returns the number of entries that a
-    /// reachable node has.
+    /// `applied` is the number of log entries that this node has applied. `entries_on` returns the number of log
+    /// entries that a reachable node has.
     pub(crate) fn may_change(&self, region: Option<&str>, applied: u64, entries_on: impl Fn(NodeId) -> u64) -> bool {
         let majority_knows = |region: Option<&str>| {
             let (mut knowing, mut all) = (0, 0);
@@ -49,8 +52,8 @@ impl RecoveryQuorum {
             }
             all == 0 || knowing * 2 > all
         };
-        // The first `seen_at` entries must also be applied. Until then, one of them may hold a further change of the
-        // nodes that the state does not show yet.
+        // Also wait until this node has applied the first `seen_at` log entries. An entry that is not applied yet could
+        // hide another change to the set of nodes.
         applied >= self.seen_at && majority_knows(None) && majority_knows(region)
     }
 

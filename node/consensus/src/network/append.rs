@@ -5,9 +5,9 @@
 //! byte, a member behind a slow link would never get its entries. So the first request keeps running, and later
 //! attempts only send a heartbeat.
 //!
-//! Invariant: an attempt succeeds only if the member answers a request sent *during that attempt*. An answer to an
-//! earlier request is not enough, because openraft takes a success as proof that the member still followed this leader
-//! when the attempt began.
+//! Invariant: an attempt succeeds only if the member answers a request sent *during that attempt*. openraft takes a
+//! success as proof that the member still accepted this leader when the attempt began. An answer to an earlier request
+//! would not prove that.
 
 use std::time::Duration;
 
@@ -25,20 +25,23 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<AppendEntriesResponse<NodeId>, PeerError>;
 
-/// Sends log entries to one member. Each `Appender` serves only one term of one leader. It can therefore recognize
-/// entries that it is already sending by their log ids alone.
+/// Sends log entries to one member, and avoids resending entries that are already on their way.
+///
+/// It recognizes such entries by their log ids. That is enough, because an `Appender` lasts for only one term of one
+/// leader.
 pub(super) struct Appender {
     network: Network,
     target: NodeId,
     in_flight: Option<InFlight>,
 }
 
-/// A running append of the entries after `prev`, up to `last`. Dropping it cancels the request.
+/// A running request that sends log entries to another node. It covers the entries after `prev`, up to and including
+/// `last`. Dropping it cancels the request.
 struct InFlight {
     prev: Option<LogId>,
     last: LogId,
-    /// The task that sends the entries. It keeps running when openraft cancels an attempt. The set is empty once the
-    /// receiving node has accepted the entries.
+    /// The background task that sends the entries. It runs on when openraft's own timeout cancels the append. The
+    /// `JoinSet` holds only this task, and is empty once the other node has accepted the entries.
     exchange: JoinSet<Outcome>,
 }
 
@@ -49,9 +52,9 @@ impl Appender {
 
     /// Makes one attempt to send `request`.
     ///
-    /// openraft cancels the attempt after `allowed`, which may be too short to send the entries. They are therefore
-    /// sent in a background task. If openraft retries from the same log position, the retry uses that task's result
-    /// instead of sending them again.
+    /// openraft cancels the attempt once the time `allowed` has passed, which may be before all entries are sent. So
+    /// the entries are sent by a background task, which survives the cancellation. If openraft then retries from the
+    /// same log position, the retry waits for that task instead of sending the entries again.
     pub(super) async fn append(&mut self, request: Request, allowed: Duration) -> Outcome {
         let (network, target, prev) = (&self.network, self.target, request.prev_log_id);
         let Some(last) = request.entries.last().map(|entry| entry.log_id) else {
@@ -75,7 +78,8 @@ impl Appender {
 }
 
 impl InFlight {
-    /// Waits for the result of the append. It can be called again after a success. Cancel safe.
+    /// Waits for the result of the append. Once it has returned success, further calls return success at once. Cancel
+    /// safe.
     async fn outcome(&mut self, target: NodeId) -> Outcome {
         match self.exchange.join_next().await {
             Some(Ok(outcome)) => outcome,
@@ -84,16 +88,16 @@ impl InFlight {
         }
     }
 
-    /// Handles openraft's retry of an append whose entries were already sent. The entries are not sent again. Instead,
-    /// this sends a heartbeat to confirm which entries the member has. Cancel safe.
+    /// Avoids sending the same entries twice when openraft retries an append. Sends only a heartbeat, whose answer
+    /// confirms which entries the member has. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
         let arrived = match self.prev {
-            // Give the entries a quarter of the allowed time to arrive, then send the heartbeat. Without this wait,
-            // heartbeats would be sent too often. Enough time remains, because a heartbeat needs at most half of the
-            // allowed time.
+            // Wait a little for the entries to arrive, so that heartbeats are not sent too often. Waiting for a quarter
+            // of `allowed` is safe, because the heartbeat afterwards needs at most half of it.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
-            // These are the first entries of the log, so a heartbeat has no earlier entry to confirm. openraft rejects
-            // a success that names no entry. So wait, without a timeout, until the entries have arrived.
+            // Wait without a timeout until the entries have arrived. A heartbeat cannot be sent before that. Its result
+            // must name the last entry that the member has, or openraft rejects it. These are the first entries of the
+            // log, so there is none to name yet.
             None => Some(self.outcome(target).await),
         };
         let matched = match arrived.transpose()? {
@@ -103,8 +107,8 @@ impl InFlight {
         };
         match send(network, target, Request { prev_log_id: matched, entries: Vec::new(), ..request }).await? {
             AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            // The member reports that it lacks the entry `matched`. openraft asked about `prev`, and would wrongly
-            // apply the conflict to that entry. So return an error instead.
+            // The member lacks the entries that it has just accepted. Do not pass this conflict on to openraft, which
+            // would take it to mean that the member lacks the earlier entry `prev`.
             AppendEntriesResponse::Conflict if matched != self.prev => {
                 Err(PeerError::unreachable(target, "the member lost entries that it had accepted"))
             }

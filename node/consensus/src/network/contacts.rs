@@ -17,7 +17,7 @@ impl MemberContacts {
         self.contacts().insert(node, Instant::now());
     }
 
-    /// Returns how long `node` has been silent, counting from `begin` at the earliest.
+    /// Returns the time since `node` was last heard from. Silence before `begin` is not counted.
     pub(crate) fn silent_for(&self, node: NodeId, begin: Instant) -> Duration {
         self.contacts().get(&node).copied().unwrap_or(begin).max(begin).elapsed()
     }

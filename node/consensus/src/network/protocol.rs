@@ -1,5 +1,5 @@
-//! The messages between the members of the Raft group (kinds 0x0101 and up). openraft's own types are encoded with
-//! Flotilla's codec.
+//! The messages between the members of the Raft group. Their type numbers (`Kind`) start at 0x0101. All are encoded
+//! with Flotilla's codec, including those that carry openraft's types.
 
 use std::time::Duration;
 
@@ -52,8 +52,10 @@ protocol!(
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
 );
 protocol!(
-    /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe. This
-    /// request does not use the Raft connection, where it could delay heartbeat responses on a slow link.
+    /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe.
+    ///
+    /// This request uses the `Control` connection. On the Raft connection, it could delay heartbeat responses over a
+    /// slow link.
     Propose = 0x0104, Control, crate::consensus::PROPOSE_TIMEOUT, Vec<Command> => ProposeResponse, after_seen false
 );
 protocol!(
@@ -63,8 +65,10 @@ protocol!(
 );
 
 protocol!(
-    /// Waits until the receiver has applied as much of the log as the requester. The handler does nothing. The waiting
-    /// is done by the router, which delays every request that has `after_seen true` in this way.
+    /// Waits until the receiver has applied as much of the log as the sender.
+    ///
+    /// The handler is empty, because `after_seen true` does the work. It makes the receiver hold back the request until
+    /// it has caught up.
     CaughtUp = 0x0106, Control, crate::proposal::visibility::VISIBILITY_TIMEOUT, () => (), after_seen true
 );
 
@@ -88,8 +92,8 @@ protocol!(
 );
 
 protocol!(
-    /// Raft's pre-vote: asks whether the receiver would vote for a candidate with this last log id. Releases before
-    /// cluster version 7 do not know this message.
+    /// Asks whether the receiver would vote for a candidate whose log ends with this id, without starting an election
+    /// (Raft's pre-vote). Only nodes that support cluster version 7 or later understand this message.
     PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
 );
 
@@ -109,37 +113,40 @@ protocol!(
 );
 
 protocol!(
-    /// Asks a disaster recovery node to renew the requester's lease. The requester may acknowledge changes only while
-    /// it has this lease (see `promotion::lease`). An answer is a promise that no node will take over the cluster
-    /// before the lease expires.
+    /// Asks a disaster recovery node to renew the requester's lease, a time-limited permission to acknowledge changes
+    /// (see `promotion::lease`). By answering, the receiver promises not to let any node take over the cluster before
+    /// the lease expires.
     RenewLease = 0x010e, Control, Duration::from_secs(2), () => (), after_seen false
 );
 
 protocol!(
-    /// Asks whether the receiver is still trying to take over the cluster and start this epoch. The sender promised
-    /// earlier to support that takeover. If the answer is no, the sender can drop its promise.
+    /// Asks a node whether it still needs the sender's promise to support its takeover of the cluster. If not, the
+    /// sender can drop that promise.
+    ///
+    /// The request identifies the takeover by its number, the cluster epoch.
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct PromiseRequest {
-    /// The cluster epoch that begins if the requester takes over the cluster. The epoch is a counter that rises with
-    /// each such takeover (a forced promotion).
+    /// The cluster epoch that the requester wants to start by taking over the cluster. Each takeover raises the epoch.
     pub epoch: Epoch,
-    /// Whether the receiver should break an earlier promise to support another node's promotion. Set when an operator
-    /// says that this other node is gone.
+    /// Whether the receiver should support this takeover even if it has already promised to support a different node.
+    /// Set when an operator says that the other node is gone.
     pub by_force: bool,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) enum PromiseResponse {
     Given {
-        /// The last entry of the responding node's log. After the promise, the node accepts no more entries.
+        /// The last entry in the responding node's log. The log cannot grow past it, because a node accepts no entries
+        /// once it has promised to support a takeover.
         last: Option<LogId>,
-        /// The time left on the leases that the responding node granted. Until they expire, the unreachable nodes may
-        /// still acknowledge changes.
+        /// How long the unreachable nodes may still acknowledge changes. They may do so until the leases that they got
+        /// from the responding node expire.
         ///
-        /// `None` if the cluster uses no leases. An operator must then confirm that those nodes are shut down.
+        /// `None` if the cluster uses no leases. An operator must then confirm that the unreachable nodes are shut
+        /// down.
         fenced_in: Option<Duration>,
     },
     ToAnother(NodeId),

@@ -1,11 +1,11 @@
-//! Detects a member whose disk was rolled back or lost. Under its old id, such a node could vote twice in one term or
-//! forget entries that it acknowledged, and openraft would not notice. See `docs/protocols.md#connections`.
+//! Detects a member whose disk was rolled back or lost. Such a node could vote twice in one term, or forget entries
+//! that it acknowledged. openraft would not notice. See `docs/protocols.md#connections`.
 //!
-//! A node's *position* is its vote and last log id. Each node sends its position in a *greeting* when it connects. The
-//! receiver checks that it is not behind the position that it has recorded for that node.
+//! A node's *position* is its vote and last log id. Each node records the positions of the other nodes. A connecting
+//! node sends its current position in a *greeting*. If that is behind the recorded position, the node has lost data.
 //!
-//! Recorded positions are kept in memory and saved once a minute. After a crash they may be outdated, but never too
-//! high. Invariant: a recorded position was on the other node's disk before this node learned of it.
+//! Invariant: a position is recorded only after it is on the other node's disk, so a record is never too high. It may
+//! be too low after a crash, because records are saved only once a minute.
 
 use std::{
     collections::BTreeMap,
@@ -38,24 +38,26 @@ const LIMIT: ByteLen = ByteLen::kib(256);
 /// pile up.
 const MAX_NODES: usize = 1024;
 
-/// A node's vote and log position. It is either reported by that node when it connects, or recorded by this node from
-/// earlier Raft messages.
+/// A node's vote and how far its log reaches. A node reports this when it connects. The receiver compares the report
+/// with what it has recorded from that node's earlier Raft messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RaftPosition {
     /// The node's latest known vote.
     vote: Option<Vote>,
-    /// When a node reports its own position, this is the end of its log.
-    ///
-    /// When this node records another node's position, this is the last committed entry that the other node
-    /// acknowledged. Uncommitted entries do not count, because Raft may truncate them.
+    /// A log entry that the node has. Which one depends on who created this value:
+    /// - The node itself reports the last entry of its log.
+    /// - Another node records the last committed entry that the node acknowledged. It ignores uncommitted entries,
+    ///   because Raft may remove those again.
     log: Option<LogId>,
 }
 
-/// How old a recorded log position must be before it is used to detect that a node's disk was rolled back.
+/// How old a record of a node's log position must be before it counts as evidence that the node's disk was rolled back.
 ///
-/// A connecting node reports its position, which must not be behind the recorded one. But a report can be overtaken by
-/// newer messages on another connection, so a very recent record could cause a false alarm. The delay hides no
-/// rollback, because restarting from a rolled-back disk takes longer.
+/// A node reports its log position when it connects. A position behind the recorded one indicates a rollback. But the
+/// report may be delayed, while newer messages on another connection advance the record. Ignoring recent records avoids
+/// that false alarm.
+///
+/// No real rollback is missed, because restarting from a rolled-back disk takes longer than this.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The recorded positions of one node.
@@ -74,8 +76,10 @@ impl PositionHistory {
         Self { latest: position, older: position, settled: position, since: Instant::now() }
     }
 
-    /// Returns the node's position from at least [`SETTLED_AFTER`] ago. Also brings `older` and `settled` up to date,
-    /// so call this before changing `latest`.
+    /// Returns the position that was recorded for the node at least [`SETTLED_AFTER`] ago.
+    ///
+    /// As time passes, this also moves positions from `latest` to `older`, and from there to `settled`. Call it before
+    /// changing `latest`, or the new position could be mistaken for an old one.
     fn settled(&mut self) -> RaftPosition {
         let elapsed = self.since.elapsed();
         if elapsed >= 2 * SETTLED_AFTER {
@@ -87,8 +91,8 @@ impl PositionHistory {
     }
 }
 
-/// Detects that another node's disk was rolled back, by remembering the votes and log positions of the other nodes.
-/// Clones share the same data.
+/// Detects that another node's disk was reset to an older state. It remembers each node's vote and last log entry, and
+/// notices if a node later reports older ones. Clones share the same data.
 #[derive(Clone)]
 pub(crate) struct RollbackChecker(Arc<RollbackCheckerInner>);
 
@@ -178,8 +182,8 @@ impl RollbackChecker {
     fn check(&self, from: NodeId, encoded: &[u8]) -> Result<(), String> {
         let reported: RaftPosition = match codec::decode_version(FORMAT, LIMIT, encoded) {
             Ok(reported) => reported,
-            // Accept a position that cannot be decoded, since it may come from another release. A refused node has to
-            // rejoin from scratch, so refuse only if the rollback is certain.
+            // Accept the node if its report cannot be decoded, because it may just run another release. A refused node
+            // has to rejoin from scratch, so refuse only when its disk was certainly rolled back.
             Err(error) => {
                 tracing::warn!(%from, error = causes(&error), "failed to decode a node's greeting, accepting it unchecked");
                 return Ok(());
@@ -217,11 +221,12 @@ impl Consensus {
         })
     }
 
-    /// Checks the vote and last log id that another node sent on connecting (its `greeting`) against what it
-    /// acknowledged earlier.
+    /// Checks that a connecting node has not lost Raft data. `greeting` contains the node's vote and last log id.
+    /// Neither may be older than what the node acknowledged earlier.
     ///
     /// # Errors
-    /// Returns why the node must not take part under this id: its disk was rolled back or lost.
+    /// Fails with an explanation if the node's disk was rolled back or lost. The node must then not take part in Raft
+    /// under its current id.
     pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
         self.rollback_checker.check(from, greeting)
     }

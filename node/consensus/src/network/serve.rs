@@ -47,8 +47,8 @@ impl Consensus {
             .mount::<RenewLease>(self)
     }
 
-    /// Refuses the request if this node has promised to support a forced promotion. After that promise it must take no
-    /// further part in this Raft group.
+    /// Refuses a Raft request if this node has promised to support a takeover of the cluster in a disaster recovery.
+    /// While that promise stands, this node must take no part in the old Raft group.
     fn check_promise(&self) -> Result<(), Fault> {
         if self.promises.is_given() {
             return Err(Fault::new(
@@ -90,8 +90,9 @@ impl Serve<Append> for Consensus {
         self.check_promise()?;
         self.rollback_checker.record_vote(from.node, request.vote);
         let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
-        // Check again, because this node may have agreed to a disaster recovery during the append. The node that takes
-        // over may then not know about these entries. So the old leader must not count them as stored here.
+        // Check again, because during the append this node may have promised to let another node take over the cluster.
+        // That node may lack these entries, and its takeover would discard them. So do not acknowledge them to the old
+        // leader.
         self.check_promise()?;
         if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
             self.leader_contact.record();
@@ -212,8 +213,8 @@ impl Serve<StateDiffers> for Consensus {
         if self.raft.metrics().borrow().current_leader != Some(from.node) {
             return Err(Fault::new(FaultKind::Malformed, "only the leader compares states"));
         }
-        // The leader found that this node's state hash differs from its own. Check that before stopping, because this
-        // node may have installed a snapshot since then.
+        // The leader says that this node's state hash is wrong, and `hash` is the right one. Compare them again before
+        // halting, because a snapshot may have replaced this node's state in the meantime.
         if self.state.hashes.at(index).is_some_and(|own| own != hash) {
             self.halt.set(&Diverged(index));
             if self.raft.shutdown().await.is_err() {
@@ -281,9 +282,10 @@ impl Serve<NeedsPromise> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
         let held = self.promises.current();
         let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
-        // If the promotion has already happened, the requester must keep its promise too. Such a late request is
-        // normally rejected earlier, because of its old epoch. But it gets here if the requester has no state, for
-        // example after damage.
+        // Also answer yes if the promotion has already happened, so that the requester keeps its promise.
+        //
+        // Such a late request is normally rejected before it gets here, because the requester's epoch is outdated. That
+        // check does not catch a requester that has lost its state, for example through disk damage.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
     }
@@ -291,14 +293,16 @@ impl Serve<NeedsPromise> for Consensus {
 
 impl Serve<RenewLease> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        // Grant no lease if this node has promised to support a promotion, because a promotion must wait for all
-        // granted leases to expire. The first check keeps a refused request from being recorded as a grant, which would
-        // delay the promotion. The second check catches a promise that was made in between.
+        // A node that takes over the cluster after a disaster must wait until all leases have expired. So grant no more
+        // leases once this node has promised to support such a takeover.
+        //
+        // Check before recording the grant, because even recording one delays the takeover. Check again afterwards, in
+        // case the promise was made in between.
         self.check_promise()?;
         self.lease.record_grant();
         self.check_promise()?;
-        // A halted node grants no leases. That also covers a node that was left behind in a disaster recovery, because
-        // such a node halts.
+        // A halted node grants no leases. This check also stops a node that was excluded by a disaster recovery,
+        // because such a node is halted.
         if self.halt.reason().is_some() {
             return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
         }

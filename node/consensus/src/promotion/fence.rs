@@ -1,5 +1,6 @@
-//! Takes this node out of its Raft group after a forced promotion, in which one node takes over the cluster. The
-//! process must then restart, and this module reports the reason. See `docs/protocols.md#losing-the-majority`.
+//! Stops this node from using its old Raft group once a node has taken over the cluster by force (a forced promotion).
+//! The process must then restart. This module signals the restart and its reason. See
+//! `docs/protocols.md#losing-the-majority`.
 
 use std::sync::Arc;
 
@@ -16,12 +17,12 @@ use crate::{halt::Halt, types::Raft};
 pub enum RestartReason {
     /// This node was chosen to take over the cluster in a forced promotion. The next start makes it the only member.
     Promoted,
-    /// Node `by` reported that the cluster has continued without this node after a forced promotion. This node can
-    /// rejoin under a new id.
+    /// Another node took over the cluster in a disaster recovery, and this node is no longer a member. It can rejoin
+    /// under a new id. `by` is the node that reported this.
     LeftBehind { by: NodeId },
 }
 
-/// The reason for halting a node when the cluster has continued without it after a forced promotion.
+/// The error that halts this node when another node has taken over the cluster without it, in a disaster recovery.
 #[derive(Debug, thiserror::Error)]
 #[error("node {0} continued the cluster without this node, which will rejoin as a new node")]
 struct LeftBehind(NodeId);
@@ -48,13 +49,13 @@ impl Fence {
         }
     }
 
-    /// Halts this node, because the cluster has continued without it. The node acknowledges no more changes (invariant
-    /// 15 in `docs/invariants.md`), but keeps serving what it has stored.
+    /// Halts this node after the node `by` has reported that the cluster continued without it. This node then
+    /// acknowledges no more changes (invariant 15 in `docs/invariants.md`), but keeps serving what it has stored.
     ///
-    /// Does nothing and returns `false` if this node is still joining the cluster.
+    /// Returns whether it halted. A node that is still joining the cluster does not halt.
     pub(crate) fn left_behind(&self, by: NodeId) -> bool {
-        // A node without a record is still joining, and has not been left behind. Its epoch is old only because it has
-        // not yet replayed the log up to the latest promotion.
+        // A node that is not in its own state yet is still joining the cluster. It only looks left behind, because it
+        // has not yet replayed the log up to the latest disaster recovery.
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
@@ -88,8 +89,8 @@ impl Fence {
         }
     }
 
-    /// Shuts Raft down if the cluster continues without this node, so that it does not help commit entries that the
-    /// cluster will discard. Runs until then, or until the node stops.
+    /// Shuts Raft down when this node learns that the cluster has continued without it. Otherwise the node could help
+    /// commit entries that the cluster will discard. Also returns when the node stops or must restart.
     pub(crate) async fn run(self, raft: Raft, mut stopping: watch::Receiver<bool>) {
         let stopped = async { stopping.wait_for(|stopping| *stopping).await.is_ok() };
         let reason = tokio::select! {

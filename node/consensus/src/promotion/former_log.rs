@@ -1,5 +1,7 @@
-//! Reads the old Raft log of a node that was cut off while another node took over the cluster in a forced promotion.
-//! The purpose is to find the entries that the cluster does not have.
+//! Finds the changes that were lost in disaster recovery, by reading a node's old Raft log.
+//!
+//! The node was cut off, and another node took over the cluster in a forced promotion. The old log may therefore
+//! contain entries that the cluster never got.
 
 use std::{path::Path, sync::Arc, vec};
 
@@ -25,7 +27,8 @@ pub enum FormerLogError {
     Purged(#[source] CodecError),
 }
 
-/// Reads the old Raft log that a node set aside when it rejoined the cluster. Yields its command batches in log order.
+/// Iterates over the command batches of an old Raft log, in log order. A node keeps such a log when it starts a new one
+/// to rejoin the cluster.
 ///
 /// A command in the log did not necessarily take effect. It may have been refused, and the last ones may never have
 /// been committed.
@@ -34,8 +37,8 @@ pub enum FormerLogError {
 pub struct FormerLog {
     reader: LogReader,
     entries: vec::IntoIter<(LogIndex, Bytes)>,
-    /// The last entry that the cluster kept when a disaster recovery forced it to continue without this node. The
-    /// iterator yields only later entries. If `None`, it yields all.
+    /// The last entry that this old log shares with the cluster's log. The iterator yields only the later entries,
+    /// which the cluster discarded in a disaster recovery. If this is `None`, it yields all entries.
     last_common: Option<LogId>,
     purged: Option<LogId>,
 }
@@ -53,8 +56,8 @@ impl FormerLog {
         Ok(Self { reader, entries: Vec::new().into_iter(), last_common: promotion.map(last_log_id_of), purged })
     }
 
-    /// Checks whether this log still has all the entries that the cluster discarded, and returns `None` if so. If some
-    /// of them were already purged, returns the index of the last purged entry.
+    /// Detects that the list of lost changes is incomplete, because Raft had already purged some of them from this log.
+    /// In that case, returns the index of the last purged entry. Returns `None` if no lost change was purged.
     pub fn missing_up_to(&self) -> Option<LogIndex> {
         let purged = self.purged.filter(|purged| self.last_common.is_some_and(|last_common| *purged > last_common))?;
         Some(LogIndex(purged.index))
@@ -71,11 +74,11 @@ impl FormerLog {
     }
 }
 
-/// Returns the id of the last log entry that the cluster kept when `promotion` took place. Entries with a higher id
-/// were discarded by it.
+/// Returns the id of the last log entry that survived `promotion`, a forced takeover of the cluster. The takeover
+/// discarded all entries with a higher id.
 ///
-/// Ids are ordered by term and leader first, then by index. So an uncommitted entry of an earlier leader has a lower
-/// id, even if its index is higher.
+/// Ids compare by term and leader first, then by index. So an entry that an earlier leader never committed does not
+/// count as discarded by the takeover, even if its index is higher.
 fn last_log_id_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
     LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)

@@ -1,14 +1,16 @@
-//! The disaster recovery lease (`dr.fence`): a node's time-limited permission to acknowledge changes. It makes cut-off
-//! nodes stop by themselves before a surviving node takes over the cluster in a forced promotion. No operator then has
-//! to confirm that they are off. See `docs/protocols.md#losing-the-majority`.
+//! The disaster recovery lease (`dr.fence`): a node's time-limited permission to acknowledge changes.
+//!
+//! After a disaster, a surviving node can be *promoted* to take over the cluster. Nodes that are merely cut off must
+//! have stopped acknowledging changes by then. With leases they stop by themselves, so no operator has to confirm that
+//! they are off. See `docs/protocols.md#losing-the-majority`.
 //!
 //! Each node keeps asking the disaster recovery (DR) nodes to renew its lease. The lease is valid while a majority of
-//! them has recently done so. A DR node stops renewing leases once it promises to support a promotion. So when a
-//! majority has promised, all leases expire by a known time.
-//!
-//! That time is known because any two majorities overlap. At least one node that promised also took part in the last
-//! renewal. It reports when that was, and the promotion waits a full lease period from then. The lease really ends even
-//! earlier, because its holder counts from when it *sent* the request.
+//! them has recently done so. A promotion goes as follows:
+//! 1. A majority of the DR nodes promises to support it. These nodes stop renewing leases, so no lease can be extended.
+//! 2. Each of them reports when it last renewed a lease. Any two majorities overlap, so at least one of them took part
+//!    in the last successful renewal.
+//! 3. The promotion waits for a full lease period after the latest reported time. All leases have then expired. They
+//!    even expire a little earlier, because a node counts its lease from when it *sent* the request.
 //!
 //! Each node checks its own lease as the last step before it acknowledges a change. So it does not matter which node
 //! leads, or how long a process was suspended before that step.
@@ -33,21 +35,23 @@ use crate::{
     network::protocol::RenewLease, proposal::leader_client::LeaderClient, ticker::Ticker,
 };
 
-/// Extra time that a forced promotion waits after the lost nodes' leases have expired. It covers clock drift, and a
-/// response that is still on its way to the client after the last lease check.
+/// Extra time that a node waits before it takes over the cluster after a disaster.
+///
+/// The unreachable nodes may acknowledge changes until their leases expire, so the node waits at least that long. This
+/// margin allows for clock drift, and for an acknowledgement that is still on its way to the client.
 const SAFETY_MARGIN: Duration = Duration::from_secs(10);
 /// How often the lease is renewed. Several renewals fit into the shortest lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a change waits for a lease. A node that has just started, or just learned that leases are required, has
-/// none yet.
+/// How long a change waits for this node to get its lease. The wait is needed because a node has no lease right after
+/// it starts, or right after leases are turned on.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct RecoveryLease {
     leader_client: LeaderClient,
     /// When this node last heard from the leader.
     leader_contact: LastContact,
-    /// For each disaster recovery node, when it last renewed this node's lease. The time is that of sending the
-    /// request, not of the response.
+    /// When each disaster recovery node last renewed this node's lease. A renewal counts from the moment at which this
+    /// node sent its request.
     renewed: watch::Sender<BTreeMap<NodeId, DualTimestamp>>,
     /// When this node last renewed another node's lease.
     last_grant: LastContact,
@@ -74,7 +78,7 @@ impl DualTimestamp {
 
 impl RecoveryLease {
     pub(crate) fn new(leader_client: LeaderClient, leader_contact: LastContact, metrics: Metrics) -> Arc<Self> {
-        // This node does not know when it last granted a lease before this start, so assume that it was just now.
+        // This node may have granted a lease just before it restarted. To be safe, set `last_grant` to now.
         Arc::new(Self {
             leader_client,
             leader_contact,
@@ -84,7 +88,8 @@ impl RecoveryLease {
         })
     }
 
-    /// Renews the lease whenever the cluster requires one, until the node stops.
+    /// Keeps renewing this node's lease, which is its permission to acknowledge changes. Does nothing while the
+    /// cluster's settings require no lease. Runs until the node stops.
     pub(crate) async fn run(self: Arc<Self>, stopping: watch::Receiver<bool>) {
         let mut ticker = Ticker::every(RENEW_INTERVAL, stopping);
         while ticker.tick().await {
@@ -102,9 +107,9 @@ impl RecoveryLease {
         if view.recovery().lease.is_none() || writer.promises.is_given() {
             return;
         }
-        // Renew the lease only while there is a leader with a majority. Without one, this node cannot acknowledge
-        // changes anyway. Renewing could only delay a node that is waiting for this lease to expire in order to take
-        // over the cluster.
+        // Let the lease expire if there is no leader with a majority. The lease permits this node to acknowledge
+        // changes, which it cannot do without such a leader anyway. Renewing would only delay disaster recovery, which
+        // must wait for the lease to expire.
         if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
             return;
         }
@@ -132,21 +137,22 @@ impl RecoveryLease {
         self.remaining() != Some(Duration::ZERO)
     }
 
-    /// Waits briefly until the lease is held. Call this as the last step before acknowledging a change. Cancel safe.
+    /// Waits until this node holds its lease, which is its permission to acknowledge changes. Call this as the last
+    /// step before acknowledging a change. Cancel safe.
     ///
     /// # Errors
     /// `Unheard` if there is no lease after 3 s.
     pub(crate) async fn ensure_held(&self) -> Result<(), DisasterRecoveryError> {
         let mut renewed = self.renewed.subscribe();
         let held = async { while !self.is_held() && renewed.changed().await.is_ok() {} };
-        // Ignore a timeout, and check again instead. The lease may have become unnecessary during the wait, which also
-        // counts as held.
+        // A timeout does not always mean failure. The cluster may have stopped requiring a lease during the wait, and
+        // `is_held` then returns `true`.
         let _ = timeout(ACQUIRE_TIMEOUT, held).await;
         if self.is_held() { Ok(()) } else { Err(DisasterRecoveryError::Unheard) }
     }
 
-    /// Returns the time left on this node's lease, during which it may acknowledge changes. Returns `None` if the
-    /// cluster requires no lease.
+    /// Returns the time until this node's lease expires. The node may acknowledge changes only until then. Returns
+    /// `None` if the cluster does not use leases.
     fn remaining(&self) -> Option<Duration> {
         let writer = &self.leader_client.writer;
         let view = writer.view.load();
@@ -162,26 +168,29 @@ impl RecoveryLease {
         };
         let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
         left.sort_unstable();
-        // The lease is valid while a majority of the disaster recovery nodes' renewals is, so take the median. If there
-        // are no such nodes, no promotion can rely on the lease, so its full duration applies.
+        // Each disaster recovery node renews the lease separately, and `left` holds the time left on each renewal. The
+        // lease ends when fewer than a majority of the renewals are valid. For example, with 2 s, 5 s and 9 s left, it
+        // ends in 5 s.
+        //
+        // Without disaster recovery nodes, no takeover can rely on the lease, so it never runs out.
         let majority_index = left.len().saturating_sub(1) / 2;
         Some(left.get(majority_index).copied().unwrap_or(lease))
     }
 
-    /// Records that this node is renewing another node's lease, so that a later promotion waits for that lease to
-    /// expire.
+    /// Records that this node is renewing another node's lease. A later takeover of the cluster (a promotion) will wait
+    /// for that lease to expire.
     ///
-    /// Call this first, and then check that this node has not promised to support a promotion. In the other order, a
-    /// promotion could start between the two steps and miss this lease.
+    /// The caller must also check that this node has not promised to support a promotion. It must do so after this
+    /// call. Otherwise a promotion could start between the check and this call, and would not wait for the lease.
     pub(crate) fn record_grant(&self) {
         self.last_grant.record();
     }
 
-    /// Returns the time until the last lease that this node granted expires, plus a safety margin. Any later grant
-    /// makes the result invalid, so call this only after the node has stopped granting leases.
+    /// Returns how long to wait until all leases that this node granted have expired, including a safety margin. Call
+    /// this only after the node has stopped granting leases, because a new lease would expire later.
     ///
-    /// Returns `None` if the cluster uses no leases. Before a promotion, an operator must then confirm that the lost
-    /// nodes are off.
+    /// Returns `None` if the cluster uses no leases. Cut-off nodes then do not stop by themselves, so an operator must
+    /// confirm that they are off before another node takes over.
     pub(crate) fn grants_expire_in(&self) -> Option<Duration> {
         let recovery = self.leader_client.writer.view.load().recovery();
         let lease = recovery.lease.filter(|_| !recovery.is_ending)?;
@@ -190,8 +199,10 @@ impl RecoveryLease {
 }
 
 impl Consensus {
-    /// Returns how long this node may still acknowledge changes without hearing from the disaster recovery regions.
-    /// Zero means that the lease has lapsed, and `None` that no lease is required.
+    /// Returns the time left on this node's recovery lease, or `None` if the cluster requires no such lease.
+    ///
+    /// The node may acknowledge changes only while this time is above zero. The disaster recovery regions renew the
+    /// lease as long as they are reachable.
     pub fn lease_left(&self) -> Option<Duration> {
         self.lease.remaining()
     }

@@ -1,11 +1,14 @@
-//! Stores this node's promise to support a forced promotion, in which one node (the *candidate*) takes over the cluster
-//! and starts a new epoch. After promising, this node takes no part in Raft in any earlier epoch. See
+//! Stores this node's promise to support a forced promotion. In such a promotion, one node (the *candidate*) takes over
+//! the cluster after a disaster. Each takeover starts a new numbered period, an *epoch*. See
 //! `docs/protocols.md#losing-the-majority`.
 //!
-//! The promise is a file next to the state, and is moved away with the state when the node rejoins under a new id.
+//! After promising, this node no longer takes part in Raft in any earlier epoch.
 //!
-//! Invariant: a promise is on disk before any other node learns of it. Only one candidate gets it per epoch, unless an
-//! operator forces it.
+//! The promise is a file next to the state. If the node rejoins under a new id, both are moved away together.
+//!
+//! Invariants:
+//! - A promise is on disk before any other node learns of it.
+//! - This node supports only one candidate per epoch, unless an operator overrides that.
 
 use std::{
     io,
@@ -28,7 +31,8 @@ const LIMIT: ByteLen = ByteLen::kib(4);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Promise {
-    /// The cluster epoch that the promotion will start. This node takes no part in Raft in earlier epochs.
+    /// The cluster epoch that the promotion will start. Until that epoch begins, the promise keeps this node from
+    /// taking part in Raft.
     pub epoch: Epoch,
     /// The node that is to be promoted, which can be this node.
     pub to: NodeId,
@@ -45,8 +49,8 @@ struct PromiseStoreInner {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     current: Mutex<Option<Promise>>,
-    /// Whether `current` holds a promise. Every Raft write checks this, so it must be readable without the lock, which
-    /// is held while the file is written.
+    /// Whether `current` is `Some`. This lets every Raft write check for a promise without locking `current`. That lock
+    /// can be slow to get, because it is held while the promise is written to disk.
     is_given: AtomicBool,
     request_count: AtomicU64,
 }
@@ -87,8 +91,11 @@ impl PromiseStore {
         self.0.request_count.load(Ordering::Relaxed)
     }
 
-    /// Promises to support the promotion of node `to`, which would start `epoch`. Returns `None` on success. If a
-    /// conflicting promise exists, returns the node that it was given to. Repeating the same promise changes nothing.
+    /// Records this node's promise to support node `to` in taking over the cluster. `epoch` is the cluster epoch that
+    /// the takeover would start.
+    ///
+    /// Returns `None` on success, or if the same promise was already given. If an earlier promise conflicts with this
+    /// one, returns the node that has the earlier promise.
     pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
         let mut current = self.lock();
         self.0.request_count.fetch_add(1, Ordering::Relaxed);
@@ -103,8 +110,10 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: None }).map(|()| None)
     }
 
-    /// Records the final decision that this node takes over the cluster. This node must have promised its support to
-    /// this very promotion, with the same node and epoch. Otherwise this returns `false` and records nothing.
+    /// Records on disk that this node's promotion is final, so that it will take over the cluster.
+    ///
+    /// The stored promise must name the same node and epoch as `promotion`. If it does not, this records nothing and
+    /// returns `false`.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
         let mut current = self.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
@@ -114,8 +123,10 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: Some(promotion) }).map(|()| true)
     }
 
-    /// Removes and returns this node's stored promise, if `should_release` returns true for it. A promise cannot be
-    /// removed once the promotion that it supports is final.
+    /// Withdraws this node's promise to support a takeover of the cluster, if `should_release` returns true for it.
+    /// Returns the withdrawn promise.
+    ///
+    /// Does nothing if the takeover is already final.
     pub(crate) fn release_if(&self, should_release: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
         let mut current = self.lock();
         match &*current {
@@ -125,8 +136,8 @@ impl PromiseStore {
         self.clear(&mut current)
     }
 
-    /// Called when the cluster epoch `epoch` has begun on this node. Removes a promise to support a promotion to this
-    /// epoch or an earlier one, because that promise is no longer needed.
+    /// Removes this node's promise to support a takeover once it is obsolete. Call it when the cluster has moved on to
+    /// `epoch`. A promise for that epoch or an earlier one is then obsolete.
     pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
         let mut current = self.lock();
         if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
@@ -137,8 +148,9 @@ impl PromiseStore {
 
     fn store(&self, current: &mut Option<Promise>, promise: Promise) -> io::Result<()> {
         let bytes = codec::encode(FORMAT, &promise).map_err(io::Error::other)?;
-        // Set the flag before writing the file, so that Raft stops accepting entries at once. This node will tell the
-        // node to be promoted where its log ends. An entry accepted after that point could be lost in the promotion.
+        // Set the flag before writing the file, so that Raft stops accepting entries at once. The node that takes over
+        // the cluster will be told where this node's log ends. It would not know about entries accepted later, so those
+        // could be lost.
         self.0.is_given.store(true, Ordering::Relaxed);
         if let Err(error) = write_file(&*self.0.disk, &self.0.path, &bytes) {
             self.0.is_given.store(current.is_some(), Ordering::Relaxed);

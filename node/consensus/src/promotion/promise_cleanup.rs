@@ -1,11 +1,13 @@
-//! Lets this node return to Raft after a forced promotion was abandoned.
+//! Lets this node return to Raft after another node has abandoned its attempt to take over the cluster.
 //!
-//! In a forced promotion, one node (the *candidate*) takes over the cluster. Other nodes promise to support it, and
-//! stay out of Raft meanwhile. If the candidate crashes, it forgets the attempt, and they would stay out forever. So
-//! this node regularly asks the candidate whether it still needs the promise, and releases the promise if not.
+//! In such a takeover (a forced promotion), other nodes promise to support the *candidate*, and stay out of Raft
+//! meanwhile. A candidate that crashes forgets its attempt, so they would stay out forever. To prevent that, this node
+//! regularly asks the candidate whether it is still trying. If not, this node drops its promise.
 //!
-//! That is safe. The candidate says no only if it has not promised to support itself, and it cannot finish a promotion
-//! without that. A new attempt asks all nodes again. If its request arrives during the check, the promise is kept.
+//! Dropping the promise cannot harm a takeover:
+//! - The candidate says no only if it has no attempt that it could still finish.
+//! - A new attempt asks every node for a new promise.
+//! - If such a request arrives while this node is waiting for the answer, this node keeps its promise.
 
 use std::time::Duration;
 
@@ -15,12 +17,14 @@ use tokio::sync::watch;
 
 use crate::{network::protocol::NeedsPromise, proposal::leader_client::LeaderClient, ticker::Ticker};
 
-/// How often to check whether another node has given up the takeover that this node promised to support. The check need
-/// not be frequent, because the delay affects only an operator.
+/// How often to ask whether this node's promise to support a takeover is still needed. A few seconds of delay are
+/// harmless, because only an operator is waiting.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Periodically checks whether this node has promised to support a promotion that was since abandoned. If so, releases
-/// the promise, so that this node takes part in Raft again. Runs until the node stops.
+/// Lets this node return to Raft after another node has given up its attempt to take over the cluster.
+///
+/// A node that promises to support such a takeover stays out of Raft. This task periodically asks whether the promise
+/// is still needed, and releases it if not. Runs until the node stops.
 pub(crate) async fn run(leader_client: LeaderClient, blocking: Blocking, stopping: watch::Receiver<bool>) {
     let mut ticker = Ticker::every(CHECK_INTERVAL, stopping);
     while ticker.tick().await {
@@ -38,8 +42,9 @@ async fn release_if_stale(leader_client: &LeaderClient, blocking: Blocking) {
         promises.current().filter(|promise| promise.decided.is_none() && promise.to != leader_client.writer.node);
     let Some(promise) = foreign_promise else { return };
     let (to, epoch) = (promise.to, promise.epoch);
-    // Keep the promise unless the node to be promoted answers that it no longer needs it. If the call fails, that node
-    // may still rely on the promise, or may already have been promoted.
+    // This node promised to support a takeover of the cluster by node `to`. Drop the promise only if `to` clearly
+    // answers that it no longer needs it. Without an answer, the takeover may still be in progress, or may have
+    // succeeded.
     if !leader_client.peers.call::<NeedsPromise>(to, &epoch).await.is_ok_and(|answer| !answer.head) {
         return;
     }

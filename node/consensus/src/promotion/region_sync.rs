@@ -1,7 +1,7 @@
 //! Implements `dr.sync`: a change is acknowledged only after the disaster recovery regions have it.
 //!
-//! This node asks the nodes of those regions whether they have applied the change. A node that has applied it has it in
-//! its log, so the change survives if that node takes over the cluster.
+//! This node asks the nodes of those regions whether they have applied the change. If so, the change is in their Raft
+//! logs, and survives when one of them takes over the cluster.
 
 use std::{collections::BTreeMap, time::Duration};
 

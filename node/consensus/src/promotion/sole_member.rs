@@ -1,18 +1,20 @@
-//! Carries out a forced promotion at startup, by making this node the only member of the Raft group. See
-//! `docs/protocols.md#losing-the-majority`.
+//! Makes this node the only member of the Raft group, so that it can continue after the majority is lost. This is
+//! called a forced promotion, and is carried out at startup. See `docs/protocols.md#losing-the-majority`.
 //!
-//! The node appends two entries directly to its log: a membership of only itself, and `Op::Promote`, which starts the
-//! new cluster epoch. Raft then finds a group of one, which elects itself and applies the whole log. That includes
-//! uncommitted entries, so nothing that this node acknowledged is lost.
+//! The node appends two entries directly to its log:
+//! 1. A membership that contains only this node.
+//! 2. `Op::Promote`, which starts a new cluster epoch.
 //!
-//! After a crash at any point, the steps can safely be repeated:
-//! - The vote is written first, and an unused term is harmless.
+//! Raft then starts with a group of one. The node elects itself and applies its whole log, including uncommitted
+//! entries. So nothing that it acknowledged is lost.
+//!
+//! After a crash, the next start can safely repeat these steps:
+//! - The Raft vote is saved before the entries. If only the vote was saved, a term goes unused, which is harmless.
 //! - A second `Op::Promote` for the same epoch is refused.
-//! - The promise file, which triggers these steps, is removed only after the epoch has begun.
+//! - A file on disk, the promise file, triggers the steps. It is removed only after the new epoch has begun.
 //!
-//! An alternative would be to keep the state and drop the log, as installing a snapshot does. That would need a
-//! crash-safe order for writing the snapshot, switching the state and purging the log. It would gain nothing, because
-//! all future followers start with an empty log.
+//! The log is kept on purpose. Replacing it with a snapshot would be harder to make crash-safe. It would also gain
+//! nothing, because all future followers start with an empty log.
 
 use std::collections::BTreeMap;
 
@@ -31,8 +33,11 @@ use crate::{
 /// may have held elections meanwhile, and the new term must be higher than theirs.
 const TERM_INCREMENT: u64 = 1_000;
 
-/// Makes this node the cluster's only member, by writing directly to its Raft log. It writes a vote for this node, a
-/// new membership, and an `Op::Promote` command with the id `id`.
+/// Makes this node the cluster's only member after a disaster. Writes three things straight to the Raft log, without
+/// asking any other node:
+/// - a vote for this node;
+/// - a membership that contains only this node;
+/// - an `Op::Promote` command, whose id is `id`.
 ///
 /// Does blocking I/O, and must be called before Raft starts.
 pub(crate) fn write_promotion_entries(
@@ -47,7 +52,8 @@ pub(crate) fn write_promotion_entries(
     let vote = Vote::new(term, id.node);
     let op = Op::Promote(Box::new(promotion));
     let command = Command { id, acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };
-    // A zero timestamp leaves the time in the replicated state unchanged. Only a leader may advance that time.
+    // Only a leader may advance the time in the replicated state, and this node is not one yet. So use a zero
+    // timestamp, which leaves that time unchanged.
     let batch = CommandBatch { at: Timestamp(0), commands: vec![command] };
     let bytes = batch.encode().map_err(StartError::LogRecord)?;
     let next = last.map_or(0, |last| last.index.saturating_add(1));

@@ -24,8 +24,8 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long to wait for the leader's response before resending, in addition to the time needed to transmit the request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The speed of the slowest supported link, as also assumed for Raft appends. A batch gets enough time to be sent at
-/// this speed. With less, a large batch would be resent forever and never arrive.
+/// The speed of the slowest supported network link. The timeout for a batch is long enough to send it at this speed.
+/// Otherwise a large batch on a slow link would time out on every attempt. Raft appends assume the same speed.
 const MIN_BYTES_PER_SECOND: u64 = 13_000;
 
 /// Finds the leader and sends requests to it. Cheap to clone.
@@ -51,8 +51,8 @@ impl LeaderClient {
     /// Sends the commands to the leader, and returns their results once they are committed and applied on this node.
     /// `len_bytes` is their encoded size.
     ///
-    /// The commands are resent while no leader answers. Their ids ensure that they take effect only once. The call
-    /// fails immediately if a forced promotion ends this node's part in the Raft group.
+    /// Resends the commands until a leader answers or `deadline` passes. That is safe, because each command has an id
+    /// and takes effect only once. Fails immediately if this node has to restart because of a disaster recovery.
     pub(crate) async fn propose(
         &self,
         commands: &[Command],
@@ -94,15 +94,15 @@ impl LeaderClient {
                     let mut view = self.view.clone();
                     let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
                     return match applied {
-                        // A halted node must not acknowledge the change. The cluster may have continued without this
-                        // node after a forced promotion, and would then discard the entry.
+                        // Report success only if this node has not halted. It may have halted because another node took
+                        // over the cluster in a disaster recovery. The cluster would then discard this change.
                         Ok(Some(_)) if self.halt.reason().is_none() => Ok(replies),
                         Ok(_) => Err(ProposeError::Stopped),
                         Err(_) => Err(unavailable()),
                     };
                 }
-                // Follow only one redirect in a row, so that two nodes that point at each other do not cause a busy
-                // loop.
+                // Follow the redirect at once only if it came from the node that Raft names as the leader. After any
+                // other redirect, wait first. Two nodes that point at each other would otherwise cause a busy loop.
                 SendOutcome::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
                 SendOutcome::Redirected(_) | SendOutcome::Retry => {
                     if timeout_at(deadline, wait_before_retry(&mut metrics, followed)).await.is_err() {
@@ -114,8 +114,10 @@ impl LeaderClient {
         }
     }
 
-    /// Sends the commands to `leader` once. `followed` is the leader according to this node's Raft, which differs from
-    /// `leader` after a redirect.
+    /// Sends the commands to `leader` once.
+    ///
+    /// `followed` is the node that the local Raft believes to be the leader. Usually that is `leader`. They differ if
+    /// `followed` has redirected the commands to another node.
     async fn send(
         &self,
         leader: NodeId,
@@ -195,9 +197,11 @@ impl LeaderClient {
     }
 }
 
-/// Waits until a node other than `followed` is the leader, or for [`RETRY_DELAY`].
+/// Waits until Raft reports a new leader, but at most for [`RETRY_DELAY`]. `followed` is the leader that it reported
+/// before.
 async fn wait_before_retry(metrics: &mut tokio::sync::watch::Receiver<RaftMetricsSnapshot>, followed: Option<NodeId>) {
-    // A timeout is not an error here, because the caller looks up the leader again in either case.
+    // It does not matter whether the leader changes or the time runs out. The caller looks up the leader again in both
+    // cases.
     let changed = metrics.wait_for(|now| now.current_leader.is_some() && now.current_leader != followed);
     let raft_stopped = timeout(RETRY_DELAY, changed).await.is_ok_and(|now| now.is_err());
     if raft_stopped {
@@ -215,9 +219,11 @@ impl LeaderWriter {
             return ReadIndexResponse::NoQuorum;
         }
         match self.raft.get_read_log_id().await {
-            // Reads must also wait for the entries that were in the log at startup, because those may have been
-            // committed before the restart. Take the maximum of the log ids, not of the indexes: if a newer leader has
-            // discarded those entries, its ids are higher even at a lower index.
+            // A read must also wait for the entries that were in the log at startup, because they may have been
+            // committed before the restart.
+            //
+            // Compare whole log ids, not just indexes. A newer leader may have discarded those entries, and then there
+            // is no need to wait for them. The newer leader's ids always compare higher, even at a lower index.
             Ok((read, _)) => {
                 ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
             }

@@ -45,7 +45,8 @@ impl OpIdAllocator {
         }
     }
 
-    /// Returns a guard that marks the command as finished when dropped, for a caller that may be cancelled.
+    /// Returns a guard that marks the command as finished when it is dropped. The command then does not stay pending
+    /// forever if its caller is cancelled.
     pub(crate) fn finish_on_drop(&self, command: &Command) -> OpIdGuard<'_> {
         OpIdGuard { allocator: self, seq: command.id.seq }
     }

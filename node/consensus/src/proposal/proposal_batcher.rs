@@ -1,8 +1,9 @@
-//! Batches this node's operations into log entries: collects them while other entries are in flight, assigns their ids,
-//! sends them and returns their results.
+//! Combines this node's operations into shared log entries. This saves disk syncs, because openraft writes and syncs
+//! each entry separately.
 //!
-//! openraft writes and syncs each entry separately, so sharing an entry saves syncs. An idle batcher sends immediately,
-//! because waiting only pays off under load.
+//! The batcher gives each operation an id, sends the batch, and returns each result to its caller. It waits for more
+//! operations only while an earlier entry is in flight. Otherwise it sends immediately, because waiting only pays off
+//! under load.
 
 use std::{sync::Arc, time::Duration};
 
@@ -111,10 +112,11 @@ impl ProposalBatcher {
         }
     }
 
-    /// Collects the operations for the next log entry.
-    ///
-    /// If no earlier entry is in flight, it takes only the operations that are already queued. Otherwise it waits up to
-    /// [`BATCH_DELAY`] for more. It never returns while `MAX_IN_FLIGHT` entries are in flight.
+    /// Collects the operations for the next log entry. How long this waits depends on the number of earlier entries in
+    /// flight:
+    /// - With none, it takes the operations that are already queued and returns at once.
+    /// - With some, it waits up to [`BATCH_DELAY`] for more operations.
+    /// - With `MAX_IN_FLIGHT`, it also waits until one of those entries has finished.
     async fn collect_batch(&mut self, first: PendingOp) -> Vec<PendingOp> {
         let deadline = Instant::now() + BATCH_DELAY;
         let mut len_bytes = first.len_bytes;
@@ -165,7 +167,8 @@ fn respond(waiting: Vec<ResultSender>, answer: Result<Replies, ProposeError>) {
     match answer {
         Ok(Replies(replies)) => {
             for (waiting, reply) in waiting.into_iter().zip(replies) {
-                // A caller that has stopped waiting has already been told that the outcome is unknown.
+                // Sending fails only if the caller has stopped waiting. Such a caller already treats the outcome as
+                // unknown, so the reply can be dropped.
                 let _ = waiting.send(reply.map_err(ProposeError::Refused));
             }
         }

@@ -10,17 +10,19 @@ use crate::{
     proposal::{leader_client::LeaderClient, proposal_batcher::RETRY_AFTER},
 };
 
-/// How long a read waits for this node to catch up with the leader. Normally that takes no longer than one heartbeat.
-/// The timeout is about as long as it takes to replace a failed leader.
+/// Maximum time that a read waits for this node to catch up with the leader. Catching up normally takes at most one
+/// heartbeat. The limit is longer, to leave about enough time for electing a new leader.
 pub(crate) const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of callers that can be queued for a barrier round.
+/// Maximum number of callers that can wait at once for this node to catch up with the leader.
 pub(crate) const MAX_WAITERS: usize = 8_192;
 
 pub(crate) type Waiter = oneshot::Sender<Result<LogIndex, Unavailable>>;
 
-/// Serves read barriers until the node stops. One round at a time asks the leader for its read index, on behalf of all
-/// queued callers. A caller that arrives during a round waits for the next one, because a round only covers changes
-/// acknowledged before it began.
+/// Serves read barriers until the node stops. A read barrier waits until this node has applied all changes acknowledged
+/// so far.
+///
+/// Callers are served in rounds, with one request to the leader per round. A caller that arrives during a round waits
+/// for the next one. The running round could miss a change that was acknowledged just before that caller arrived.
 pub(crate) async fn run(
     leader_client: LeaderClient,
     view: Published<View>,

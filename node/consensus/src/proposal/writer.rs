@@ -25,8 +25,10 @@ use crate::{
     types::{LogId, Proposal, Raft, Replies},
 };
 
-/// How far a normal entry may advance the time in the replicated state. A larger jump needs its own `AdvanceTime`
-/// entry, which a majority of the nodes' clocks must confirm.
+/// The replicated state has its own clock, which log entries move forward. This is the largest step that a normal entry
+/// may make.
+///
+/// A larger step needs an `AdvanceTime` entry, and the clocks of a majority of the nodes must agree with the new time.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
 /// After this long without a leader, a node counts as isolated and may be serving outdated data.
@@ -42,16 +44,20 @@ pub(crate) struct LeaderWriter {
     pub clock: Clock,
     pub health: Published<Health>,
     pub op_ids: Arc<OpIdAllocator>,
-    /// A leader that has not heard from a majority for longer than this may have been replaced.
+    /// How long the leader may go without hearing from a majority. After that it stops writing, because it may have
+    /// been replaced.
     pub quorum_timeout: Duration,
-    /// The latest timestamp put on an entry, which may not be applied yet.
+    /// The newest timestamp that this leader has put on a log entry. The next entry must not get an earlier one. The
+    /// time in the state cannot be used for this, because the entry may not be applied yet.
     pub last_timestamp: Mutex<Timestamp>,
-    /// The id of the last log entry when this process started. Reads must wait until that entry is applied.
+    /// The id of the last log entry when this process started. Reads must wait until that entry is applied, or they
+    /// could miss a committed change.
     ///
-    /// A leader that restarts becomes the leader again at once, before openraft knows which of its entries were
-    /// committed. An earlier read could therefore miss a committed change.
+    /// The risk arises when a leader restarts. It leads again at once, before openraft has worked out which of its
+    /// entries were already committed.
     pub last_log_at_start: Option<LogId>,
-    /// This node's promise to support a forced promotion, if any. A node that has given one writes no more entries.
+    /// Records whether this node has agreed to a takeover of the cluster in a disaster recovery. Once it has, it writes
+    /// no more entries.
     pub promises: PromiseStore,
     /// Whether leadership is being handed over. Nothing is written meanwhile.
     pub is_handing_over: AtomicBool,
@@ -71,8 +77,10 @@ pub(crate) enum WriteError {
 }
 
 impl LeaderWriter {
-    /// Commits one entry and returns once it is applied on this node. There is no timeout as long as a majority
-    /// answers. Cancel safe, but the entry may still be committed.
+    /// Commits one entry, and returns once it is applied on this node. It waits as long as necessary while a majority
+    /// of the voters is responding.
+    ///
+    /// The future may be dropped safely, but the entry may then still be committed.
     pub(crate) async fn write(&self, commands: Vec<Command>) -> Result<(LogIndex, Replies), WriteError> {
         self.check_leadership(&self.raft.metrics().borrow())?;
         if self.is_handing_over.load(Ordering::Relaxed) {
@@ -106,7 +114,8 @@ impl LeaderWriter {
         now.current_leader.filter(is_heard)
     }
 
-    /// Returns whether there is a leader, this node or another, that is not known to have lost its majority.
+    /// Returns whether the cluster has a working leader, which may be this node. A leader that is known to have lost
+    /// its majority does not count.
     pub(crate) fn has_leader(&self, now: &RaftMetricsSnapshot, leader_contact: &LastContact) -> bool {
         let other = || self.leader(now, leader_contact).filter(|leader| *leader != self.node);
         self.check_leadership(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
@@ -121,8 +130,9 @@ impl LeaderWriter {
         })
     }
 
-    /// Returns the timestamp for the next entry. This is the current time if this node's clock agrees with the other
-    /// voters' clocks. Otherwise the latest timestamp is used again. Timestamps never decrease.
+    /// Returns the timestamp for the next log entry, which is normally the current time. If this node's clock disagrees
+    /// with the other voters' clocks, it cannot be trusted, so the previous timestamp is repeated. Timestamps never
+    /// decrease.
     async fn next_timestamp(&self) -> Result<Timestamp, WriteError> {
         let now = self.clock.now();
         let view = self.view.load();
@@ -146,8 +156,8 @@ impl LeaderWriter {
         clocks::check_clock(self.node, now, &voters, &self.health.load())
     }
 
-    /// Commits an entry that advances the time in the replicated state by a large step. Returns `false` if too few
-    /// nodes' clocks confirm the new time.
+    /// Moves the time that the replicated state records forward by a large step, from `from` to `to`. The clocks of a
+    /// majority of the nodes must confirm the new time. Returns `false` if they do not.
     async fn advance_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
         let health = self.health.load();
         let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
@@ -174,8 +184,9 @@ impl LeaderWriter {
     async fn submit(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
         let done = self.submit_now(batch).await;
         if done.is_err() {
-            // The next entry's timestamp is chosen on the assumption that this entry advances the state's time. This
-            // entry may now never be applied, so forget its timestamp.
+            // Forget this entry's timestamp, because the entry may never be applied. The jump in time to the next entry
+            // is measured from the remembered timestamp. Measured from one that the state never reached, a jump could
+            // look small enough here and yet be refused as too large.
             self.last_timestamp(|stamped| *stamped = Timestamp(0));
         }
         done
@@ -190,8 +201,8 @@ impl LeaderWriter {
         tokio::select! {
             biased;
             response = response => match response {
-                // This node has promised meanwhile to support a forced promotion. The promoted node may lack this
-                // entry, so its outcome is unknown.
+                // The entry is committed, but this node has meanwhile agreed to let a node take over the cluster for
+                // disaster recovery. That node may lack the entry, which would then be lost. So do not report success.
                 Ok(Ok(_)) if self.promises.is_given() => Err(WriteError::Unknown),
                 Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(WriteError::NotLeader(forward.leader_id)),

@@ -18,9 +18,11 @@ use crate::{
 /// keeps growing until a snapshot succeeds.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// How many times to try writing a snapshot while new log entries are still being applied. Such an attempt fails if the
-/// state changes too much meanwhile. Later attempts stop applying entries until they are done, because without a
-/// snapshot the log would grow forever.
+/// Number of attempts to write a snapshot without pausing the state machine. Such an attempt fails if the state changes
+/// too much while it runs.
+///
+/// After that many failures, no log entries are applied while the snapshot is written. The pause is necessary, because
+/// without a snapshot the log would grow forever.
 const MAX_CONCURRENT_ATTEMPTS: u32 = 3;
 
 /// The stop signal and the metrics of the snapshot builder.

@@ -14,8 +14,8 @@ use crate::{
     state_machine::{StateMachineInner, applied_record::AppliedRecord, marker_files::catch_store_panic},
 };
 
-/// Maximum attempts to export the state. An attempt fails if the state changes too much while it runs. A Raft snapshot
-/// may pause writes to avoid that. An export never does, because the backup can simply be made later.
+/// Maximum attempts to export the state for a backup. An attempt fails if too much of the state changes during it.
+/// Writes are never paused to help an export finish, because the backup can simply be made later.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// A file with all rows of the state as of one log entry. [`crate::StateRows`] reads it.
@@ -28,12 +28,14 @@ pub struct ExportedState {
 }
 
 impl Consensus {
-    /// Writes the current state to a file, without pausing the applying of log entries. This needs as much disk space
-    /// as a snapshot. The export runs to its end even if the future is dropped.
+    /// Writes the current state to a file, which takes as much disk space as a snapshot. The node keeps applying log
+    /// entries meanwhile. The export runs to its end even if the future is dropped.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the file cannot be written. Fails with `Store(FrozenTooLong)` if the state
-    /// changes too much during every attempt.
+    /// Fails if the state cannot be read or the file cannot be written.
+    ///
+    /// If the state changes too much during the export, the export starts again. It fails with `Store(FrozenTooLong)`
+    /// if that happens on every attempt.
     pub async fn export(&self) -> Result<ExportedState, SnapshotError> {
         let state = self.state.clone();
         let export = move || {

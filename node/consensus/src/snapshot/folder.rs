@@ -49,13 +49,15 @@ impl SnapshotFolder {
         for path in files.iter().filter(|path| path.extension().is_some_and(|extension| extension == TEMP_SUFFIX)) {
             folder.disk.remove(path).map_err(folder.io("remove", path))?;
         }
-        // Sync the folder, in case the previous process was killed between a rename and its sync.
+        // Make sure that the existing snapshots survive a power loss. The previous process may have been killed after
+        // renaming a snapshot into place, but before syncing the folder.
         folder.disk.sync_dir(&folder.dir).map_err(folder.io("sync", &folder.dir))?;
         folder.end.send_replace(folder.newest()?.and_then(|(meta, _)| meta.last_log_id));
         Ok(folder)
     }
 
-    /// Watches the newest snapshot's last log id. Entries up to it may be purged.
+    /// Returns a channel with the id of the last log entry that the newest snapshot includes. The log may delete all
+    /// entries up to that one.
     pub(crate) fn end(&self) -> watch::Receiver<Option<LogId>> {
         self.end.subscribe()
     }

@@ -139,7 +139,7 @@ impl<'a> StateRows<'a> {
     /// so do not rely on any row before then.
     ///
     /// # Errors
-    /// [`SnapshotError`]. No more rows are returned after an error.
+    /// Fails if the snapshot is damaged or cannot be read. No more rows are returned after an error.
     pub fn page(&mut self) -> Result<Option<Vec<TableRow>>, SnapshotError> {
         let Some(mut frames) = self.frames.take() else { return Ok(None) };
         match frames.next()? {

@@ -1,4 +1,5 @@
-//! Receives a snapshot into an unlinked file, and verifies its checksum before anything reads it.
+//! Receives a snapshot into a temporary file that has no name on disk. Verifies the snapshot's checksum before it is
+//! used.
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use crate::types::{LogId, SnapshotMeta, StoredMembers};
 
 const FORMAT: u8 = 1;
-/// Maximum size of the encoded record, enough for a membership of hundreds of nodes.
+/// Maximum size of an encoded [`AppliedRecord`]. This is enough to list hundreds of nodes.
 const LIMIT: ByteLen = ByteLen::kib(64);
 
 /// The Raft metadata that is stored in the state with every batch: the last applied entry and the membership at that

@@ -8,12 +8,14 @@ use std::{
 use flotilla_base::{LogIndex, codec};
 use flotilla_state::StateHash;
 
-/// Maximum number of state hashes kept. If a node lags so far that it shares none of them with the leader, their states
-/// cannot be compared until it catches up.
+/// Maximum number of recent state hashes that a node keeps. Two nodes can compare their states only at a log index for
+/// which both have a hash. So a node that lags further behind than this is not checked until it catches up.
 const MAX_HISTORY: usize = 4_096;
-/// Every node records a hash of its state at each log index that is a multiple of this, so that nodes have hashes to
-/// compare. A node also records one after each batch of entries, but batches end at different indexes on different
-/// nodes.
+/// Every node hashes its state at each log index that is a multiple of this. Nodes can therefore compare their hashes
+/// at the same indexes.
+///
+/// Nodes also hash their state after each batch of entries. That alone would not be enough, because batches end at
+/// different indexes on different nodes.
 pub(crate) const HASH_INTERVAL: u64 = 64;
 /// Maximum number of hashes sent to another node at once.
 pub(crate) const MAX_REPORTED: usize = 64;
@@ -48,8 +50,10 @@ impl HashHistory {
         self.points().back().copied()
     }
 
-    /// Returns the hashes to send to another node for comparison, starting with the newest. The rest are the latest
-    /// ones at multiples of [`HASH_INTERVAL`], because every node records a hash at those log indexes.
+    /// Returns the state hashes to send to another node for comparison.
+    ///
+    /// The first is the newest hash. It is followed by recent hashes whose log index is a multiple of
+    /// [`HASH_INTERVAL`]. Every node records those, so the other node is likely to have some of them too.
     pub(crate) fn points_to_report(&self) -> Vec<HashPoint> {
         let points = self.points();
         let newest = points.back().copied();

@@ -18,8 +18,8 @@ pub(crate) struct MarkerFiles {
 
 #[derive(Clone, Copy)]
 pub(crate) enum Marker {
-    /// The node stopped cleanly, with all applied entries synced to disk. The file contains a hash of some of the
-    /// store's files, to detect later changes to them.
+    /// The node stopped cleanly, with all applied entries synced to disk. The marker contains a fingerprint of the
+    /// store. The next start compares it, to detect whether the store's files have changed meanwhile.
     Clean,
     /// The store is corrupt, so the state must be rebuilt.
     Damaged,

@@ -1,6 +1,8 @@
-//! Opens and deletes the stores that hold the applied state. Each store has a number, its *generation*. Installing a
-//! snapshot creates a new generation. Switching to it only rewrites one small file, and readers of the old generation
-//! can finish undisturbed.
+//! Opens and deletes the stores that hold the applied state.
+//!
+//! Each store has a number, its *generation*. A snapshot is installed into a new store instead of overwriting the
+//! current one. So readers of the old store can finish undisturbed, and switching to the new one only rewrites one
+//! small file.
 
 use std::{
     fs, io,
@@ -27,8 +29,8 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
     fn discard(&self, generation: u64) -> io::Result<()>;
     /// Moves a damaged store out of the way, and keeps it for inspection. Only the latest such store is kept.
     fn set_aside(&self, generation: u64) -> io::Result<PathBuf>;
-    /// Returns a hash that reveals missing store files. The store opens without an error even if certain files are
-    /// gone. To detect that, startup compares this hash with the one from the last clean shutdown.
+    /// Returns a hash that changes if some of the store's files go missing. Startup compares it with the hash from the
+    /// last clean shutdown. This is needed because a store that lacks those files would still open without an error.
     fn fingerprint(&self, _generation: u64) -> io::Result<Vec<u8>> {
         Ok(Vec::new())
     }
@@ -36,8 +38,8 @@ pub(crate) trait StoreFactory: Send + Sync + 'static {
 
 pub(crate) struct SledStoreFactory {
     dir: PathBuf,
-    /// A file lock that is held while any store in `dir` is open. Without it, a store that another process is using
-    /// could be mistaken for a damaged one.
+    /// A file lock that keeps other processes out of `dir` while any store there is open. Without it, this process
+    /// might open a store that another one is using, and mistake it for a damaged one.
     _lock: fs::File,
 }
 

@@ -48,8 +48,7 @@ pub struct PeerPort {
 impl PeerPort {
     /// Binds the port without serving it yet.
     ///
-    /// `reserve` is used for the status that this node sends to other nodes: with less free space, the disk is reported
-    /// as full.
+    /// When the free disk space falls below `reserve`, this node tells the other nodes that its disk is full.
     ///
     /// # Errors
     /// Fails if the `[peer]` settings are invalid, an address cannot be bound, or the node's key or certificates are
@@ -108,10 +107,10 @@ impl PeerPort {
         self.draining.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the callback with which consensus creates its client for calls to other nodes.
+    /// Returns a function that creates the client through which consensus calls other nodes.
     ///
-    /// The client's calls wait until [`PeerPort::set_consensus`] is called. Each new connection must report this node's
-    /// log position, and only consensus knows it.
+    /// The client makes no call until [`PeerPort::set_consensus`] has run. The reason is that every new connection
+    /// starts by reporting this node's log position, which only consensus knows.
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
         let (quic, seeds, consensus) = (self.quic.clone(), self.credentials.seed_peers.clone(), self.consensus.clone());
         let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refused: self.refused.clone() });
@@ -137,8 +136,8 @@ impl PeerPort {
         let _set_once = self.blobs.set(blobs.clone());
     }
 
-    /// Provides the upstream clients. When a registry tells them to back off, this node passes that on to the other
-    /// nodes in its ping responses.
+    /// Gives the port access to the upstream clients. The port then tells the other nodes, in its ping responses, when
+    /// a registry has asked this node to back off.
     pub fn set_upstreams(&self, upstreams: &Upstreams) {
         let _set_once = self.upstreams.set(upstreams.clone());
     }
@@ -158,8 +157,8 @@ impl PeerPort {
         self.refused.subscribe()
     }
 
-    /// Returns a sender for reporting that the cluster has refused this node. The port itself only sees refused
-    /// connections. Use the sender for other refusals, such as a refused certificate renewal.
+    /// Returns a sender with which other code can report that the cluster has refused this node, for example when
+    /// renewing its certificate. Refused connections need no report, because the port notices those itself.
     pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
         self.refused.clone()
     }
@@ -170,8 +169,8 @@ impl PeerPort {
     }
 }
 
-/// A peer network that delays each request until consensus has started, because opening a connection requires this
-/// node's log position. The request's own deadline still applies.
+/// A peer network that holds back all requests until consensus has started. A new connection must tell the other side
+/// where this node's Raft log ends, and that is not known earlier. A request can time out while it is held back.
 struct DeferredNetwork {
     quic: Arc<Quic>,
     opened: watch::Receiver<bool>,
@@ -242,8 +241,10 @@ impl RollbackCheck {
 }
 
 impl Greeting for RollbackCheck {
-    /// Returns this node's vote and log position. The result is empty until consensus has started, which makes the
-    /// other node refuse the connection and retry later.
+    /// Returns the greeting that this node sends on a new connection: its Raft vote and log position.
+    ///
+    /// Until consensus has started, the greeting is empty. The other node then refuses the connection and retries
+    /// later.
     fn own(&self) -> Bytes {
         self.consensus().map(|consensus| consensus.greeting()).unwrap_or_default()
     }
@@ -265,8 +266,9 @@ impl Greeting for RollbackCheck {
             if why == PeerRefusal::Lost
                 && let Some(consensus) = self.consensus()
             {
-                // Another node may have taken over the cluster in a forced promotion. This node must then stop
-                // acknowledging changes, because the cluster would discard them.
+                // The other node says that this node was declared lost. That can mean that the cluster has continued
+                // without this node after a disaster. Tell consensus, so that it stops acknowledging changes that the
+                // cluster would discard.
                 consensus.reported_lost(by);
             }
             self.refused.send_replace(Some(why));

@@ -1,6 +1,8 @@
-//! Shares upstream limits across the cluster. Each upstream's concurrency limit is divided among the live nodes, and
-//! when an upstream tells one node to back off, all nodes do. The code is here because it needs both `peer` and
-//! `upstream`, which cannot import each other.
+//! Shares upstream limits across the cluster:
+//! - Each upstream's limit on concurrent requests is divided among the live nodes.
+//! - When an upstream tells one node to back off, all nodes do.
+//!
+//! The code is here because it needs both the `peer` and `upstream` crates, which cannot import each other.
 
 use std::time::Duration;
 
@@ -10,9 +12,11 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_upstream::Upstreams;
 
-/// Spawns a task that lets the nodes share the upstreams' limits. Whenever the nodes' health changes, it tells
-/// `upstreams` how many nodes are alive, and which pauses an upstream has demanded of them. The task ends when this
-/// node shuts down.
+/// Spawns a task that makes the nodes stay within each upstream's limits together. It runs until this node shuts down.
+///
+/// Whenever there is new health data from the other nodes, it tells `upstreams` two things:
+/// - How many nodes are alive, so that this node uses only its share of each limit.
+/// - Which upstreams have told another node to back off, so that this node backs off too.
 pub(crate) fn share(
     host: &Host,
     node: NodeId,

@@ -9,10 +9,10 @@ use flotilla_state::View;
 
 use super::seed_peers::SeedPeer;
 
-/// Looks up members' addresses and keys for the peer transport.
+/// Looks up the addresses and keys of other nodes, so that this node can connect to them.
 ///
-/// The answers normally come from the replicated state. But while that state does not list this node yet, it may lack
-/// members or have outdated addresses. During that time `seeds`, the list from the `members` file, takes precedence.
+/// They normally come from the replicated state. But a node that has just joined has an incomplete or outdated copy of
+/// that state. Until its copy lists the node itself, it prefers `seeds`, the list from the `members` file.
 pub(crate) struct MemberDirectory {
     node: NodeId,
     view: Published<View>,

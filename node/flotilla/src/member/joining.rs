@@ -1,8 +1,8 @@
-//! Joins an existing cluster by presenting a token to one of its nodes (see `docs/protocols.md#joining`). After a crash
-//! at any point, the node can simply send its request again.
+//! Joins an existing cluster by presenting a token to one of its nodes (see `docs/protocols.md#joining`).
 //!
-//! Invariant: the certificate from the response is written last. Until then, the data folder belongs to no cluster. A
-//! repeated request uses the same key, so it gets the same response.
+//! After a crash at any point, the node can simply send its request again. Two things make that safe:
+//! - The node saves its new certificate last. Until then, its data folder belongs to no cluster.
+//! - The repeated request uses the same key pair, so it gets the same response.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -19,8 +19,8 @@ use super::{LOG_INTERVAL, MemberError, MembershipOptions, NodeCredentials, SeedP
 
 /// Maximum pause between join requests. Nodes rate-limit these requests per address.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// The first pause while waiting for approval, which is short because the operator may approve at once. It doubles with
-/// each attempt.
+/// The first pause between two checks whether an operator has approved this node's join request. It is short, because
+/// the operator may approve at once. Each later pause is twice as long.
 const MIN_APPROVAL_PAUSE: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: MAX_RETRY_PAUSE };
 /// How long to wait for an answer from each address in `cluster.join`. A node asks them before it creates a cluster, to
@@ -131,10 +131,12 @@ fn request(
     EnrolRequest::Join(Box::new(ask)).encode().map_err(MemberError::Answer)
 }
 
-/// Stores the assigned node id, then the list of members, then the certificate. The certificate marks the node as
-/// joined, so it comes last in case of a crash.
+/// Saves what this node received when it joined: its node id, the list of members and its certificate.
 ///
-/// The cluster's encryption keys are not stored here. A node that already has a keyring fetches newer keys from the
+/// The certificate is saved last, because it marks the node as joined. After a crash, the node therefore never counts
+/// as joined with data missing.
+///
+/// The cluster's encryption keys are not saved here. If the node already has a keyring, it fetches newer keys from the
 /// other nodes once it is connected.
 pub(super) async fn store_admission(
     host: &Host,
@@ -182,14 +184,16 @@ fn import(host: &Host, dir: &Path, passphrase: Option<&Secret>, keys: &ExportedK
     Ok(())
 }
 
-/// Checks that none of the seeds is a running node, because founding would then create a second cluster.
+/// Prevents this node from founding a second cluster by mistake. Checks that no node is running at any of `seeds`, the
+/// addresses through which it would join an existing cluster.
 ///
 /// # Errors
-/// [`MemberError::SeedInCluster`] if a seed responds as a node of any cluster.
+/// [`MemberError::SeedInCluster`] if a node of any cluster responds at one of them.
 pub(super) async fn refuse_second_cluster(host: &Host, seeds: &[String], key: &NodeKey) -> Result<(), MemberError> {
     for seed in seeds {
-        // Try to join with a certificate fingerprint of all zeros, so that the attempt can never succeed. The error is
-        // the answer: a failed handshake means that a node is running there, and "unreachable" means that none is.
+        // Test whether a node is running at this address by trying to join it. The join can never succeed, because it
+        // expects an all-zero certificate fingerprint. A failed handshake means that a node is there. No connection or
+        // a timeout means that none is.
         let probe = enrol::join(host, std::slice::from_ref(seed), [0; 32], key, Bytes::new());
         match timeout(SEED_PROBE_TIMEOUT, probe).await {
             Err(_) | Ok(Err(EnrolError::Unreachable { .. } | EnrolError::NoAddress | EnrolError::Socket(_))) => {}

@@ -32,10 +32,11 @@ pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
     }
 }
 
-/// Ends the maintenance that [`begin`] started, in a background task.
+/// Takes this node out of the maintenance mode that [`begin`] set at the last shutdown. This runs in a background task.
 ///
-/// Maintenance that an operator set is left alone. It is recognized by ending later than `MAINTENANCE_WINDOW` from now,
-/// or by its end time changing while the task runs.
+/// Maintenance that an operator set must stay. So nothing is done in these cases:
+/// - The maintenance ends more than `MAINTENANCE_WINDOW` from now, which is later than `begin` would set.
+/// - Its end time changes while the task runs.
 pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
     let own_window = maintenance_until(&consensus.view().load(), node)
         .filter(|until| *until <= host.clock.now().plus(MAINTENANCE_WINDOW));

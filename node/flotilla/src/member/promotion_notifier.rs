@@ -1,12 +1,12 @@
-//! Tells lost nodes that the cluster has continued without them. That happens in a forced promotion, in which one
+//! Tells lost nodes that the cluster has continued without them. That happens in a forced *promotion*, in which one
 //! surviving node takes over the cluster (see `docs/protocols.md#losing-the-majority`).
 //!
-//! The lost nodes may still be running, with a majority of their own. Each side then considers the other lost, so they
-//! do not reconnect even after the network heals. This task therefore contacts them over the protocol for joining. It
-//! sends the record of the promotion, signed by the cluster's certificate authority.
+//! The lost nodes may still be running as a cluster of their own. Each side then considers the other lost, so normal
+//! connections fail even after the network heals. This task therefore uses the protocol for joining, which anyone may
+//! use. It sends a notice of the promotion, signed by the cluster's certificate authority.
 //!
-//! A lost node accepts the record only from a node that it knows. So both the promoted node and the current leader send
-//! it.
+//! A lost node accepts the notice only from a node that it knows. It may not know the current leader, so the promoted
+//! node sends the notice too.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,10 +22,10 @@ use tokio::time::{sleep, timeout};
 use super::MembershipUpkeep;
 use crate::PeerPort;
 
-/// How often to tell the lost nodes that the cluster has continued without them. The interval is short, because until
-/// they know, they accept changes that the cluster will discard.
+/// How often to tell the lost nodes that the cluster has continued without them. They must learn this soon, because
+/// until then they accept changes that the cluster will discard.
 ///
-/// Each notice counts as a join request, and a node allows only ten of those a minute per address.
+/// Do not make it much shorter. The receiver rate-limits these notices like join requests, to ten a minute per address.
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(15);
 /// How long to wait for each lost node. Most are gone permanently, and they are contacted one at a time.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);

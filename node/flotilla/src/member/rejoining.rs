@@ -1,13 +1,14 @@
-//! Rejoins a node under a new id, after its disk was rolled back or the cluster declared it lost (see
-//! `docs/protocols.md#connections`). This module also renews expired certificates.
+//! Lets a node join its cluster again under a new id (see `docs/protocols.md#connections`). This module also renews
+//! expired certificates.
 //!
-//! The node keeps its name, region, zone, key and blobs. Its old Raft log is moved aside, because it is of no use in
-//! either case:
-//! - After a rollback, the log lacks entries that the node has acknowledged.
-//! - Once a node is declared lost, the leader sends it no more entries.
+//! A node must rejoin when its Raft log has become useless:
+//! - Its disk was rolled back, so the log lacks entries that the node has acknowledged.
+//! - The cluster declared it lost, so the leader sends it no more entries.
 //!
-//! Invariant: the node trusts only the peer keys that it already knows. No response can move it to another cluster or
-//! change its keyring.
+//! The old log is moved aside. The node keeps its name, region, zone, key and blobs.
+//!
+//! Invariant: while rejoining, the node trusts only servers whose public keys it already knows. No response can move it
+//! to another cluster or change its keyring.
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
@@ -27,10 +28,10 @@ const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
-/// Returns the other members that this node knows of, in the order in which to contact them.
+/// Returns the other known members, in the order in which to contact them.
 ///
-/// A member may have reported that the cluster continued without this node. That member comes first, because many of
-/// the others may be gone, and trying each of them would cost a timeout.
+/// If a member has told this node that the cluster continued without it, that member comes first. It is known to be
+/// alive. Many of the others may be gone, and each would cost a timeout.
 pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
     let mut others = seed_peers::from_view(&consensus.view().load(), node);
     if let Some(RestartReason::LeftBehind { by }) = consensus.restart_reason() {
@@ -41,13 +42,13 @@ pub(crate) fn others(consensus: &Consensus, node: NodeId) -> Vec<SeedPeer> {
 
 /// Renews a certificate that expired while the node was down. Peers refuse the node until it has a new one.
 ///
-/// `others` are the nodes to ask, and only their keys are trusted. `seeds` are further addresses at which to reach
-/// them.
-///
-/// If no node responds within a minute, returns the expired identity, so that this node can still serve its data.
+/// Asks the nodes in `others`, and recognizes them by their public keys. `seeds` are further addresses at which to
+/// reach them. If no node responds within a minute, returns the expired identity, so that this node can still serve its
+/// data.
 ///
 /// # Errors
-/// A [`MemberError`] for an unusable response. `Refused(NodeGone)` means that the node was declared lost.
+/// Fails if a node answers, but without a usable certificate. `Refused(NodeGone)` means that the cluster has declared
+/// this node lost.
 pub(super) async fn renew(
     host: &Host,
     folder: &mut DataFolder,
@@ -95,14 +96,14 @@ pub(super) async fn request_certificate(
     admitted(identity, &answer)
 }
 
-/// Asks `others` to admit this node under a new id, until one responds. Then moves the old log away and stores the new
-/// identity.
+/// Rejoins the cluster under a new node id. Asks the nodes in `others` until one responds. Then moves the old Raft log
+/// aside and stores the new identity.
 ///
-/// With `is_lost`, the request succeeds only if the cluster has declared this node lost. `epoch` is the last cluster
-/// epoch that this node knew. It is saved with the old log.
+/// If `is_lost` is set, the cluster agrees only if it has declared this node lost. `epoch` is the last cluster epoch
+/// that this node knew, and is saved with the old log.
 ///
-/// The old id is invalid as soon as the cluster responds. If the process crashes before the new identity is stored, the
-/// data folder must be emptied.
+/// The old id is invalid as soon as the cluster agrees. So after a crash before the new identity is stored, the
+/// operator must empty the data folder.
 ///
 /// # Errors
 /// Fails if the node has no certificate, the cluster refuses it, or the data folder cannot be read or written.
@@ -141,9 +142,9 @@ pub(crate) async fn rejoin(
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // The peer runs an older release that cannot decode `Return`, so send a plain `Rejoin`. That is safe:
-            // `Return` only adds a check for a cluster that a forced promotion has split, and that release has no
-            // forced promotions.
+            // The peer runs an older release that cannot decode `Return`, so fall back to `Rejoin`. The two requests
+            // differ only in a check that matters after a disaster recovery. That release has no disaster recovery, so
+            // skipping the check is safe.
             Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
                 request = plain_rejoin.clone();
                 continue;

@@ -1,6 +1,7 @@
-//! The `members` file, which lists the other nodes' addresses and keys. It is written when the node joins, and kept up
-//! to date from the state. It is used when no state is available: before a new member has received it, and when a node
-//! has to rejoin.
+//! The `members` file, which lists the other nodes' addresses and keys.
+//!
+//! It lets this node find the cluster without a copy of the replicated state. That is needed right after joining, and
+//! when the node has to rejoin. The file is written on joining, and updated when the members change.
 
 use std::path::Path;
 

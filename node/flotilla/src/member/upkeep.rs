@@ -154,8 +154,8 @@ impl CredentialRenewer {
     async fn renew_if_needed(&self, view: &View) -> Result<(), MemberError> {
         let identity = self.quic.identity();
         let authorities: Vec<_> = view.cluster.trusted().map(|authority| authority.certificate.clone()).collect();
-        // Do nothing while this node is still receiving the replicated state. Until then, the state may list older
-        // certificate authorities than the one that issued this node's certificate.
+        // Do nothing until the replicated state includes this node. Before that, the state is outdated, and may not
+        // list the certificate authority that issued this node's certificate.
         if view.cluster.get(self.node).is_none() || authorities.is_empty() {
             return Ok(());
         }
@@ -187,11 +187,12 @@ impl CredentialRenewer {
         Ok(())
     }
 
-    /// Asks the other nodes for a new certificate whenever this node has no contact with a leader.
+    /// Tries to restore contact whenever this node is cut off from the leader, by asking the other nodes for a new
+    /// certificate.
     ///
-    /// The cause may be that this node missed a change of the certificate authority. It then rejects the other nodes'
-    /// certificates, so they cannot reach it, not even to say that it was declared lost. A renewal request still works,
-    /// because it relies on known public keys instead of the authority.
+    /// This helps if the node missed a change of the certificate authority. It then rejects the other nodes'
+    /// certificates, so all normal connections fail. It would not even learn that it was declared lost. A request for a
+    /// certificate still works, because it checks the nodes' known public keys instead of the authority.
     async fn recover_from_isolation(&self) {
         let mut pause = ISOLATION_CHECK_INTERVAL;
         loop {

@@ -21,9 +21,10 @@ pub(crate) fn start_for_drill(host: Host, folder: DataFolder, region: String, ma
     Box::pin(async move { Ok(Box::pin(start(config(folder.path(), &region), host, folder, max_level)).await?) })
 }
 
-/// Returns the configuration of the node that tests a backup. It listens on a random loopback port. It makes no
-/// outgoing connections, because the restored state contains the rules and webhooks of a cluster that may still be
-/// live.
+/// Returns the configuration of the node that tests a backup. The node listens on a random loopback port.
+///
+/// It makes no outgoing connections. The backup contains the cache rules and webhooks of a cluster that may still be
+/// running, and a test must not trigger them.
 fn config(data: &Path, region: &str) -> Config {
     let mut config = Config::for_folder(data.to_owned());
     config.node.region = region.to_owned();

@@ -1,6 +1,8 @@
-//! Restarts the node by re-executing the process, because an assembled node cannot be fully torn down in place.
-//! Listening sockets stay open across `exec`, and are passed with systemd's socket activation variables
-//! (`sd_listen_fds(3)`).
+//! Restarts the node by executing the program again. A new process image is needed, because a running node cannot be
+//! fully torn down inside the process.
+//!
+//! The listening sockets stay open across `exec`. The new program finds them through the environment variables of
+//! systemd's socket activation (`sd_listen_fds(3)`).
 
 use std::{
     io,

@@ -18,15 +18,16 @@ use crate::{
 /// How long shutdown waits to save what recent pulls have recorded: usage counters, and which repository has which
 /// blob. If these writes are lost, the next pull recreates them.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of each shutdown step when the node restarts for a forced promotion, in which it takes over the cluster.
-/// It is short because the cluster accepts no changes until the node is back. Downloads that do not finish in time are
-/// cut off, and clients resume them with a range request.
+/// The timeout of each shutdown step when this node restarts to take over the cluster after a disaster.
+///
+/// It is short, because the cluster accepts no changes until the node is back. Slower downloads are cut off, and
+/// clients resume them with a range request.
 const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) enum StopOutcome {
     Stopped,
-    /// Restart immediately, because this node is taking over the cluster in a forced promotion. The next start
-    /// completes the takeover and reuses these listening sockets.
+    /// Restart immediately, because this node is taking over the cluster after a disaster. The takeover is completed
+    /// during the next start. The listening sockets stay open for the new process.
     Restart(Vec<TcpListener>),
     /// Rejoin under a new id, because the other nodes refuse the current one. Either this node's log lacks entries that
     /// it had acknowledged, or the node was declared lost.
@@ -38,16 +39,17 @@ pub(super) enum StopOutcome {
     },
 }
 
-/// Decides what to do when the other nodes permanently refuse this node. If its disk was rolled back or it was declared
-/// lost, it rejoins under a new id. Any other refusal is fatal.
+/// Decides what to do when the other nodes permanently refuse this node. It rejoins under a new id if its disk was
+/// rolled back, or if the cluster has declared it lost. Other refusals are fatal, unless this node has just taken over
+/// the cluster.
 pub(super) fn after_refusal(
     refusal: PeerRefusal,
     consensus: &Consensus,
     node: NodeId,
 ) -> Result<StopOutcome, NodeError> {
     match refusal {
-        // This node was promoted in a disaster recovery, and continues the cluster without the nodes that refuse it. So
-        // ignore the refusal, and restart as the promotion requires.
+        // An operator has chosen this node to take over the cluster after a disaster. It continues without the nodes
+        // that refuse it, so the refusal does not matter. Restart to complete the takeover.
         _ if consensus.restart_reason() == Some(RestartReason::Promoted) => Ok(StopOutcome::Restart(Vec::new())),
         PeerRefusal::RolledBack | PeerRefusal::Lost => Ok(rejoin(consensus, node, refusal == PeerRefusal::Lost)),
         refusal => Err(NodeError::NotAdmitted(refusal)),

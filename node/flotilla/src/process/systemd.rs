@@ -43,8 +43,10 @@ pub async fn extend_start_timeout() {
     }
 }
 
-/// Spawns a task that pings the watchdog twice per period. Each ping shows that timers, tasks and the blocking pool all
-/// work. The task ends at shutdown, when the service manager's stop timeout applies instead.
+/// Spawns a task that pings systemd's watchdog twice per watchdog period. A ping needs a timer, an async task and the
+/// blocking pool, so the pings stop if any of them hangs.
+///
+/// The task ends when shutdown begins. From then on, systemd's stop timeout catches a hang.
 pub fn start_watchdog(host: &Host) {
     let Some(period) = watchdog_period() else { return };
     // Enable the watchdog by sending its period. If this process has re-executed itself, `restarting` disabled the

@@ -1,8 +1,11 @@
-//! The part of garbage collection that the leader runs: it deletes the records of unreferenced blobs.
+//! The leader's part of garbage collection: it deletes the records of unreferenced blobs.
 //!
-//! A durable blob (one that was pushed or replicated) is first marked as condemned, so that nothing can reference it
-//! while the nodes delete it. Its record is deleted once no disk has the blob. The record of a cached blob is deleted
-//! immediately, because the upstream still has the blob.
+//! The record of a cached blob is deleted immediately, because the upstream still has the blob.
+//!
+//! A pushed or replicated (*durable*) blob takes three steps:
+//! 1. The leader marks it as *condemned*, so that nothing new can reference it.
+//! 2. The nodes delete their copies.
+//! 3. The leader deletes the record.
 
 use std::time::Duration;
 
@@ -21,10 +24,11 @@ enum RecordAction {
     DeleteOnceOffDisk,
 }
 
-/// Returns the next step in deleting a blob's record. Returns `None` if the blob is still referenced, or was referenced
-/// less than `grace` ago.
+/// Returns the next step in deleting a blob's record. Returns `None` until the blob has been unreferenced for at least
+/// `grace`.
 ///
-/// `now` is the time in the replicated state. That time stands still while the cluster's clocks are unreliable.
+/// Pass the time from the replicated state as `now`. It stands still while the nodes' clocks are unreliable, so a wrong
+/// clock cannot end the grace period early.
 fn next_action(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<RecordAction> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
     Some(match (record.is_durable(), record.condemned) {
@@ -40,8 +44,10 @@ fn is_orphaned_push(blob: &BlobRecord) -> bool {
 }
 
 impl Collection {
-    /// Removes pushed blobs from their repositories if no manifest has referenced them within the grace period. Blobs
-    /// that were only pulled are not affected, and stay in their repositories as long as they are cached.
+    /// Cleans up after unfinished pushes. A pushed blob is removed from its repository if it is older than the grace
+    /// period and no manifest references it.
+    ///
+    /// Blobs that were only pulled from an upstream are not affected.
     pub(super) async fn unlink_orphaned_blobs(&self) -> Result<(), RunError> {
         let older_than = self.grace();
         let (mut after, mut ended) = (None, 0);

@@ -91,7 +91,7 @@ impl Events {
 fn after(line: &[u8], view: &View) -> Option<u64> {
     let line: LastLine = serde_json::from_slice(line).ok()?;
     let (cluster, number) = read_id(&line.id)?;
-    // The line may name an event that the cluster has not reached yet. This happens after a restore from an older
-    // backup. Such a line cannot tell where to resume.
+    // Ignore a line with an event number that the cluster has not issued yet. This can happen after the cluster was
+    // restored from an older backup.
     (Some(cluster) == view.meta.cluster && number < view.events.next).then(|| number.saturating_add(1))
 }

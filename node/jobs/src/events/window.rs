@@ -1,7 +1,9 @@
-//! Decides which event to send to a receiver next. It does no I/O; the caller passes in the results and the time.
+//! Decides which event to send to a webhook next. It does no I/O: the caller passes in the time and the result of each
+//! delivery.
 //!
-//! Invariants: an event is sent only after all earlier events of the same repository are done. [`Window::position`]
-//! never moves past an event that is not done.
+//! An event is *done* once it was delivered or given up. Invariants:
+//! - An event is sent only after all earlier events of the same repository are done.
+//! - [`Window::position`] never moves past an event that is not done.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +14,8 @@ use flotilla_registry::event::Event;
 use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
-/// Maximum number of undelivered events held in memory. Several are held so that retrying one repository's event does
-/// not hold up the events of other repositories.
+/// Maximum number of undelivered events held in memory. Holding several lets the events of other repositories go ahead
+/// while one repository's event is being retried.
 const MAX_WAITING: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -71,8 +73,10 @@ impl Window {
         Some((number, waiting.event.clone()))
     }
 
-    /// Returns the earliest time at which [`Window::start`] will return an event. Returns `None` if there are no
-    /// events, or all are in flight or queued behind one that is.
+    /// Returns the earliest time at which [`Window::start`] will return an event.
+    ///
+    /// Returns `None` if no event is waiting just for its time to come. Each event is then either being delivered, or
+    /// waiting for the delivery of an earlier one.
     pub(super) fn starts_at(&self) -> Option<Instant> {
         let times = self.heads().filter_map(|(_, state)| if let State::DueAt(at) = state { Some(at) } else { None });
         times.min()

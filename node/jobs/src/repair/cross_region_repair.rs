@@ -1,8 +1,9 @@
-//! Repairs replicas that can only be copied from another region. These copies have a bandwidth limit and run one at a
-//! time. They have their own pass over the blob records, so that they do not delay copies within the region.
+//! Repairs missing replicas of blobs that only other regions still have.
 //!
-//! Only one node per region, the blob's *region head*, fetches a blob from outside. The region's other nodes copy it
-//! from that node.
+//! These copies are slow, because they run one at a time and have a bandwidth limit. So they run separately from the
+//! repairs within the region, and do not delay those.
+//!
+//! For each blob, only one node of the region fetches it from outside. The region's other nodes copy it from that node.
 
 use std::{sync::Arc, time::Duration};
 

@@ -20,8 +20,8 @@ use crate::metrics::Metrics;
 const MAX_OPEN: usize = 16_384;
 /// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
-/// Maximum number of queued notices that a blob was damaged, repaired or the like. Each one becomes an event that names
-/// the affected images. Further notices are dropped.
+/// Maximum number of changes, such as "blob damaged" or "blob repaired", that wait to be published as events. While the
+/// queue is full, further changes get no event.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]
@@ -53,11 +53,11 @@ impl DamageLog {
         Self { metrics, ..Self::default() }
     }
 
-    /// Records the damaged blobs that the blob store has found. Returns `true` if there were too many to track, so that
-    /// a full repair run is needed.
+    /// Takes over the blob store's list of newly found damaged blobs. Returns `true` if some of them could not be
+    /// tracked, because there were too many. Only a full repair run finds those.
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
-        // The damaged blobs move from the store's list into `state`. Hold the lock during the whole move, so that a
-        // concurrent report cannot miss them.
+        // Take the lock before removing the damaged blobs from the store's list. Otherwise a status report could run
+        // while they are in neither that list nor `state`, and miss them.
         let mut state = self.state();
         let found = blobs.take_damaged();
         self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
@@ -92,8 +92,8 @@ impl DamageLog {
         }
     }
 
-    /// Records how the repair of a blob ended. Does nothing if the blob is not listed as damaged, unless the outcome is
-    /// `Unrecoverable`.
+    /// Records how the repair of a blob ended. `Unrecoverable` is recorded for any blob. Other outcomes are recorded
+    /// only for blobs that are listed as damaged.
     pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
         let mut state = self.state();
         let before = state.open.get(&digest).map(|open| open.blob.state);

@@ -10,11 +10,11 @@ use flotilla_runtime::Throttle;
 use crate::{RepairPhase, Replicas, repair::walk::Walk, run_error::RunError};
 
 impl Replicas {
-    /// Verifies this node's copy of each blob that a leaving node is about to give up. A damaged copy counts as missing
-    /// afterwards. Returns `false` if some copies could not be checked.
+    /// Verifies this node's copies of the blobs that a leaving node also stores. A damaged copy is then treated as
+    /// missing, so it gets repaired. Returns `false` if some copies could not be checked.
     ///
-    /// Verifying can take hours, and must not delay the repair of blobs that have only one copy. So it runs after
-    /// missing blobs have been copied, and it stops when the hash ring changes.
+    /// This can take hours, and must not delay urgent repairs. So call it after the missing blobs have been copied. It
+    /// stops early when the hash ring changes, because new repairs may be due.
     pub(crate) async fn verify_before_drain(&self, epoch: u64) -> Result<bool, RunError> {
         let leaving = self.leaving_nodes();
         if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {
@@ -29,8 +29,8 @@ impl Replicas {
                 if self.epoch() != epoch {
                     return Ok(false);
                 }
-                // Verify the blob if a leaving node has it. If a leaving node does not respond, assume that it has
-                // every blob.
+                // Verify this node's copy if a node that is leaving the cluster has the blob too. If one of the leaving
+                // nodes does not respond, its blobs are unknown, so verify every blob.
                 if !holders.is_empty() || answering != leaving {
                     if let Err(error) = self.transfer.blobs().scrub(digest, &throttle).await {
                         tracing::warn!(%digest, error = causes(&error), "failed to verify a blob; the drain cannot finish yet");

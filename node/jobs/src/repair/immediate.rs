@@ -1,5 +1,6 @@
-//! Repairs individual blobs immediately after a blob was pushed or this node's copy was found damaged. The full repair
-//! run (`run`) walks all records, and catches anything that is missed here.
+//! Copies a single blob to this node without waiting for the next full repair run. This happens when the blob was just
+//! pushed, or when this node's copy is found damaged. The full run (`run`) checks all blobs, and so catches anything
+//! that is missed here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -145,8 +146,8 @@ impl Replicas {
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
-        // If only other regions have the blob, wait for the replication job to bring it into this region. That way the
-        // blob travels between regions only once, and is counted in that job's metrics.
+        // If only other regions have the blob, leave the copying to the replication job and try again later. Copying it
+        // here too would send it between regions twice, and would bypass that job's metrics.
         if !is_damaged
             && !missing.holders.is_empty()
             && !missing.holders.iter().any(|node| self.is_regional_peer(*node))
@@ -182,10 +183,10 @@ impl Replicas {
 
     /// Returns the blob's details if this node should copy it immediately. That is so in two cases:
     /// - This node's copy is damaged.
-    /// - The hash ring assigns the blob to this node, and the blob is not merely cached. Cached blobs already reach
-    ///   their nodes when they are downloaded.
+    /// - The blob must be kept permanently, and the hash ring assigns it to this node. A cached blob needs no such
+    ///   copy, because it is sent to its nodes when it is downloaded.
     ///
-    /// The result's `holders` are the other nodes of this region that have the blob, according to its record.
+    /// `holders` in the result lists the other nodes of this region that are recorded as having the blob.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {
         let view = self.view.load();
         let map = &view.cluster.map;

@@ -34,13 +34,13 @@ pub(crate) enum Tier {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairAction {
     Copy(Tier),
-    /// The blob must come from another region under a bandwidth limit. `cross_region_repair` copies it, so that it does
-    /// not delay the other blobs.
+    /// Copy the blob from another region, under a bandwidth limit. Such copies are slow, so a separate task
+    /// (`cross_region_repair`) makes them and the other blobs need not wait.
     CopyThrottled,
     /// No holder was found, but some nodes that may have the blob did not respond.
     HoldersUnreachable,
-    /// None of the queried nodes has the blob, but this region does not have to keep it. The next pull fetches it
-    /// again.
+    /// No node that was asked has the blob. That is harmless, because this region only caches it. The next pull fetches
+    /// it again.
     Nowhere,
     /// The blob must be kept permanently, but no node has it.
     Lost,

@@ -8,16 +8,16 @@ pub struct RepairProgress {
     pub phase: RepairPhase,
     /// The version (epoch) of the hash ring that the current run works on.
     pub epoch: u64,
-    /// The latest version of the hash ring for which this node has finished fetching its assigned blobs. Blobs that
-    /// cannot be obtained do not hold this back.
+    /// The latest version of the hash ring that this node has caught up with. The node has fetched all blobs that this
+    /// version assigns to it, except those that could not be obtained.
     pub placed: u64,
-    /// Number of finished repair runs, whether they succeeded or failed. A run that had nothing to check is not
-    /// counted, for example in a cluster with only one node.
+    /// Number of finished repair runs, successful or not. Runs with nothing to check, as in a single-node cluster, are
+    /// not counted.
     pub runs: u64,
     /// When copying began.
     pub copying_since: Timestamp,
-    /// The progress in copying blobs of which only one copy was left when the run began. For cached blobs, only the
-    /// copies in this region count.
+    /// The progress in copying endangered blobs. A blob is endangered if it had only one copy when the run began. For a
+    /// cached blob, copies in other regions are not counted.
     pub repair: CopyCounts,
     /// The progress in copying blobs that have enough copies, but belong on this node after a change of the hash ring.
     pub rebalance: CopyCounts,

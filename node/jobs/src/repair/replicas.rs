@@ -1,12 +1,13 @@
-//! The repair job: fetches missing blobs from other nodes. This node must keep a blob if its region needs the blob and
-//! the hash ring assigns it to this node. The node is then the blob's *owner*.
+//! The repair job, which copies the blobs that this node should have from other nodes.
 //!
-//! The same job handles repair after a node is lost, rebalancing after a node joins, and draining. In each case the
-//! ring changes, and every owner fetches what it lacks. Each version of the ring is an *epoch*. An epoch is *settled*
-//! when all owners are done.
+//! Each region has a hash ring that assigns blobs to nodes. These nodes are the blob's *owners*, and must keep it if
+//! their region needs it.
 //!
-//! This job does not mark or delete copies that the node no longer owns. The blob store evicts those first when it
-//! needs room.
+//! The ring changes when a node joins, drains or is lost. This job handles all three cases alike: every owner fetches
+//! what it lacks. Each version of the ring is called an *epoch*. An epoch is *settled* when all owners have their
+//! blobs.
+//!
+//! This job leaves alone the blobs that the node no longer owns. The blob store evicts those first when it needs room.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -54,8 +55,10 @@ pub struct Replicas {
     pub(crate) wake_immediate: Notify,
     pub(crate) wake_cross_region: Notify,
     pub(crate) damage: DamageLog,
-    /// When a node leaves, this node verifies its own copies of that node's blobs. That is slow, so it is done once per
-    /// version (epoch) of the hash ring. This is the last epoch for which it was done.
+    /// The last version (epoch) of the hash ring for which this node re-verified its copies.
+    ///
+    /// When another node leaves, this node verifies the blobs that both of them kept. That is slow, so it is done only
+    /// once per ring version.
     pub(crate) verified_epoch: AtomicU64,
     pub(crate) metrics: Metrics,
 }

@@ -1,7 +1,8 @@
-//! One full repair run, for one version (epoch) of the hash ring.
+//! One repair run, which copies the blobs that this node should have but lacks. Each run works with one version (epoch)
+//! of the hash ring.
 //!
-//! The run first checks for files that have disappeared, and counts the missing blobs. It then copies them in three
-//! tiers, scanning the blob records once for each:
+//! The run first checks for files that have disappeared, and counts the missing blobs. It then copies the missing blobs
+//! in this order, with one scan of the blob records for each group:
 //! 1. Blobs with only one copy left.
 //! 2. Other blobs that must be kept permanently.
 //! 3. All other blobs.
@@ -24,8 +25,9 @@ use crate::{
     run_error::RunError,
 };
 
-/// How many repair runs try to copy the cached blobs that a changed hash ring assigns to this node. After that the node
-/// reports the change as done, even if some are missing. They can be fetched from the upstream again.
+/// Maximum number of repair runs that try to copy cached blobs to this node after the hash ring has changed. The node
+/// then reports that it has finished copying, even if some cached blobs are missing. That is safe, because they can be
+/// fetched from the upstream again.
 const MAX_RUNS_FOR_CACHED: u32 = 3;
 
 /// Maximum number of lost blobs that one run logs.
@@ -49,8 +51,8 @@ impl Replicas {
         });
         self.transfer.blobs().check_files().await;
         if !self.has_work() {
-            // A single node has no peers to copy from, but it still has to report missing blobs that must be kept
-            // permanently.
+            // This node is alone, so there is nowhere to copy a missing blob from. Still look for missing blobs that
+            // must be kept permanently, so that their loss is reported.
             let mut walk = Walk::new();
             while let Some(page) = self.next_durable(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
@@ -103,11 +105,12 @@ impl Replicas {
         Ok(None)
     }
 
-    /// Ends a repair run. First copies the permanently kept blobs that were pushed during the run. Then reports that
-    /// this node has all the blobs that version `epoch` of the hash ring assigns to it.
+    /// Ends a repair run in two steps:
+    /// 1. Copies the blobs that were pushed during the run and must be kept permanently.
+    /// 2. Reports that this node has all blobs that the hash ring assigns to it. `epoch` is the ring's version.
     ///
-    /// It looks for new blobs only once, because with continuous pushes it would otherwise never finish. Skipping later
-    /// pushes is safe, because they already go to two nodes of the new ring.
+    /// Step 1 runs only once, because a steady stream of pushes would otherwise keep the run from ending. Later pushes
+    /// need no repair: they already go to two nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_durable(&mut walk).await? {
@@ -197,8 +200,9 @@ impl Replicas {
             }
             let ended = tokio::select! {
                 ended = running.join_next() => ended,
-                // The hash ring has changed, so end the run. Copies that have started continue for a while, and most
-                // are still needed under the new ring.
+                // End the run if the hash ring changes, because the ring decides which blobs this node needs. Transfers
+                // that have started continue for a while. That wastes little, because the node still needs most of
+                // those blobs.
                 _ = view.wait_until(|view| view.cluster.map.epoch() != epoch) => return Ok(Some(StopReason::RingChanged)),
             };
             let Some(ended) = ended else { return Ok(None) };
@@ -249,8 +253,10 @@ impl Replicas {
         self.view.load().cluster.map.epoch()
     }
 
-    /// Returns whether a repair run has anything to do. That requires the hash ring to assign blobs to this node. There
-    /// must also be other nodes to copy from, or a change of the ring that is not complete yet.
+    /// Returns whether a repair run may have anything to do. A node without a share of the hash ring has nothing. A
+    /// node with a share has work in either of these cases:
+    /// - Other nodes have a share too, so there are nodes to copy from.
+    /// - Blobs are still being moved after a change of the ring.
     fn has_work(&self) -> bool {
         let cluster = &self.view.load().cluster;
         let shares = |is_self: bool| {

@@ -106,8 +106,8 @@ impl Scrub {
         let mut saved_at = Instant::now();
         let (mut rate, mut throttle) = (ByteLen(0), Throttle::new(ByteLen(0)));
         for folder in pass.after.map_or(0, folder_of)..=u8::MAX {
-            // Recompute the rate for each folder. After a start, the store is still counting its blobs, so the required
-            // rate may rise.
+            // Recompute the read rate for each folder. The rate depends on the total size of the stored blobs. Shortly
+            // after startup, that total is too low, because the store is still counting.
             if self.rate(&pass) > rate {
                 rate = self.rate(&pass);
                 throttle = Throttle::new(rate);
@@ -153,8 +153,9 @@ impl Scrub {
         }
     }
 
-    /// Returns the read rate in bytes per second. A scheduled scrub uses the lowest rate that finishes within half of
-    /// its period.
+    /// Returns how many bytes per second the scrub may read. A scrub that an operator requested runs at the configured
+    /// maximum. A scheduled scrub runs just fast enough to finish in half the interval between scrubs, within a lower
+    /// and an upper limit.
     fn rate(&self, pass: &Pass) -> ByteLen {
         let max_rate = self.replicas.config.scrub_bytes_per_second.0.max(1);
         let needed = self.replicas.transfer.blobs().usage().used.0 / (self.period().as_secs() / 2).max(1);
@@ -198,8 +199,8 @@ impl Integrity for Scrub {
 
     fn start_scrub(&self) {
         let mut state = self.state();
-        // If a scheduled scrub is running, replace it with a new one. The running scrub would miss any damage that
-        // happened after it read a blob.
+        // Start a new scrub, unless one that an operator requested is already running. A running scheduled scrub is
+        // replaced, because it would miss new damage in the blobs that it has already read.
         if !state.running.is_some_and(|running| running.is_requested) {
             let began_at = self.replicas.host.clock.now();
             state.running = Some(Pass { began_at, is_requested: true, ..Pass::default() });

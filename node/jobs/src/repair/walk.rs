@@ -1,6 +1,8 @@
-//! Walks the blob records page by page, to find the blobs that the hash ring assigns to this node but that it lacks. A
-//! blob that the region must keep permanently (a *durable* blob) is copied from any region. A cached blob is only
-//! copied within the region.
+//! Finds the blobs that this node should have according to the hash ring, but lacks. It reads the blob records page by
+//! page.
+//!
+//! A missing blob that must be kept permanently (a *durable* blob) may be copied from any region. A cached blob is only
+//! copied within this region.
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;
@@ -23,11 +25,13 @@ const PAGE_SIZE: usize = 256;
 #[derive(Default)]
 struct Page {
     owned: Vec<MissingBlob>,
-    /// The blobs that are assigned to this node and are on its disk. They are moved here from `owned` once the disk has
-    /// been checked.
+    /// The blobs that this node must keep and already has on its disk. Empty until the disk has been checked for the
+    /// blobs in `owned`.
     stored: Vec<(Digest, Option<ByteLen>)>,
-    /// Pushed blobs that are not yet known to have reached all the nodes that must keep them. Each comes with the list
-    /// of those nodes. Only the first node in the list checks the blob, so it is included only on that node.
+    /// Pushed blobs for which this node must check that all required copies exist. Each comes with the list of nodes
+    /// that must keep it.
+    ///
+    /// Each blob is checked by just one node: the first in its list.
     to_place: Vec<(Digest, Vec<NodeId>)>,
     next: Option<Digest>,
 }
@@ -56,18 +60,17 @@ impl Replicas {
         Ok(Some(lacked))
     }
 
-    /// Finds the nodes that have each blob, by asking the nodes that should have it.
+    /// Finds out which nodes have each blob in `lacked`. First asks only the nodes that should have the blob.
     ///
-    /// If none of them has a blob that must be kept permanently, all nodes are asked. With `is_damaged`, all nodes are
-    /// also asked for a cached blob that was not found.
+    /// If that finds no copy, asks all nodes, provided that the blob must be kept permanently or `is_damaged` is set.
     pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
         let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
         fill_in(shared, surveyed);
         let surveyed = self.transfer.survey(&digests_of(&required)).await;
         fill_in(required, surveyed);
-        // Some blobs were not found on the expected nodes. For those that are permanent or were damaged here, ask all
-        // nodes, because any node may happen to have a copy.
+        // As a last resort, ask all nodes about the blobs that are still not found, because any node may happen to have
+        // a copy. Do this only for blobs that must be kept permanently, or whose local copy was damaged.
         let without_holders =
             lacked.iter_mut().filter(|missing| (missing.is_durable || is_damaged) && missing.holders.is_empty());
         let without_holders: Vec<&mut MissingBlob> = without_holders.collect();
@@ -78,8 +81,8 @@ impl Replicas {
         }
     }
 
-    /// Reads the next page of blobs. Returns those that this node must keep permanently but does not have. It does not
-    /// look up which other nodes have them.
+    /// Reads the next page of blob records, and returns the missing blobs that this node must keep permanently. Their
+    /// `holders` are left empty, because no other node is asked.
     pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let page = self.next_page(walk).await?;
         Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
@@ -162,8 +165,11 @@ impl Replicas {
         Ok(page)
     }
 
-    /// Marks a pushed blob as *placed* once every node that must keep it has a copy. Until then, readers look for the
-    /// blob on the nodes that received the push. Afterwards they use the hash ring.
+    /// Marks pushed blobs as *placed*, which tells readers to find them through the hash ring. Until then, readers look
+    /// on the nodes that received the push.
+    ///
+    /// `to_place` lists each blob with the nodes that must keep it. A blob is marked only if all of these nodes have
+    /// it.
     async fn mark_placed(&self, to_place: Vec<(Digest, Vec<NodeId>)>) -> Result<(), RunError> {
         let (mut stored, mut keepers) = (Vec::new(), Vec::new());
         for (digest, of_blob) in to_place {

@@ -1,6 +1,8 @@
-//! The leader's part of replication. It has two tasks:
-//! - It finds and queues the images for *backfills*. A backfill replicates images that are older than their rule.
-//! - It removes unwanted images from the queue of a region that has no nodes. Other regions do this themselves.
+//! The replication work that only the leader does:
+//! - It queues the images for *backfills*. A backfill replicates the images that existed before a replication rule was
+//!   created.
+//! - It cleans up the queue of a region that has no nodes, by removing images that the region no longer needs. A region
+//!   with nodes cleans up its own queue.
 
 use std::{sync::Arc, time::Duration};
 
@@ -58,12 +60,13 @@ impl Replication {
         }
     }
 
-    /// Does one round of the leader's replication work:
-    /// - Queues more images for each unfinished backfill, which is a job that replicates existing images.
-    /// - Removes images that are no longer wanted from the queues of regions that have no nodes.
+    /// Does one round of the leader's replication work.
     ///
-    /// The removal runs only if a backfill is stopping or the replication rules have changed. `swept` remembers the
-    /// revision of the rules at the last removal.
+    /// First it queues more images for each unfinished backfill, which is a job that replicates existing images.
+    ///
+    /// Then it cleans up for regions that have no nodes to do so themselves: it removes unwanted images from their
+    /// queues. This is needed only when a backfill is stopping or the replication rules have changed. `swept` holds the
+    /// rules' revision at the last cleanup.
     async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {
@@ -127,8 +130,8 @@ impl Replication {
     }
 }
 
-/// Returns the next batch of images to replicate to `region`, starting after `position`. Also returns the position to
-/// continue from, or `None` at the end.
+/// Returns the next batch of images to replicate to `region`, starting after `position`. The second result is the
+/// `position` for the next call, or `None` if no images remain.
 fn images_after(
     view: &View,
     region: &str,
@@ -157,8 +160,10 @@ fn images_after(
     Ok((images, Some((name, last))))
 }
 
-/// Finds the images that no replication rule covers any more, in one page of a region's queue. Returns an `Unwanted`
-/// report for each. Also returns the page's last image, after which the next page starts.
+/// Reads one page of a region's replication queue, and finds the images that no longer have to be replicated.
+///
+/// Returns an `Unwanted` report for each of them. Also returns the last image on the page, which is the `after` for the
+/// next page.
 fn unwanted(
     view: &View,
     region: &str,

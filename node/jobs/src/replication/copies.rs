@@ -1,5 +1,7 @@
-//! Copies an image's blobs to the nodes that the region's hash ring assigns them to. For each blob, the first of those
-//! nodes copies it from the nearest node that has it. The next one copies it from the first.
+//! Copies an image's blobs into a region.
+//!
+//! The region's hash ring assigns each blob to a list of nodes. The first node on that list fetches the blob from the
+//! nearest node that has it. The others copy it from the first, so that it travels between regions only once.
 
 use std::sync::Arc;
 
@@ -12,8 +14,10 @@ use tokio::task::JoinSet;
 
 use super::Replication;
 
-/// How often to retry a cached image whose blobs no node has, before reporting it as failed. The retries take over a
-/// minute, which gives a running pull time to fetch the blobs.
+/// Number of retries for a cached image when no node has one of its blobs. After that, its replication is reported as
+/// failed.
+///
+/// A pull may still be fetching the blob. The retries take over a minute, which gives that pull time to finish.
 const MISSING_BLOB_ATTEMPTS: u32 = 4;
 
 /// An image that this node has to replicate to its region.
@@ -144,15 +148,17 @@ impl Replication {
                 StoreOutcome::Failed => Err(CopyFailure::Failed),
                 StoreOutcome::Unreachable => Err(CopyFailure::Unreachable),
             };
-            // Continue with the next destination node even after a failure. If that node gets the blob, a retry can
-            // copy it from within the region.
+            // Remember a failure, but continue with the region's next node. If that node gets the blob, the failed node
+            // can later copy it from within the region.
             result = worse(result, copied);
         }
         result
     }
 
-    /// Returns the blob's recorded length, or zero if it is unknown. The size in a manifest is not trusted: a huge
-    /// value would reserve the cross-region bandwidth for years.
+    /// Returns the blob's length from the replicated state, or zero if it is unknown.
+    ///
+    /// The size in the manifest is not used, because it is unverified. Bandwidth between regions is reserved by length,
+    /// so a huge fake size could block it for years.
     fn known_len(&self, digest: &Digest) -> ByteLen {
         let record = self.view.load().tables().blob(digest);
         record.ok().flatten().and_then(|record| record.size).unwrap_or_default()

@@ -117,8 +117,8 @@ impl Replication {
         }
         let is_index = stored.media_type.is_index();
         if is_index {
-            // The index was queued by a backfill (a job that replicates existing images) that is still finding its
-            // images. Wait, because it may queue more of the index's children.
+            // Skip an index while the backfill that queued it is still looking for images. The backfill may yet queue
+            // more of the index's children. A backfill is a job that replicates existing images.
             if status_of_backfill(&view, &record)? == Some(BackfillStatus::Preparing) {
                 return Ok(QueueAction::Skip);
             }
@@ -177,8 +177,8 @@ enum IndexStatus {
     /// These children exist in the repository, but are not queued for the region yet. At most [`MAX_REPLICATIONS`] are
     /// listed.
     UnqueuedChildren(Vec<Digest>),
-    /// No child is left to queue. The value is the index's new replication result, or `None` if there is nothing new to
-    /// record.
+    /// All children that exist in the repository have been queued. Holds the outcome to record for the index, or `None`
+    /// if its status has not changed.
     AllQueued(Option<ReplicationOutcome>),
 }
 
@@ -199,8 +199,9 @@ fn index_status(
             (_, Some(ReplicationState::Waiting)) => ReplicationState::Waiting,
             (state, Some(ReplicationState::Complete)) => state,
             (state, None) => {
-                // A backfill is a job that replicates existing images. If one queued this index, leave the children to
-                // it. It queues them itself, and deliberately skips archived ones.
+                // This child is not queued for replication. Report it, unless the index was queued by a backfill (a job
+                // that replicates existing images). A backfill queues children itself, and leaves out archived ones on
+                // purpose.
                 if stored.backfill.is_none() && tables.image(&image.repository, &child.digest)?.is_some() {
                     unqueued.push(child.digest);
                 }

@@ -1,8 +1,10 @@
 //! Decides when a node scans its region's replication queue, and whether it scans all of it or only the new entries. It
 //! does no I/O; the caller passes in the time.
 //!
-//! Invariants: new entries are scanned within a second. However long the queue is, full scans take only a small
-//! fraction of one core, and failed retries cause only about a dozen log entries per minute.
+//! The schedule guarantees the following, however long the queue is:
+//! - New entries are scanned within a second.
+//! - Full scans take only a small fraction of one CPU core.
+//! - Retries that keep failing add only about a dozen entries per minute to the Raft log.
 
 use std::time::Duration;
 
@@ -14,13 +16,13 @@ use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, RESCAN_AFTER_FAILURE};
 
 /// After a full scan, the next one waits this many times as long as the scan took.
 const PAUSE_FACTOR: u32 = 20;
-/// A scan stops retrying images after this many failed attempts. This keeps failures from flooding the Raft log,
-/// because this many results fit into one log entry.
+/// After this many failed attempts, a scan retries no more images. Each failure is recorded in the Raft log, so this
+/// keeps failures from flooding it. This many results fit into one log entry.
 const MAX_FAILURES_PER_SCAN: usize = MAX_REPLICATIONS;
 
 pub(super) struct ScanSchedule {
-    /// The log index at which the replication queues or rules last changed, read when the last scan began. If that
-    /// index has moved since, there is something new to scan.
+    /// The value of `View::replication_since` when the last scan began. If the value differs now, the replication
+    /// queues or rules have changed, so there is something new to scan.
     pub(super) seen: LogIndex,
     pub(super) is_finished: bool,
     began: Instant,
@@ -39,11 +41,11 @@ pub(super) struct ScanSchedule {
     newest: Option<WaitingImage>,
     /// Number of failed attempts since the last full scan began.
     failures: usize,
-    /// The first image that this scan may retry. The previous full scan had too many failures and stopped retrying
-    /// here, so this one continues from there.
+    /// If set, this scan retries failed images only from this image onwards. A full scan stops retrying after too many
+    /// failures, and this is the image at which the previous one stopped.
     retry_from: Option<WaitingImage>,
-    /// The image at which the next full scan resumes its retries. A scan stops retrying failed images after too many
-    /// failures, and this is the first one that it skipped.
+    /// The first image that this scan did not retry, because too many attempts had already failed. The next full scan
+    /// starts its retries at this image.
     first_skipped: Option<WaitingImage>,
 }
 
@@ -87,8 +89,8 @@ impl ScanSchedule {
         self.full_scan_at = self.full_scan_at.min(self.incremental_at);
     }
 
-    /// Begins a scan. It covers the whole queue if a full scan is due and allowed. Otherwise it only covers the images
-    /// queued since the previous scan.
+    /// Begins a scan of the replication queue. The scan covers the whole queue if a full scan is due and the pause
+    /// after the last full scan is over. Otherwise it covers only the newly queued images.
     pub(super) fn begin(&mut self, seen: LogIndex, now: Instant) {
         self.is_full_scan = now >= self.full_scan_at.max(self.full_scan_not_before);
         (self.seen, self.began, self.is_finished) = (seen, now, false);
@@ -142,8 +144,10 @@ impl ScanSchedule {
         self.failures += 1;
     }
 
-    /// Returns whether this scan may retry `image`, whose last attempt failed. A scan stops retrying after too many
-    /// failures. The next full scan continues from the first image that was skipped.
+    /// Returns whether this scan may retry `image`, whose last attempt failed.
+    ///
+    /// After too many failures, a scan retries no more images. The next full scan starts its retries where this one
+    /// stopped, so that every image gets its turn.
     pub(super) fn may_retry(&mut self, image: &WaitingImage) -> bool {
         if self.failures >= MAX_FAILURES_PER_SCAN {
             // Remember the first skipped image, so that the next full scan resumes its retries there.

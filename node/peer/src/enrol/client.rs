@@ -52,8 +52,9 @@ pub enum EnrolError {
 }
 
 impl EnrolError {
-    /// Returns whether every node would give the same error, as it would for a removed node, so that trying another
-    /// address is pointless. A server that is busy or has its own problem does not count.
+    /// Returns whether it is pointless to try another address, because every node would give the same error. For
+    /// example, all nodes refuse a node that was removed from the cluster. Returns `false` if the error concerns only
+    /// one server, such as a busy one.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Fault { source, .. } => !matches!(source.kind, FaultKind::Busy | FaultKind::Failed),
@@ -67,13 +68,14 @@ impl EnrolError {
 
 /// Sends a join request to each of `addresses` (`host:port`) in turn, until one answers.
 ///
-/// This node identifies itself with `key`. It trusts a server whose certificate authority has the fingerprint
-/// `authority`, which comes from the join token.
+/// This node identifies itself with `key`. It trusts only a server whose certificate authority has the fingerprint
+/// `authority`. The join token contains that fingerprint.
 ///
 /// Cancel safe, but a cancelled request may have been processed.
 ///
 /// # Errors
-/// The [`EnrolError`] of the last address. An error that every node would repeat is returned immediately.
+/// If all addresses fail, returns the [`EnrolError`] of the last one. Stops early after an error that another address
+/// would only repeat.
 pub async fn join(
     host: &Host,
     addresses: &[String],
@@ -86,8 +88,8 @@ pub async fn join(
     try_addresses(addresses, tls, request).await
 }
 
-/// Sends a request from a current or former member, trying each of `addresses` as [`join`] does. The server is trusted
-/// if the hash of its public key is in `pins`.
+/// Like [`join`], but for a node that is or was a member, and so already has an `identity`. A server is trusted if the
+/// hash of its public key is in `pins`.
 ///
 /// # Errors
 /// As [`join`].

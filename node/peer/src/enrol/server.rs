@@ -33,8 +33,8 @@ const MAX_TRACKED_ADDRESSES: usize = 4096;
 /// How long to wait for the client to close the connection, which it does after reading the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits join requests per address and in total. Existing members send such requests too, to renew an expired
-/// certificate, so some capacity is reserved for them.
+/// Limits join requests, both per address and in total. Part of the capacity is reserved for existing members, because
+/// they use the same requests to renew an expired certificate.
 pub(crate) struct JoinRateLimiter {
     in_flight: Arc<AtomicUsize>,
     /// The number of requests from each address, and when its window ends. Members are counted separately from unknown
@@ -70,8 +70,8 @@ impl JoinRateLimiter {
         if in_flight.0 >= limit {
             return None;
         }
-        // Keep the original end of the window. A node that waits for approval asks every ten seconds for hours, and
-        // would reach the limit if each request extended the window.
+        // Count the request without extending the rate limit window. Otherwise the count would never reset for a node
+        // that waits for approval. Such a node asks every ten seconds for hours, and would be locked out.
         self.recent.put(key, (count + 1, until), until.saturating_duration_since(now));
         Some(in_flight.1)
     }

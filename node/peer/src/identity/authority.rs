@@ -100,11 +100,12 @@ impl ClusterAuthority {
         self.key.sign(message).map(Bytes::from).map_err(IdentityError::Make)
     }
 
-    /// Issues a 90-day certificate to `node` for the key that signed `request` (DER). Only the key is taken from the
-    /// request, so a node cannot choose its own names.
+    /// Issues a 90-day certificate to `node`. `request` is a certificate signing request in DER. Only its public key is
+    /// used, so a node cannot choose the names in its certificate.
     ///
     /// # Errors
-    /// [`IdentityError::Request`] if the request is not signed by its own key, or [`IdentityError::Make`].
+    /// - [`IdentityError::Request`] if the request is not signed with the key that it contains.
+    /// - [`IdentityError::Make`] if the cryptography library fails.
     pub fn issue(
         &self,
         request: &[u8],

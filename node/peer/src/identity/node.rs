@@ -107,8 +107,8 @@ impl NodeIdentity {
         self.authorities.iter().map(|authority| &**authority)
     }
 
-    /// Returns the fingerprint of the authority that issued this node's certificate. A join token created on this node
-    /// must contain it, so that the joining node trusts this node.
+    /// Returns the fingerprint of the authority that issued this node's certificate. Join tokens created on this node
+    /// must contain this fingerprint. A joining node uses it to verify this node's certificate.
     pub fn fingerprint(&self) -> [u8; 32] {
         fingerprint(&self.authorities[0])
     }

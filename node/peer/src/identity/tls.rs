@@ -1,10 +1,10 @@
-//! The configurations for mutual TLS 1.3.
+//! The TLS 1.3 configurations for connections between nodes. Both sides present a certificate.
 //!
-//! During the handshake, the client checks the authority and cluster of the server's certificate. All other checks run
-//! right after the handshake. Only then are the node records available, and only then can the other side be told why it
-//! is refused.
+//! The handshake checks little: the client verifies that the server's certificate comes from a trusted authority and
+//! names this cluster. All other checks run right after the handshake. They need the node records, which are not
+//! available during it. Also, a refused node can then be told the reason.
 //!
-//! Invariant: sessions are never resumed, so every connection presents and proves its certificate again.
+//! Invariant: TLS sessions are never resumed, so every connection has its certificates checked again.
 
 use std::sync::Arc;
 
@@ -66,8 +66,10 @@ pub(crate) fn join_client_config(
     client(ServerTrust::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
 }
 
-/// Returns the client configuration for a node that returns after an absence. It trusts only servers whose public key
-/// hash is in `pins`, because a certificate authority may have been stolen or replaced meanwhile.
+/// Returns the TLS client configuration for a node that reconnects to its cluster after an absence.
+///
+/// The node accepts a server only if the hash of the server's public key is in `pins`. It does not rely on certificate
+/// authorities, because those may have been replaced or had their keys stolen in the meantime.
 pub(crate) fn renew_client_config(
     identity: &NodeIdentity,
     pins: &[[u8; 32]],

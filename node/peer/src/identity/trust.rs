@@ -17,8 +17,10 @@ pub(crate) struct VerifiedCertificate {
     pub(crate) not_after: Timestamp,
 }
 
-/// The contents of a certificate whose issuer was not checked. The handshake proves only that the peer owns the key.
-/// Trust `names` only if the cluster has recorded this key for that node.
+/// The contents of a certificate whose issuer was not checked.
+///
+/// The TLS handshake proves that the peer owns the key, but anyone could have written the `names`. Believe them only if
+/// the cluster has recorded this key for the named node.
 pub(crate) struct UnverifiedCertificate {
     pub(crate) names: Option<(ClusterId, NodeId)>,
     pub(crate) spki: [u8; 32],
@@ -43,8 +45,8 @@ impl VerifiedCertificate {
             let usage = KeyUsage::client_auth();
             parsed.verify_for_usage(ALL_VERIFICATION_ALGS, &anchors, &[], at, usage, None, None).map(|_| ())
         };
-        // To learn the expiry date, verify at the latest possible time: the resulting "expired" error contains the
-        // date. Then do the real verification as of that date.
+        // webpki reveals the expiry date in its "expired" error. So first provoke that error, by verifying at a time in
+        // the far future. Then verify as of the expiry date, which checks everything except the certificate's age.
         let not_after = match verify(Timestamp(u64::MAX)) {
             Err(Error::CertExpired { not_after, .. }) => Timestamp(not_after.as_secs().saturating_mul(1000)),
             _ => return None,

@@ -17,8 +17,10 @@ use crate::{
     identity::{JOIN_ALPN, VerifiedCertificate},
 };
 
-/// The timeout for each of the two steps of accepting a connection. The first is the TLS handshake. The second checks
-/// that the peer is a member and exchanges opening messages, and may spend 2 s catching up with the log.
+/// The timeout for each of the two steps of accepting a connection:
+/// 1. The TLS handshake.
+/// 2. Checking that the peer is a member, and exchanging opening messages. This can include up to 2 s of catching up
+///    with the Raft log.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(6);
 const ENROLMENT_WINDOW: u32 = 128 << 10;
 

@@ -58,9 +58,9 @@ impl QuicShared {
             return false;
         }
         match self.check_record(proof.node, proof.spki) {
-            // Stay connected to a peer that is missing from the state. While a snapshot is installed, this node's state
-            // can briefly be older than before. Disconnect only if the state says that the peer has left or has another
-            // key.
+            // Keep the connection even if the peer is unknown. It may be a new member that this node has briefly
+            // forgotten, because installing a snapshot can set the state back for a moment. Disconnect only if the
+            // state says that the peer has left or has another key.
             Ok(()) | Err(PeerRefusal::Unknown) => true,
             Err(refusal) => {
                 self.refuse_connection(connection, refusal);

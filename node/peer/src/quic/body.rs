@@ -21,11 +21,11 @@ pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 /// The longest time that a body may go without transferring a byte.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with jumbo
-/// frames.
+/// Maximum number of received packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with
+/// jumbo frames.
 ///
-/// Merging saves the reader from handling each packet separately. It also copies the data out of the 64 KiB receive
-/// buffer, which one small packet would otherwise keep allocated.
+/// Merging saves the reader from handling each packet separately. It also saves memory: until its data is copied out,
+/// even a small packet keeps a whole 64 KiB receive buffer allocated.
 const MAX_PACKETS_PER_CHUNK: usize = 64;
 
 #[derive(Debug, thiserror::Error)]

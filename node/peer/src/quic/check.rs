@@ -54,11 +54,11 @@ pub enum CheckError {
     Refused { address: SocketAddr, refusal: PeerRefusal },
 }
 
-/// Tests the connection to the node at `name`. Takes about 2 s if the path does not support the attempted MTU. Cancel
-/// safe.
+/// Tests the connection to the node at the address `name`. Takes about 2 s if the network cannot carry packets of the
+/// configured size (MTU). Cancel safe.
 ///
-/// The other node's certificate is always verified. If the list of members is available, the node's key is also
-/// compared with the recorded one. A command-line tool does not have that list.
+/// The other node's certificate is always verified. A running node also checks that the key is the one that the cluster
+/// has recorded for that member. A command-line tool skips that check, because it has no list of members.
 pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<ConnectivityReport, CheckError> {
     let unresolved = || CheckError::Resolve(name.to_owned());
     let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;

@@ -21,17 +21,20 @@ pub struct PeerConfig {
     /// The addresses on which to listen for other nodes. If empty, this node has no peer port and runs alone. Outgoing
     /// connections use the first address of the matching IP family.
     pub listen: Vec<SocketAddr>,
-    /// The largest UDP payload to try, from 1200 to 65527 bytes. The default is 1452, which fits any Ethernet, or 6500
-    /// if all of `listen` is loopback. With jumbo frames, 6500 more than doubles the throughput per core. Above 6553
-    /// the kernel cannot use segmentation offload, and throughput drops.
+    /// The largest UDP payload to try, from 1200 to 65527 bytes.
+    ///
+    /// The default is 1452, which fits any Ethernet. If `listen` has only loopback addresses, the default is 6500.
+    ///
+    /// On a network with jumbo frames, 6500 more than doubles the throughput per core. Values above 6553 are slower,
+    /// because the kernel can then no longer use segmentation offload.
     pub mtu: Option<u16>,
     /// The packet loss, as a fraction from 0 to 0.1, that this node tolerates on a long-distance path without slowing
     /// down. It still slows down if rising round-trip times indicate congestion.
     pub loss_tolerance: f64,
 }
 
-/// The largest MTU that allows segmentation offload. quinn passes ten segments to the kernel at once, and together they
-/// must stay below 64 KiB.
+/// The largest packet size (MTU) at which quinn can pass packets to the kernel in batches (segmentation offload). A
+/// batch has ten packets, and must stay below 64 KiB.
 const MAX_OFFLOAD_MTU: u16 = 6553;
 const SMALLEST_MTU: u16 = 1200;
 const LARGEST_MTU: u16 = 65527;
@@ -47,19 +50,21 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(12);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3);
 /// The round-trip time that is assumed before the first response. A lost first packet is resent after three times this.
 const INITIAL_RTT: Duration = Duration::from_millis(100);
-/// How many bytes a new connection may send in its first round trip (the initial congestion window). They are spread
-/// evenly over that time. With the usual ten packets, a connection to another region would need two more round trips to
+/// How many bytes a new connection may send in its first round trip (the initial congestion window). The bytes are
+/// spread evenly over that round trip.
+///
+/// The usual window is only ten packets. With that, a connection to another region would need two more round trips to
 /// reach full speed.
 const INITIAL_WINDOW: u64 = 64 << 10;
-/// An incoming connection may have only this many streams, and only the receive window below, until the peer has been
-/// accepted as a member and has sent its opening message.
+/// The stream limit and the receive window of an incoming connection whose peer is not yet trusted. They are raised
+/// once the peer has been accepted as a member and has sent its opening message.
 pub(super) const PRE_GREETING_STREAMS: u32 = 1;
 pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 
 /// The flow-control windows and the stream limit of one connection.
 ///
-/// A peer has at most one connection for each `Class` of traffic. So these limits also cap the memory that one peer can
-/// use, and allow it 256 streams in total.
+/// These also limit the memory that one peer can use, because a peer has at most one connection per `Class` of traffic.
+/// The stream limits of all classes add up to 256.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) stream_window: u32,
@@ -105,9 +110,10 @@ impl PeerConfig {
         config
     }
 
-    /// Returns the transport settings of a connection. `class` is the traffic class of an outgoing connection, or
-    /// `None` for incoming ones. The receive windows in these settings limit how much unread data the *other* side may
-    /// send.
+    /// Returns the QUIC transport settings for a connection. Pass the traffic `class` for an outgoing connection, and
+    /// `None` for an incoming one.
+    ///
+    /// The receive windows set here limit how much unread data the peer may send to this node.
     pub(super) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
         let mut config = TransportConfig::default();
         let mtu = self.mtu();

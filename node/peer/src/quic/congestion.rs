@@ -1,9 +1,12 @@
-//! Congestion control for links that lose packets without being congested (`peer.loss_tolerance`, see
-//! `docs/design/lossy-links.md`).
+//! Keeps a connection from slowing down on a link that loses packets without being congested. See
+//! `docs/design/lossy-links.md`.
 //!
-//! It wraps quinn's CUBIC and hides a loss from it if nothing else indicates congestion: the round-trip times show no
-//! queue, and the loss rate is within the configured tolerance. ECN marks and persistent congestion (RFC 9002, section
-//! 7.6) are always passed on.
+//! This wraps CUBIC, quinn's congestion controller, which takes every loss as a sign of congestion. A loss is hidden
+//! from CUBIC if both of these hold:
+//! - The round-trip times show that packets are not queueing.
+//! - The loss rate is within `peer.loss_tolerance`.
+//!
+//! Clear signs of congestion always reach CUBIC: ECN marks, and long runs of lost packets (persistent congestion).
 
 use std::{
     any::Any,
@@ -14,14 +17,18 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// Packet loss is tolerated without slowing down only if the round-trip time is at least this long. On shorter paths,
-/// CUBIC recovers quickly anyway. Also, a delay there could come from a busy CPU as well as from congestion.
+/// The minimum round-trip time at which a lost packet may be ignored, instead of slowing the sender down. Shorter paths
+/// do not need this, because CUBIC regains its speed quickly there. On such paths it is also hard to tell congestion
+/// from a busy CPU.
 const MIN_RTT: Duration = Duration::from_millis(10);
-/// The path counts as congested if a round trip takes this many times its minimum, because packets are then queueing. A
-/// loss is then not tolerated: CUBIC cuts its window to 70 %. That window still nearly fills the link.
+/// The path counts as congested once the round-trip time is this many times its minimum. The extra delay shows that
+/// packets are waiting in a queue.
+///
+/// On a congested path, packet loss slows the sender as usual: CUBIC cuts its window to 70 %. With this factor, the
+/// smaller window still nearly fills the link.
 const QUEUEING_RTT_FACTOR: f64 = 1.25;
-/// The loss rate is averaged over about this many recent packets. That is enough to tell 2 % loss from 5 %: they lose
-/// about 10 and 26 of these packets.
+/// The loss rate is averaged over about this many recent packets. The sample must be large enough to tell low rates
+/// apart. Of 512 packets, a loss rate of 2 % loses about 10, and a rate of 5 % about 26.
 const HORIZON_PACKETS: f64 = 512.0;
 
 pub(super) struct LossTolerantConfig {
@@ -37,8 +44,8 @@ struct LossTolerantCubic {
     mtu: u16,
     /// The moving average of the fraction of bytes lost.
     loss_rate: f64,
-    /// Until this time, the network path is assumed to have no queue of packets. Each fast round trip moves this time
-    /// forward. A single late acknowledgement is therefore not mistaken for congestion.
+    /// Until this time, the network is assumed not to be congested. Each fast round trip moves the time forward, so one
+    /// slow round trip is not mistaken for congestion.
     clear_until: Option<Instant>,
 }
 

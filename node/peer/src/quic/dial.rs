@@ -134,8 +134,8 @@ impl QuicShared {
         }
     }
 
-    /// If the member `by` closed the connection to refuse this node, returns the reason. The refusal is also logged and
-    /// reported to `Greeting::refused`.
+    /// Checks whether `error` means that the node `by` has refused this node. If so, logs the refusal, passes it to
+    /// `Greeting::refused`, and returns it.
     pub(super) fn handle_close_reason(
         &self,
         by: NodeId,

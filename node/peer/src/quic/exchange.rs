@@ -21,8 +21,8 @@ use crate::{Class, PeerError, Request, Response, metrics::Direction};
 
 type Upload = BoxFuture<'static, Result<(), BodyError>>;
 
-/// Sends a request and waits for the response, except for its body, which is returned as a stream. Dropping the future
-/// or that body resets the QUIC stream.
+/// Sends a request, and returns as soon as the head of the response has arrived. The response body is returned as a
+/// stream. Dropping this future or the response body resets the QUIC stream.
 pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Request) -> Result<Response, PeerError> {
     let class = request.class;
     let failed = |error: &dyn std::error::Error| PeerError::unreachable(to, causes(error));
@@ -47,8 +47,10 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
     Ok(response.map(|head| (head, with_upload(receive(recv, received), upload))))
 }
 
-/// Opens a stream and writes the request up to its body. If the connection turns out to have just closed, dials once
-/// more. That is safe because the request never arrived completely.
+/// Opens a stream and sends everything of the request except its body.
+///
+/// If that fails because the connection has just closed, reconnects and tries once more. The request cannot run twice,
+/// because the first attempt never arrived completely.
 async fn start_request(
     shared: &Arc<QuicShared>,
     to: NodeId,

@@ -124,8 +124,8 @@ fn decode<T: DeserializeOwned>(body: &[u8], limit: usize) -> Result<T, FrameErro
     codec::decode_version(FORMAT, ByteLen(limit as u64), body).map_err(FrameError::Malformed)
 }
 
-/// Decodes `bytes` as a greeting, a request header and a response header, and encodes each again. An element is `None`
-/// if decoding fails. This is for fuzzing, which has bytes but no stream.
+/// Lets the fuzzer test the frame codec without a network stream. Decodes `bytes` in three ways: as a greeting, as a
+/// request header and as a response header. Returns each result encoded again, or `None` where decoding failed.
 #[cfg(any(test, feature = "test-support"))]
 pub fn rewrite_frames(bytes: &[u8]) -> [Option<Bytes>; 3] {
     fn rewrite<T: Serialize + DeserializeOwned>(bytes: &[u8], limit: usize) -> Option<Bytes> {

@@ -75,8 +75,8 @@ impl QuicShared {
         self.send_hello(send, context, class).await?;
         let theirs = match frame::read_hello(&mut recv).await {
             Ok(theirs) => theirs,
-            // A refusing peer sends no greeting. The stream may end before the connection does, so wait for the close,
-            // which carries the reason.
+            // The peer ended the stream without a reply, so it is refusing this node. It gives its reason when it
+            // closes the connection, which may happen a little later. Wait for that.
             Err(FrameError::Ended | FrameError::Interrupted(ReadError::Reset(_))) => {
                 return Err(connection.closed().await.into());
             }

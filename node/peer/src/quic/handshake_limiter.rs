@@ -19,17 +19,17 @@ const MAX_UNVALIDATED: usize = 64;
 const MAX_HALF_OPEN: usize = 256;
 /// Number of half-open slots that are reserved for addresses from which a member has connected.
 const RESERVED_FOR_MEMBERS: usize = 64;
-/// Maximum number of half-open handshakes per address. An attacker who forges an address can open up to
-/// `MAX_UNVALIDATED` handshakes for it. This limit is higher, so that the real owner of the address can still connect.
+/// Maximum number of half-open handshakes per address. This is higher than `MAX_UNVALIDATED`, the most that an attacker
+/// can open with a forged address. So the real owner of the address can still connect.
 const MAX_PER_ADDRESS: usize = 96;
 /// Maximum number of incoming handshakes that quinn queues before they are accepted.
 pub(super) const MAX_QUEUED: usize = 1024;
-/// Maximum bytes buffered per queued handshake, and for all of them together. These are small because handshakes are
-/// processed as they arrive.
+/// Maximum bytes buffered for one queued handshake. The next constant limits the total. Both can be small, because
+/// handshakes leave the queue almost immediately.
 pub(super) const MAX_QUEUED_BYTES: u64 = 64 << 10;
 pub(super) const MAX_TOTAL_QUEUED_BYTES: u64 = 4 << 20;
-/// The burst size of each address's handshake rate limit. A restarted node opens three connections per listener at
-/// once, and many nodes may share an address.
+/// How many handshakes one address may start in a burst. This is generous, because many nodes may share an address.
+/// After a restart, each of them opens three connections per listener at once.
 const BURST: f64 = 128.0;
 const PER_SECOND: f64 = 16.0;
 const MAX_TRACKED_ADDRESSES: usize = 4096;
@@ -39,8 +39,9 @@ const MAX_MEMBER_ADDRESSES: usize = 1024;
 
 pub(super) struct HandshakeLimiter {
     half_open: Arc<Mutex<HalfOpenCounts>>,
-    /// The token bucket of each address. The `bool` says whether the sender has proven its address. Such senders have a
-    /// separate bucket, so that forged packets cannot drain it.
+    /// The rate limits for handshakes, as token buckets. Each address has two buckets. The one with `true` in its key
+    /// is for senders that have proved that they own the address. Packets with a forged address can thus only drain the
+    /// other bucket.
     rates: TtlCache<(IpAddr, bool), Bucket>,
     members: TtlCache<IpAddr, ()>,
 }

@@ -68,8 +68,11 @@ impl Link {
         }
     }
 
-    /// Claims the right to dial, and returns the number of failures so far. Returns `None` if there is a connection, a
-    /// dial is running, or the backoff has not ended.
+    /// Marks the link as dialling, so that only the caller connects to the peer. Returns the number of failed attempts
+    /// so far.
+    ///
+    /// Returns `None` if the caller must not dial: the link is already connected or dialling, or it is pausing after a
+    /// failure.
     fn try_start_dial(&self) -> Option<u32> {
         let mut begun = None;
         self.state.send_if_modified(|state| {
@@ -125,8 +128,11 @@ impl Link {
         self.state.send_replace(LinkState::Down { until: Instant::now() + pause, failures, reason: reason.into() });
     }
 
-    /// Handles an incoming connection from the peer, which shows that it is up, so any backoff ends. If `boot` shows
-    /// that the peer has restarted, the outgoing connection to its previous process is closed.
+    /// Call this when the peer has connected to this node. The peer is evidently up, so this node may dial it again at
+    /// once.
+    ///
+    /// `boot` identifies the peer's process. If it has changed, the peer has restarted, and the connection to its old
+    /// process is closed.
     pub(super) fn peer_started(&self, boot: BootId) {
         let mut dead = None;
         self.state.send_if_modified(|state| match state {

@@ -12,8 +12,9 @@ use crate::PeerRefusal;
 const MAX_ENTRIES: usize = 1024;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Logs each refusal at most once a minute per address and reason. Overload refusals can come from many addresses, so
-/// they are logged once a minute in total. The metrics count every refusal.
+/// Limits how often refused connections are logged. The same address and reason are logged at most once a minute.
+/// Refusals due to overload are logged once a minute for all addresses together, because there can be many. The metrics
+/// still count every refusal.
 pub(super) struct RefusalLog(TtlCache<(IpAddr, &'static str), ()>);
 
 impl Default for RefusalLog {

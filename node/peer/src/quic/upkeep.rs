@@ -1,8 +1,9 @@
-//! A task that checks every open connection once a second, even an idle one. The peer must still match its node record,
-//! and its certificate must not have expired. The task also updates the metrics of the network paths.
+//! A task that checks every open connection once a second, even an idle one. The peer's key must still be the one
+//! recorded for that node in the replicated state. Its certificate must not have expired. The task also updates the
+//! metrics of the network paths.
 //!
-//! Retiring a certificate authority closes no connections, because each peer's key still matches its node record. To
-//! expel a peer, change that record.
+//! The certificate's issuer is not checked again, so retiring a certificate authority closes no connections. To expel a
+//! peer, change its record in the state.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -179,8 +179,10 @@ pub(super) fn decrypt_keys(
     keys.map(Some).ok_or(BackupError::Passphrase(path))
 }
 
-/// Creates the new cluster's keyring from the backup's `keys`. Without them, generates a new keyring and a new access
-/// key for root, and returns that access key.
+/// Creates the keyring of the restored cluster.
+///
+/// If `keys` from the backup are given, imports them and returns `None`. Otherwise generates a new keyring. The old
+/// access keys then cannot be decrypted, so this also creates a new access key for root and returns it.
 fn make_keyring(
     host: &Host,
     data: &DataFolder,

@@ -58,9 +58,11 @@ impl Manifests {
         }
     }
 
-    /// Returns the image's manifest and all manifests that it refers to. Children come before their parents, so the
-    /// image's own manifest is last. Children that are not in the log are skipped, because the cluster may have them
-    /// from an earlier push. The result is empty if the image's own manifest is not in the log.
+    /// Returns the manifests of `image` in the order in which they must be pushed: each child before the index that
+    /// lists it. The image's own manifest is therefore last.
+    ///
+    /// Only manifests found in the old Raft log are returned. A missing child is skipped, because the cluster may have
+    /// it from an earlier push. If the image's own manifest is missing, the result is empty.
     pub(super) fn in_push_order(&self, image: &Digest) -> Vec<&LoggedManifest> {
         let (mut open, mut done, mut ordered) = (vec![(*image, false)], BTreeSet::new(), Vec::new());
         while let Some((digest, is_ready)) = open.pop() {

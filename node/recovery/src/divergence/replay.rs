@@ -1,8 +1,8 @@
-//! Pushes an image again whose original push was lost in a disaster recovery. This is an ordinary push as root, except
-//! that the layers are taken from the nodes' disks instead of being uploaded.
+//! Repeats the push of an image that was lost in a disaster recovery. It is an ordinary push as root, except that the
+//! layers come from the nodes' disks instead of being uploaded.
 //!
-//! Invariant: a tag that points to another image is not moved without `--force`. The tag is looked up just before the
-//! push.
+//! Invariant: if the image's tag now points to another image, the tag is moved only with `--force`. This is checked
+//! just before the push.
 
 use std::collections::BTreeSet;
 

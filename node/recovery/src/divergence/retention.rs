@@ -1,6 +1,8 @@
-//! Keeps the layers of void pushes (pushes that were lost in a disaster recovery) on this node's disk for a limited
-//! time. The cluster has no record of these layers. Without this protection they would be garbage-collected or evicted
-//! before an operator could push the images again.
+//! Keeps the layers of lost pushes on this node's disk for a limited time, so that an operator can push the images
+//! again.
+//!
+//! A disaster recovery can lose the most recent pushes, which are then called *void*. The cluster has no record of
+//! their layers, so garbage collection or eviction would normally delete them.
 
 use std::{
     collections::HashSet,
@@ -22,17 +24,17 @@ use crate::{
     divergence_point::{DivergencePoint, DivergencePointError, LogEnding},
 };
 
-/// How long the layers of lost pushes are kept, counted from when the node set its old Raft log aside. It equals the
-/// period in which deleted images can be restored.
+/// How long the layers of lost pushes are kept. The time starts when this node discards its old Raft log to rejoin the
+/// cluster. Deleted images can be restored for the same length of time.
 pub(super) const RETENTION: Duration = UNDELETE_WINDOW;
-/// How often the list of layers to keep is recomputed. The list shrinks when the node learns that some pushes were not
-/// lost after all, or when an operator deletes an old Raft log.
+/// How often to recompute which layers must be kept for pushes that were lost in a disaster recovery. Fewer are needed
+/// once a push turns out to have survived, or an operator deletes the old Raft log that lists it.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
-/// Keeps the layers of lost pushes from being deleted, so that the images can be pushed again. A disaster recovery can
-/// lose recent pushes. They are found in the old Raft logs that this node recently set aside.
+/// Protects the layers of images that were lost in a disaster recovery, so that the images can be pushed again.
 ///
-/// Also spawns a task that keeps the list of these layers up to date.
+/// When this node rejoins after a recovery, it saves its old Raft log. This function reads the recently saved logs to
+/// find the lost pushes. It also spawns a task that keeps the list of protected layers up to date.
 ///
 /// Call this before starting anything that may remove blobs.
 pub async fn retain_replayable_layers(host: &Host, folder: &Path, blobs: &BlobStore) {
@@ -85,8 +87,10 @@ impl LayerRetainer {
     }
 }
 
-/// Returns the layers of all pushes that were lost in a disaster recovery. They are found in the Raft logs that this
-/// node set aside when it rejoined. Returns `None` if it set no log aside within the last [`RETENTION`].
+/// Returns the layers of all pushes that were lost in a disaster recovery.
+///
+/// These pushes are read from this node's old Raft logs, which it moved to other folders when it rejoined the cluster.
+/// Only logs moved within the last [`RETENTION`] count. Returns `None` if there are no such logs.
 fn replayable(
     disk: &Arc<dyn Disk>,
     folder: &Path,
@@ -107,8 +111,8 @@ fn replayable(
     Ok(Some(layers))
 }
 
-/// Finds the pushes in the old Raft log `log` that were lost in a disaster recovery, and adds their layers to `layers`.
-/// Only one segment of the log is in memory at a time.
+/// Adds to `layers` the layers of all pushes that a disaster recovery discarded. Finds these pushes in `log`, a Raft
+/// log that this node used before the recovery. Only one segment of the log is in memory at a time.
 fn collect(disk: &Arc<dyn Disk>, log: &Path, layers: &mut HashSet<Digest>) -> Result<(), DivergenceError> {
     let promotion = match divergence_point::read(&**disk, log)?.map_or(LogEnding::Unknown, DivergencePoint::ending) {
         // The node was merely absent, so no push was lost: the cluster has all committed entries of this log.

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifecyclePreview {
     pub repository: Name,
-    /// The repository's incarnation when the preview was requested. It changes if the repository is deleted and created
-    /// again, which invalidates the preview.
+    /// Identifies the repository for which the preview was requested. A repository that is deleted and created again
+    /// gets a new incarnation number, so the preview no longer applies to it.
     pub incarnation: u64,
     pub text: String,
 }

@@ -16,8 +16,9 @@ impl Replication {
         self.rules.iter().filter(|rule| rule.covers(repository)).flat_map(|rule| &rule.destinations).collect()
     }
 
-    /// Returns whether images deleted from the repository stay restorable for a while. They do if the repository is
-    /// replicated and none of its replication rules also replicates deletions.
+    /// Returns whether an image can be restored for a while after it is deleted from the repository.
+    ///
+    /// That is true for replicated repositories, unless one of their replication rules is set to replicate deletions.
     pub fn keeps_deleted(&self, repository: &Name) -> bool {
         let mut rules = self.rules.iter().filter(|rule| rule.covers(repository)).peekable();
         rules.peek().is_some() && rules.all(|rule| rule.delete_replication != Some(true))
@@ -32,8 +33,9 @@ impl ReplicationRule {
 }
 
 impl Scanning {
-    /// Returns how often the repository's images should be scanned, and the filters that matched. `scan_on_push` is the
-    /// repository's own setting, which only applies to basic scanning.
+    /// Returns when the repository's images should be scanned, and which filters of the scan rules matched its name.
+    ///
+    /// `scan_on_push` is the repository's own setting. It is used only if no rule matches and the scan type is `Basic`.
     pub fn frequency_for<'a>(&'a self, repository: &Name, scan_on_push: bool) -> (ScanFrequency, Vec<&'a str>) {
         let matches = |filter: &&String| match filter.contains('*') {
             true => Glob((*filter).clone()).matches(repository.as_str()),
@@ -62,8 +64,11 @@ impl Signing {
 }
 
 impl PullTimeExclusion {
-    /// Returns whether the exclusion applies to `principal`. An excluded role also covers its sessions, whose ARNs
-    /// contain the role's name without its path.
+    /// Returns whether the exclusion applies to `principal`. An exclusion for a role also applies to all sessions of
+    /// that role.
+    ///
+    /// For example, `role/team/ci` covers `assumed-role/ci/build-1`. A session's ARN omits the role's path (`team/`),
+    /// so only the account and the role's name are compared.
     pub fn covers(&self, principal: &PrincipalArn) -> bool {
         if self.principal == *principal {
             return true;

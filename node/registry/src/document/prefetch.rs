@@ -24,8 +24,8 @@ pub struct CacheRulePrefetch {
     pub pulled: BTreeMap<String, Timestamp>,
 }
 
-/// Which images of a multi-platform index are fetched before a client asks for them. In every mode except `None`, the
-/// blobs of each imported image are fetched in advance too.
+/// What to fetch before a client asks for it. `None` fetches nothing. The other modes fetch the blobs of every imported
+/// image, and differ in which platforms of a multi-platform image they fetch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PrefetchMode {
     /// The platforms that clients have recently pulled through the rule. If there are none, the node's own platform.
@@ -41,8 +41,10 @@ impl CacheRulePrefetch {
         Self { prefix, mode: PrefetchMode::default(), pulled: BTreeMap::new() }
     }
 
-    /// Returns whether to prefetch one image of a multi-platform index. `offered` is that image's platform; `None`
-    /// suits every client. `own` is this node's platform, which is used if no recent pulls show what clients need.
+    /// Returns whether to prefetch one image of a multi-platform index.
+    ///
+    /// - `offered` is the image's platform. An image without a platform suits every client.
+    /// - `own` is this node's platform. If there were no recent pulls, clients are assumed to need this one.
     pub fn wants(&self, offered: Option<&Platform>, own: &Platform, now: Timestamp) -> bool {
         match (self.mode, offered) {
             (PrefetchMode::None, _) => false,
@@ -61,8 +63,8 @@ impl CacheRulePrefetch {
     /// Records that a client pulled `platform`. If the list is full, the least recently pulled platform is dropped.
     pub fn note_pull(&mut self, platform: &Platform, now: Timestamp) {
         let name = platform.to_string();
-        // Skip attestations, whose platform is `unknown/unknown`. Also skip names that do not parse: a name comes from
-        // an upstream, and could be of any length.
+        // Skip attestations, which are metadata with the platform `unknown/unknown`. Also skip an invalid platform
+        // name, because it comes from an upstream and could be arbitrarily long.
         if platform.architecture == "unknown" || name.parse::<Platform>().is_err() {
             return;
         }

@@ -11,19 +11,22 @@ pub struct Recovery {
     /// long. This makes it safe for those regions to take over the cluster. No operator has to confirm that the other
     /// nodes are off.
     pub lease: Option<Duration>,
-    /// Set while `lease` is being removed or lengthened, until the disaster recovery regions have learned of the
-    /// change. Nodes still obey the old lease during that time. A takeover does not rely on it, though, and needs an
-    /// operator's confirmation.
+    /// Whether `lease` is about to be removed or lengthened. This stays set until the disaster recovery regions have
+    /// learned of the change.
+    ///
+    /// Meanwhile, nodes still obey the old `lease`. But a takeover cannot count on that, so an operator must confirm
+    /// that the other nodes are off.
     pub is_ending: bool,
     /// Whether a change is acknowledged only after the disaster recovery regions have it.
     pub sync: bool,
 }
 
 impl Recovery {
-    /// Returns whether a change can be acknowledged only while the disaster recovery regions respond.
+    /// Returns whether these settings make the cluster wait for the disaster recovery regions before it acknowledges a
+    /// change.
     ///
-    /// If so, a silent node in those regions must not simply be declared lost. The cluster would stop waiting for it,
-    /// which would defeat these settings.
+    /// If so, an unresponsive node in those regions must not simply be declared lost. The cluster does not wait for
+    /// lost nodes, so the settings would stop protecting it.
     pub fn requires_dr_regions(&self) -> bool {
         self.lease.is_some() || self.sync
     }

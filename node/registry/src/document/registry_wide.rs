@@ -20,10 +20,10 @@ pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
     /// Plain string prefixes of the repository names to replicate; empty means all repositories.
     pub prefixes: Vec<String>,
-    /// If `true`, deleted images are gone at once. Otherwise they stay restorable for a while.
+    /// If `true`, a deleted image is gone at once. Otherwise it can be restored for a while.
     ///
-    /// In ECR this setting decides whether deletions are replicated. Here they always apply to all regions, because the
-    /// regions share their repositories.
+    /// The name comes from ECR, where this setting decides whether a deletion is replicated to other regions. Here
+    /// every deletion affects all regions, because they share their repositories.
     pub delete_replication: Option<bool>,
 }
 

@@ -4,8 +4,10 @@ use serde::{Deserialize, Serialize};
 /// stack is split into several documents.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stack {
-    /// The document's name, `<stack>/<number>`. An update writes the new resource list under higher numbers before it
-    /// deletes the old documents. A crash in between therefore lists too many resources, never too few.
+    /// The name of this part of the stack, `<stack>/<number>`.
+    ///
+    /// An update first writes new parts with higher numbers, and then deletes the old parts. After a crash in between,
+    /// the stack may list too many resources, but never too few.
     pub part: String,
     pub resources: Vec<StackResource>,
 }

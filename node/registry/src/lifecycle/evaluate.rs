@@ -1,13 +1,18 @@
-//! Evaluates a lifecycle policy on the images of one repository. Every rule sees all images. An image belongs to the
-//! first rule that selects it. Later rules cannot act on it, even if the first rule does nothing to it.
+//! Evaluates a lifecycle policy on the images of one repository.
+//!
+//! Each rule is evaluated against all images. But only the first rule that selects an image may act on it, even if that
+//! rule leaves it alone.
 //!
 //! Two kinds of images depend on others:
 //! - An artifact, such as a signature, is removed together with the image that is its `subject`, and never earlier.
 //! - The children of a manifest list stay as long as the list does.
 //!
-//! Some images are only *parts* of a *parent* image. These are the children of a manifest list, and artifacts whose tag
-//! names an image, such as `sha256-<hex>.sig`. A cache imports parts after their parent, so they look newer than they
-//! are. A part therefore takes its parent's age, and does not count towards a rule's image count.
+//! Some images count as *parts* of a *parent* image:
+//! - Each child of a manifest list is a part of that list.
+//! - An artifact with a tag such as `sha256-<hex>.sig` is a part of the image with that digest.
+//!
+//! A part has its parent's age, because a cache imports it later and it would look too new. Parts are not counted when
+//! a rule limits the number of images.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -52,10 +57,11 @@ impl LifecyclePolicy {
 
     /// Applies the rules. Returns two lists, each with one element per image:
     /// 1. The decision for the image.
-    /// 2. The index of another image that must be removed before this one, if any.
+    /// 2. The position of another image that must be removed first, if any.
     ///
-    /// The second list is for artifacts such as signatures, whose tag names the image that they belong to. An artifact
-    /// waits for that image, unless the rule selects only the artifact.
+    /// The second list keeps an artifact from being removed before its image. For example, a signature tagged
+    /// `sha256-<hex>.sig` stays as long as the image with that digest does. This does not apply if the rule selects the
+    /// artifact but not its image.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -70,8 +76,10 @@ impl LifecyclePolicy {
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
             let mut below_selected = vec![false; images.len()];
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
-            // Images that are only parts of another image are not counted. These are the untagged children of any
-            // index, and all dependents of a selected image. A tagged child of an unselected index does count.
+            // An image that is just a part of another image does not count towards the rule's limit. There are two
+            // kinds of parts:
+            // - Any image that belongs to an image which this rule selects.
+            // - An untagged child of any index, selected or not.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
             let mut counted: Vec<Recency> =
                 selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
@@ -132,18 +140,22 @@ impl Relations {
         images[at].tags.is_empty() && !self.lists_of[at].is_empty()
     }
 
-    /// Calls `enter` for the direct and indirect dependents of `from`. `enter` must return `false` for an image that it
-    /// has already seen.
+    /// Calls `enter` for every image that depends on an image in `from`, directly or indirectly. An image's dependents
+    /// are its attached artifacts and, for an index, its children.
+    ///
+    /// `enter` must return `false` for an image that it has already seen. The walk then skips that image's dependents.
     fn visit_dependents(&self, mut from: Vec<usize>, mut enter: impl FnMut(usize) -> bool) {
         while let Some(at) = from.pop() {
             from.extend(self.dependents[at].iter().filter(|dependent| enter(**dependent)));
         }
     }
 
-    /// Returns the age by which each image is ranked. An image that belongs to other images, such as a child of an
-    /// index, gets the age of the newest of them.
+    /// Returns how old each image counts as when lifecycle rules sort images by age.
     ///
-    /// If a child has its own tag or was restored from the archive, it is never ranked older than it really is.
+    /// An image that belongs to another one takes that parent's age. For example, a child of an index is as old as the
+    /// index. With several parents, the newest counts.
+    ///
+    /// A child that has its own tag, or was restored from the archive, keeps its own age if that is newer.
     fn parent_recency(&self, images: &[LifecycleImage]) -> Vec<Recency> {
         let is_parent = |at: &usize| {
             let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();
@@ -177,11 +189,11 @@ impl Relations {
         }
     }
 
-    /// Cancels the decision to archive or expire an image in two cases:
-    /// - An image that is kept still needs it.
-    /// - The action would change nothing.
+    /// Removes the entries from `decisions` that must not be carried out. An image is not archived or expired if:
+    /// - another image that is kept still needs it, or
+    /// - the action would change nothing, as for an image that is already archived.
     ///
-    /// An image that is spared may need further images, so those are checked again.
+    /// Keeping one image can mean that its own parts must be kept too, so those are checked again.
     fn spare_needed_images(
         &self,
         images: &[LifecycleImage],
@@ -249,10 +261,11 @@ impl Threshold {
         matches!(self, Self::SinceArchived(_))
     }
 
-    /// Returns whether the image is past this age or count limit, so that the rule acts on it.
+    /// Returns whether the image exceeds this age or count limit, in which case the rule acts on it.
     ///
-    /// `pushed_at` is when the image was pushed. If the image is a part of another image, it is when that one was
-    /// pushed. `rank` is the number of newer images that count towards the limit.
+    /// - `pushed_at` is the image's push time. For a part of another image, such as a child of an index, it is the
+    ///   parent's push time.
+    /// - `rank` is the number of newer images that count towards the limit.
     fn is_exceeded(self, image: &LifecycleImage, pushed_at: Timestamp, rank: usize, now: Timestamp) -> bool {
         match self {
             Self::CountMoreThan(count) => rank >= count as usize,

@@ -66,8 +66,8 @@ impl NamedPrincipal {
         match self {
             // In an Allow, `*` covers only signed-in callers. In a Deny, it covers anonymous callers too.
             Self::Everybody => denies || subject.kind.is_member(),
-            // In `NotPrincipal`, an account stands only for its root user. Otherwise naming the account would exempt
-            // all of its principals from the statement.
+            // `NotPrincipal` lists who is exempt from a statement. Listing an account there exempts only its root user,
+            // not every user and role in the account.
             Self::Account(account) if negated => subject.kind == SubjectKind::Root && **account == *subject.account,
             Self::Account(account) => subject.kind.is_member() && **account == *subject.account,
             Self::Arn(arn) => subject.kind.is_member() && is(arn),
@@ -120,8 +120,10 @@ impl Actions {
 }
 
 impl Resources {
-    /// Parses a resource pattern, and removes the region from its ARN because regions do not matter in this registry. A
-    /// `*` in the region is kept, because a wildcard can extend past the region into the rest of the ARN.
+    /// Parses a resource pattern. The region is removed from the ARN, because this registry ignores regions.
+    ///
+    /// If the region contains a `*`, that wildcard is kept. It may be needed to match later parts of the ARN, as in
+    /// `arn:aws:ecr:*`.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
         let reading = PatternSyntax { wildcards: true, variables };
         if text == "*" {

@@ -87,8 +87,9 @@ impl Pattern {
 
     /// Substitutes the variables and calls `test` with the resulting bytes.
     ///
-    /// If a variable has no value, the pattern does not match. For a `negated` pattern, as in `NotResource`, the result
-    /// is `Unknown` instead, because "no match" would make the statement apply.
+    /// If a variable has no value, the result is normally `No`. Set `negated` for elements such as `NotResource`, and
+    /// the result is `Unknown` instead. There, `No` would make the statement apply, so a missing variable could grant
+    /// access.
     pub(super) fn test(&self, request: &Request<'_>, negated: bool, test: impl Fn(&[u8]) -> bool) -> Truth {
         let parts = match self {
             Self::Fixed(bytes) => return test(bytes).into(),

@@ -25,8 +25,8 @@ pub struct Request<'a> {
 pub enum ResourceScope {
     /// Exactly the request's resource.
     One,
-    /// The request is allowed if there might be at least one resource for which it is allowed. For example, a caller
-    /// may list repositories even if they may see only some of them.
+    /// Any resource: the request is allowed if at least one resource might allow it. For example, a caller who can see
+    /// only some repositories is still allowed to list repositories.
     Some,
 }
 

@@ -27,8 +27,11 @@ pub(super) struct Statement {
 }
 
 impl Statement {
-    /// Returns whether the statement applies to `request`, whose action the caller has already matched. Clears
-    /// `cacheable` if the result depends on something that can differ between requests.
+    /// Returns whether the statement applies to `request`. The action is not checked here, because the caller has done
+    /// that.
+    ///
+    /// Sets `cacheable` to `false` if the result depends on a detail of this request, and so cannot be reused for
+    /// others.
     pub(super) fn decides(&self, request: &Request<'_>, scope: ResourceScope, cacheable: &mut bool) -> bool {
         let denies = self.effect == Effect::Deny;
         let holds = self.holds(request, scope, denies, cacheable);
@@ -40,8 +43,8 @@ impl Statement {
                     holds == Truth::Yes
                 }
             }
-            // The question is only whether some resource might be allowed, so a doubt counts in the caller's favour.
-            // Each resource is checked individually later.
+            // If it is unknown whether the statement applies, decide in the caller's favour: apply an Allow, but not a
+            // Deny. That is safe, because each resource is checked separately later.
             ResourceScope::Some => {
                 if denies {
                     holds == Truth::Yes

@@ -52,8 +52,10 @@ pub(super) enum ResolvedPrincipal {
     Unknown,
 }
 
-/// The cached policy results for a list of actions. They are valid until a policy or a repository changes. To detect
-/// that, `snapshot` and `repositories_since` are compared with their current values.
+/// Cached policy decisions for a list of actions.
+///
+/// They are valid only while `snapshot` and `repositories_since` equal the current values. `snapshot` changes when a
+/// policy changes, and `repositories_since` when a repository does.
 pub(super) struct CachedEvaluation {
     snapshot: u64,
     repositories_since: LogIndex,
@@ -148,8 +150,8 @@ impl Authorizer<'_> {
         let secret;
         let account_id = &self.snapshot.settings().account_id;
         let any_resource = |reach| ResourceFacts { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach };
-        // Do not cache results for secrets. The cache notices changes to policies and repositories, but not to a
-        // secret's tags or ARN suffix.
+        // Do not cache decisions about secrets. Such a decision can depend on the secret's tags or ARN, and the cache
+        // would not notice when they change. It only notices changes to policies and repositories.
         let mut is_cacheable = !matches!(on, Resource::Secret(_));
         let about = match on {
             Resource::Repository(name) => {
@@ -196,8 +198,9 @@ impl Authorizer<'_> {
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
         };
-        // Include the kind of principal in the key. An ARN can change its kind, for example when a robot account is
-        // created with that name. No policy changes then, so nothing else would invalidate the cached decision.
+        // Include the kind of principal in the key, because the same ARN can get different decisions over time. For
+        // example, an unknown name becomes a robot when that account is created. That changes no policy, so it does not
+        // invalidate the cache.
         let requester = match &self.resolved {
             ResolvedPrincipal::Root => 0,
             ResolvedPrincipal::Iam(_) => 1,
@@ -280,8 +283,8 @@ impl Authorizer<'_> {
         policy_set.evaluate(&Request { subject, action, resource: &about.arn, context }, about.reach)
     }
 
-    /// Calls the closure `about` with a [`Requester`] that describes the caller. `name` is the repository being
-    /// accessed, which matters only for anonymous callers.
+    /// Describes the caller as a [`Requester`], and passes that to `about`. `name` is the repository being accessed. It
+    /// is needed only to describe an anonymous caller, whose rights depend on the repository.
     fn with_requester<T>(&self, name: Option<&Name>, about: impl FnOnce(&Requester<'_>) -> T) -> Result<T, StoreError> {
         Ok(match &self.resolved {
             ResolvedPrincipal::Root => about(&Requester::Root),

@@ -27,8 +27,8 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// The action of creating a repository. The first pull through a cache rule needs it, because the repository does not
-/// exist yet. Robot accounts and anonymous callers may create repositories only in that way.
+/// The permission to create a repository. The first pull through a cache rule needs it, because that pull creates the
+/// repository. Such a pull is the only way for robot accounts and anonymous callers to create one.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
@@ -40,8 +40,10 @@ const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken
 /// only the repositories that it may see.
 const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
-/// Whether an action was requested directly or is part of a pull. Only as part of a pull can an action count as an
-/// import from an upstream.
+/// Why an action is being authorized: as an API call of its own, or as part of a pull.
+///
+/// The difference matters for actions such as creating a repository. During a pull they count as importing from an
+/// upstream, which has its own permission rules.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The caller requested this action directly.
@@ -90,8 +92,8 @@ pub(super) struct AccessRequest<'a> {
     pub(super) action: &'a str,
     pub(super) cause: Cause,
     pub(super) on: &'a Resource,
-    /// Whether a caller who may read a repository may also fetch into it through its cache rule. This is the account
-    /// setting `PULL_THROUGH_IMPORT_PERMISSION`.
+    /// Whether permission to pull from a repository also allows importing into it from its upstream. The account
+    /// setting `PULL_THROUGH_IMPORT_PERMISSION` controls this.
     pub(super) imports_by_rule: bool,
 }
 
@@ -226,9 +228,12 @@ fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Deni
 
 /// Checks that the repository is open to anonymous callers.
 ///
-/// Content that was fetched with an upstream credential may be private. Such a repository is open only if its current
-/// cache rule has a credential and explicitly allows anonymous access. So deleting the rule, or replacing it with one
-/// that has no credential, does not expose the content.
+/// Content that was fetched with an upstream credential may be private. A repository with such content is open only if
+/// both of these hold:
+/// - Its current cache rule has a credential.
+/// - That rule explicitly allows anonymous access.
+///
+/// The content thus stays hidden if the rule is deleted, or is replaced by a rule without a credential.
 fn check_open_to_anonymous(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))

@@ -22,8 +22,8 @@ use crate::Caller;
 /// Capacity of the cache of robots (pull-only machine accounts). It fits the maximum number of robots.
 const MAX_CACHED_ROBOTS: usize = 1000;
 
-/// How long a robot account stays cached. A longer time would gain nothing: any state change invalidates the entry, and
-/// even an idle cluster changes its state about this often.
+/// How long a robot account stays cached at most. A longer time would not help, because every change to the replicated
+/// state invalidates the cache. Even an idle cluster makes about one change a minute.
 const ROBOT_TTL: Duration = Duration::from_secs(60);
 
 pub(crate) struct PolicyEngine {

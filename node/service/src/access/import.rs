@@ -1,6 +1,8 @@
-//! Authorizes pulls. A pull's [`Target`] names the repository and its origin, which is the upstream to fetch missing
-//! content from. If the caller may read but not import, the origin is removed, so that the caller sees only stored
-//! content.
+//! Authorizes pulls.
+//!
+//! A pull's [`Target`] names a repository and its *origin*, the upstream from which missing content is fetched. Some
+//! callers may read the repository but not import into it. For them the origin is removed from the target, so they see
+//! only stored content.
 //!
 //! Invariant: if the returned target has an origin, the caller may fetch from it, import the image, and create the
 //! repository.
@@ -27,8 +29,11 @@ pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT
 pub enum RequestedContent<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
-    /// A list of tags or referrers. A caller who may not fetch from the upstream gets only the stored entries, even if
-    /// that caller is anonymous. For all other content, such an anonymous caller is denied.
+    /// A list of tags or referrers. A caller who may not fetch from the upstream still gets the entries that are stored
+    /// locally.
+    ///
+    /// Lists are the only content for which this also holds for anonymous callers. For other content, an anonymous
+    /// caller who lacks that permission is denied.
     List,
     /// The caller does not specify the content, so the access check considers only the repository.
     Nothing,
@@ -43,13 +48,16 @@ pub(crate) enum MissingPermission {
 }
 
 impl Access {
-    /// Authorizes a pull. The first of `actions` is the read, and the rest are the actions that an import would need.
-    /// If the caller may not import, the upstream (`origin`) is removed from the returned target, so only stored
-    /// content is served.
+    /// Authorizes a pull. `actions[0]` is the permission to read. The remaining `actions` are the permissions to import
+    /// the image from its upstream.
+    ///
+    /// A caller who may read but not import gets only stored content: the returned target then has no upstream
+    /// (`origin`).
     ///
     /// # Errors
-    /// [`ServiceError::Denied`] if the caller may not read. An anonymous caller who may not import also gets this
-    /// error, which prompts the client to sign in.
+    /// [`ServiceError::Denied`] in two cases:
+    /// - The caller may not read.
+    /// - The caller is anonymous and lacks a needed permission to import. The error prompts the client to sign in.
     pub async fn allow_pull<'a>(
         &self,
         caller: &'a Caller,

@@ -32,8 +32,8 @@ pub(super) struct PolicyCache {
     snapshot: Mutex<Arc<PolicySnapshot>>,
 }
 
-/// The compiled policies for one version of the state's documents (users, roles, policies and similar records) and
-/// settings. A principal's policies are compiled on first use.
+/// The compiled policies for one fixed version of the users, roles, policies and settings. Each principal's policies
+/// are compiled on first use.
 pub(super) struct PolicySnapshot {
     documents: Arc<Documents>,
     settings: Arc<Settings>,

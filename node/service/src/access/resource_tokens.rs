@@ -23,9 +23,10 @@ const LAYER_TOKEN_TTL: Duration = Duration::from_secs(600);
 pub(crate) struct UploadClaims {
     pub(crate) node: NodeId,
     pub(crate) session: u128,
-    /// The repository's incarnation number when the upload began. The number changes if the repository is deleted and
-    /// created again, which invalidates the upload. `None` if the id was issued while the cluster's state format was
-    /// below level 6.
+    /// Ties the upload to the repository as it was when the upload began. A repository gets a new incarnation number
+    /// when it is deleted and created again, and the upload is then invalid.
+    ///
+    /// `None` if the upload id was issued below cluster version 6.
     pub(crate) incarnation: Option<u64>,
 }
 

@@ -4,8 +4,8 @@
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of scopes in a token. docker requests one per repository that it mounts blobs from, which is only a
-/// few.
+/// Maximum number of scopes in a token. Clients need only a few. For example, docker asks for an extra scope for each
+/// repository whose blobs it reuses in a push.
 const GRANTS_MAX: usize = 16;
 
 /// Maximum total length of the `scope` parameters, enough for sixteen names of maximum length.

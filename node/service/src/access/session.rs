@@ -74,8 +74,8 @@ impl Access {
         Ok(SessionKeys { id, secret, token: issued.token, expires_at: issued.expires_at })
     }
 
-    /// Returns the identity that signed the call, for use in creating a temporary session. Returns `None` if the caller
-    /// has neither a session nor an active access key.
+    /// Returns the caller's identity, from which a temporary session can be created. Returns `None` unless the caller
+    /// used a session or an active access key.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

@@ -38,8 +38,8 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unwritten {
     pub lines: u64,
-    /// Number of records that had already been dropped before this write. This write should have reported them in a
-    /// `Lost` line, but it failed.
+    /// Number of earlier losses that are still unreported. Dropped records are reported in a `Lost` line, which holds
+    /// their count. This is the sum of those counts over all `Lost` lines that could not be written.
     pub lost_earlier: u64,
 }
 

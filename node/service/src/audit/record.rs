@@ -12,8 +12,8 @@ pub struct AuditRecord {
     pub time: Timestamp,
     /// The name of the node that wrote the record.
     pub node: String,
-    /// The line's sequence number on this node, for detecting removed lines. A gap in the numbers means that a line was
-    /// removed, unless a line with the outcome `LOST` accounts for it.
+    /// The line's sequence number on this node. A gap in the numbers reveals that someone removed a line. If the node
+    /// itself had to drop lines, it reports that in a line with the outcome `LOST`.
     pub number: u64,
     pub outcome: AuditOutcome,
     #[serde(skip_serializing_if = "String::is_empty")]

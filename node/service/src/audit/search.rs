@@ -1,7 +1,7 @@
-//! Searches the audit logs of this node and the other nodes, newest first.
+//! Searches the audit logs of all nodes, newest lines first.
 //!
-//! Lines are totally ordered across nodes, so each page continues exactly where the previous one ended, even if lines
-//! were written in between.
+//! The lines of all nodes are sorted into one fixed order. So each page of results continues exactly where the previous
+//! page ended, even if new lines were written in between.
 
 use std::{cell::RefCell, collections::BTreeMap, fmt, io, str::FromStr, sync::Arc, time::Duration};
 
@@ -18,8 +18,8 @@ use crate::{Permit, ServiceError};
 /// Maximum size of another node's response. A thousand lines need far less.
 const ANSWER_LIMIT_BYTES: usize = 8 << 20;
 
-/// How far the timestamps of a file's lines may be ahead of the file's modification time, which comes from a different
-/// clock. A search allows for this when it skips files as too old.
+/// A margin that is added to a log file's modification time before a search skips the file as too old. The timestamps
+/// of the lines come from a different clock, and may be slightly later.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A filter for audit records. The text fields match substrings.

@@ -1,10 +1,12 @@
-//! Enforces the blocks with which an operator bans an image. No node serves the manifest or blobs of a blocked image
-//! under any name, and the image cannot be imported or pushed.
+//! Enforces *blocks*, which let an operator ban an image. A blocked image cannot be pulled, imported or pushed under
+//! any name.
 //!
-//! A digest is blocked in all repositories, because one image can have many names. Blocking a tag also blocks the image
-//! that it points to. The parts of a blocked image may be shared with other images, so:
-//! - a child of a blocked index is blocked unless a tag or an unblocked index references it;
-//! - a blob is blocked only if every image that references it is blocked.
+//! Blocking a digest affects all repositories, because one image can have many names. Blocking a tag also blocks the
+//! image that it points to.
+//!
+//! Parts that a blocked image shares with other images stay available:
+//! - A child of a blocked index stays available if it has a tag, or belongs to an index that is not blocked.
+//! - A blob stays available if an image that is not blocked refers to it.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -20,9 +22,10 @@ use flotilla_state::View;
 
 use crate::ServiceError;
 
-/// Minimum time between two computations of the set of blocked manifests and blobs. The set must be recomputed as the
-/// state changes, because parts of a blocked image may be imported later. Adding or removing a block recomputes it
-/// immediately.
+/// Minimum time between two updates of the cached set of blocked manifests and blobs. This delay does not apply when an
+/// operator adds or removes a block.
+///
+/// The set needs updates even while the blocks stay the same, because more parts of a blocked image may be imported.
 const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Blocks {
@@ -32,8 +35,8 @@ pub(crate) struct Blocks {
 
 /// All manifests and blobs that the current blocks affect.
 struct BlockedSet {
-    /// The records from which this set was computed, which include the blocks. The set is outdated once the state has
-    /// newer ones.
+    /// The state's documents at the time this set was computed. Blocks are stored as documents, so the set is outdated
+    /// once the documents change.
     documents: Arc<Documents>,
     applied: LogIndex,
     computed_at: Timestamp,
@@ -130,8 +133,9 @@ impl Blocks {
 impl BlockedSet {
     /// Returns the operator's block that forbids pulling this manifest from this repository, if any.
     ///
-    /// A manifest can be blocked merely because a blocked index lists it. That block does not apply if the manifest has
-    /// its own tag, or if an unblocked index also lists it. Set `is_tagged` if it has a tag or is about to get one.
+    /// Blocking an index also blocks the manifests that it lists. Such a manifest is exempt in two cases:
+    /// - It has a tag of its own. Set `is_tagged` if it has one or is about to get one.
+    /// - Another index lists it too, and that index is not blocked.
     fn block_of(
         &self,
         view: &View,

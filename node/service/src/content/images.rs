@@ -69,7 +69,7 @@ impl Images {
     /// also returns the digest to continue from.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn list(
         &self,
         _: Permit<'_>,
@@ -187,8 +187,8 @@ impl Images {
 
     /// Deletes a tag or manifest as the OCI distribution API does.
     ///
-    /// Unlike [`Images::delete`], this removes an image's last tag even if an index references the image. That needs
-    /// cluster version 6; below it, the two functions follow the same rules.
+    /// This differs from [`Images::delete`] in one case: the tag is the last one of an image that belongs to an index.
+    /// `delete` refuses to remove such a tag. This function removes it, if the cluster version is at least 6.
     ///
     /// # Errors
     /// `Refused(NoRepository)` if the repository does not exist.

@@ -12,8 +12,11 @@ use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// Maximum number of pages of manifests that are searched for the layers' media types. Giving up is harmless, because
-/// media types are optional in the response. The limit does not apply to repositories that use the archive.
+/// Maximum number of pages of manifests to search for the media types of layers. Giving up is harmless, because media
+/// types are optional in the response.
+///
+/// Repositories that archive images have no such limit. There the same search also finds out whether a layer is
+/// archived.
 const MEDIA_TYPE_PAGES: usize = 20;
 
 /// A layer or configuration blob that a repository has.

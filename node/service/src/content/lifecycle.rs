@@ -1,5 +1,7 @@
-//! Stores, previews and runs lifecycle policies. Evaluation depends only on the replicated state, so any node can do
-//! it. The state machine checks each image again when it applies the result.
+//! Stores, previews and runs lifecycle policies, which decide when images are archived or deleted.
+//!
+//! Any node can evaluate a policy, because that needs only the replicated state. An image may change after the
+//! evaluation, so the state machine checks it again before acting on it.
 
 use std::time::Duration;
 
@@ -19,8 +21,8 @@ use crate::{Configuration, Parts, Permit, ServiceError, content::repositories, p
 
 /// Number of rows read from the state at a time.
 const PAGE_SIZE: usize = 256;
-/// Minimum time between recording two runs that found nothing to do. Such runs are recorded so that clients can see
-/// that the policy is still being evaluated.
+/// A policy run that changed nothing is recorded at most once per this interval. Recording such runs shows clients that
+/// the policy is still being evaluated.
 const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of passes per run. An image can be removed only after the index that references it, so each level of
 /// nested indexes needs its own pass. Deeper levels are left for the next run.
@@ -230,8 +232,8 @@ impl Lifecycle {
                 }
                 !is_done
             });
-            // Stop when all images are done, or when a pass makes no progress. No progress means that the remaining
-            // images, or the indexes that refer to them, have changed since the policy was evaluated.
+            // Stop when all images are done. Also stop if this pass handled none of them. The remaining images, or
+            // their indexes, must then have changed since the policy was evaluated.
             if left.is_empty() || left.len() == before {
                 break;
             }
@@ -266,9 +268,10 @@ impl Lifecycle {
         }
     }
 
-    /// Evaluates a policy on the blocking pool; 100,000 images take about a second. Image ages are measured against the
-    /// time in the replicated state. That time stops while the nodes' clocks disagree, so a wrong clock cannot expire
-    /// images early.
+    /// Evaluates a policy. Runs on the blocking pool, because 100,000 images take about a second.
+    ///
+    /// A wrong clock must not expire images early. So ages are computed from the time in the replicated state, which
+    /// stands still while the nodes' clocks disagree.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
         Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)

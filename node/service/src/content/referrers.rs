@@ -86,11 +86,11 @@ struct Entry {
 }
 
 impl Images {
-    /// Returns one page of the stored referrers of `subject`, and the digest after which the next page starts. The page
-    /// has at most `limit` referrers that pass `filter`, in digest order.
+    /// Returns one page of the stored artifacts that refer to `subject` and pass `filter`. The page has at most `limit`
+    /// of them, in digest order. Also returns the digest to pass as `after` for the next page.
     ///
-    /// Some clients record referrers in an index under the tag `sha256-<hex>` instead. Those referrers come at the
-    /// start of the first page.
+    /// Some clients do not set a manifest's `subject` field, and list referrers in an index tagged `sha256-<hex>`
+    /// instead. Those referrers come at the start of the first page.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

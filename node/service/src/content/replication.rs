@@ -1,5 +1,7 @@
-//! Reports the progress of replicating images to other regions. Also manages backfills, which replicate the images that
-//! are older than their replication rule. The copying is done by a job on the nodes of each destination region.
+//! Reports the progress of replicating images to other regions, and manages backfills. A backfill replicates the images
+//! that already existed when a replication rule was created.
+//!
+//! This module copies nothing. A job on the nodes of each destination region does that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +16,8 @@ use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Number of rows read from the state at a time. Counting a region's waiting images stops after `MAX_PAGES` pages,
-/// which take about a second.
+/// The page size and the page limit for counting the images that wait to be replicated to a region. The limit keeps a
+/// count to about a second.
 const PAGE_SIZE: usize = 1_000;
 const MAX_PAGES: usize = 100;
 
@@ -59,8 +61,10 @@ impl Replications {
         Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
     }
 
-    /// Returns the image's replication state for each destination of the current rules. A region is left out if its
-    /// rule was added after the image, because the image was then never queued for it.
+    /// Returns the image's replication state for each destination of the current rules.
+    ///
+    /// A region is left out if the image was never queued for it. That happens when the image was pushed before the
+    /// region's rule was created.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

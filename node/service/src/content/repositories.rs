@@ -19,13 +19,13 @@ use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Propose
 /// Maximum number of images that one command deletes, which takes a few milliseconds to apply.
 const DELETE_BATCH_SIZE: usize = 200;
 
-/// Maximum number of repositories that one listing scans. A caller who may see only a few of them gets a short page and
-/// continues from there.
+/// Maximum number of repositories examined for one page of a listing. Repositories that the caller may not see count
+/// too. A page can therefore be short although more pages follow.
 const MAX_SCANNED: usize = 5_000;
 
-/// Maximum number of passes when deleting a repository's images. An image can be deleted only after the index that
-/// references it, so each level of nested indexes needs its own pass. Whatever remains is deleted together with the
-/// repository.
+/// Maximum number of passes over a repository's images when deleting them all. Several passes may be needed, because an
+/// image cannot be deleted while an index lists it, and indexes can be nested. Images that are left after the last pass
+/// are deleted together with the repository.
 const MAX_PASSES: usize = 8;
 
 pub struct Repositories {

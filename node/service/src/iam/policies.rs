@@ -29,11 +29,11 @@ impl PolicyTexts {
         Self { view: parts.view.clone(), access, proposer }
     }
 
-    /// Sets a repository's policy. The API layer has already validated `text`. Unless `force` is set, the policy must
-    /// not prevent the caller from setting another one.
+    /// Sets a repository's policy. The API layer has already validated `text`.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`, or `Invalid` if the policy would lock the caller out.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Invalid` if the new policy would prevent the caller from changing the policy again. `force` skips this check.
     pub async fn set(
         &self,
         permit: Permit<'_>,

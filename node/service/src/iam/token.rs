@@ -57,8 +57,9 @@ impl Purpose {
 pub struct Claims {
     pub cluster: ClusterId,
     pub principal: PrincipalArn,
-    /// The id and generation (revocation counter) of the access key that the token was issued to, or `None` for
-    /// anonymous callers. The token becomes invalid when that key's generation changes.
+    /// The access key with which the token was obtained, as its id and generation. `None` for anonymous callers.
+    ///
+    /// Changing a key's generation revokes all tokens that were obtained with it.
     pub key: Option<(String, u64)>,
     pub issued_at: Timestamp,
     pub expires_at: Timestamp,

@@ -6,8 +6,8 @@ use serde::{Deserialize, Deserializer, de};
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct LimitsConfig {
-    /// The prefix length by which IPv4 callers are grouped into one source. Default: 24, since one customer rarely has
-    /// a larger network.
+    /// IPv4 callers in the same network share their rate limits. This is the prefix length of such a network. Default:
+    /// 24, since one customer rarely has a larger network.
     #[serde(deserialize_with = "prefix::<_, 32>")]
     pub ipv4_prefix: u8,
     /// The prefix length by which IPv6 callers are grouped into one source. Default: 56, the usual allocation for one

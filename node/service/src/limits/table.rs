@@ -17,8 +17,8 @@ const SHARDS: usize = 16;
 /// getting their own.
 const OVERFLOW_BUCKETS: usize = 16;
 
-/// How often a shard drops the entries of callers whose buckets have refilled completely, in nanoseconds. A shard that
-/// has no room for new callers uses `CROWDED_SWEEP_INTERVAL` instead.
+/// The time between two cleanups of a shard, in nanoseconds. A cleanup drops the callers whose token buckets have
+/// refilled completely. A shard with no room for new callers cleans up more often, every `CROWDED_SWEEP_INTERVAL`.
 const SWEEP_INTERVAL: u64 = 60_000_000_000;
 const CROWDED_SWEEP_INTERVAL: u64 = 100_000_000;
 
@@ -48,7 +48,8 @@ impl Table {
 
     /// Calls `change` with the rate limit buckets of `key`. `key` must be a hash that clients cannot choose.
     ///
-    /// This waits only for the lock of one shard. It may first remove that shard's unused entries.
+    /// Only the part of the table (shard) that holds `key` is locked. From time to time, a call also removes the unused
+    /// entries of that shard.
     pub(super) fn with_buckets<T>(&self, key: u64, now: u64, change: impl FnOnce(&mut Buckets) -> T) -> T {
         let mut shard = self.lock(key);
         let shard = &mut *shard;

@@ -15,13 +15,15 @@ use flotilla_registry::cache_rule::Target;
 use super::{Prefetch, PrefetchError};
 use crate::Caller;
 
-/// Tracks the prefetch requests that were allowed but have no response yet. The blob store and the rate limits have not
-/// counted their bytes yet. So these bytes are added in when deciding whether to allow the next request.
+/// Keeps concurrent prefetch requests from exceeding the limits together.
+///
+/// The blob store and the rate limits count a request's bytes only once the upstream responds. Until then, the bytes
+/// are tracked here, so that the check of the next request includes them.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// Held while a request is checked against the limits, so that checks run one at a time. A request can then be
-    /// counted after it has passed. If it were counted earlier, a request that ends up refused could get another one
-    /// refused.
+    /// Makes requests go through the limit checks one at a time, so that each check sees all requests allowed before
+    /// it. Without the lock, a request would have to be counted before its check. It could then cause another request
+    /// to be refused, even if it is refused itself.
     check_lock: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }
@@ -67,8 +69,8 @@ impl Drop for Admitted<'_> {
 }
 
 impl Prefetch {
-    /// Lets one prefetch request start, if the disk has room for it and the caller's rate limits allow it. `size` is
-    /// only what a manifest claims, so it may be wrong.
+    /// Checks that the disk has room to prefetch `digest`, and that the caller's rate limits allow it. `size` comes
+    /// from a manifest and has not been verified.
     pub(super) async fn admit(
         &self,
         caller: &Caller,
@@ -78,8 +80,8 @@ impl Prefetch {
     ) -> Result<Admitted<'_>, PrefetchError> {
         let (admission, limits) = (&self.admission, self.pull.limits());
         let _guard = admission.check_lock.lock().await;
-        // If this node already has part of the blob, count no disk space for it. Count no upstream bytes either, unless
-        // the upstream is untrusted. An untrusted upstream must send the whole blob to prove that it has it.
+        // A blob that is already partly on this node needs no new disk space. It normally costs no upstream bytes
+        // either. The exception is an untrusted upstream, which must send the whole blob to prove that it has it.
         let has_begun = self.blobs.available_len(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {

@@ -43,11 +43,11 @@ impl Prefetch {
         Ok(Some(Contents { blobs, children, wanted_children }))
     }
 
-    /// Returns the blobs that an image needs, if all of them are recorded as belonging to the repository. Returns
-    /// `None` if such a record or a manifest is missing.
+    /// Returns all blobs of a complete image, or `None` if the image is incomplete. It is complete if the repository
+    /// has its manifests and a record of each blob.
     ///
-    /// For an index, a child image counts only if the cache rule prefetches it or it is already imported. Returns
-    /// `None` if no child counts.
+    /// An index does not need all of its child images. It needs those that the cache rule prefetches, and those that
+    /// are already imported. An index that has children but needs none of them counts as incomplete.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
         let (mut waiting, mut seen, mut blobs) = (vec![*digest], BTreeSet::new(), Vec::new());
         while let Some(digest) = waiting.pop().filter(|_| seen.len() < MAX_MANIFESTS) {

@@ -46,8 +46,8 @@ impl Prefetch {
         self.change(Some(permit), rule, |document| document.mode = mode).await
     }
 
-    /// Records that a client has pulled this image's platform, so that the cache rule can prefetch the same platform
-    /// for other images. The platform is taken from an index that lists the image.
+    /// Records the platform (such as `linux/arm64`) of an image that a client has pulled. The cache rule can then
+    /// prefetch that platform for other images. The platform is looked up in an index that lists the image.
     pub(super) async fn record_platform(&self, repository: &Name, image: &Digest) -> Result<(), ServiceError> {
         let view = self.view.load();
         let Some(rule) = view.rules.rule_of(repository).filter(|_| view.meta.knows_prefetch()) else { return Ok(()) };

@@ -18,11 +18,12 @@ use crate::ServiceError;
 /// The shortest pause between two sweeps. A long sweep is followed by a pause of [`PAUSE_FACTOR`] times its duration.
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
-/// For this long after an import, the leader does not resume the image's prefetch. It leaves the prefetch to the node
-/// that imported the image, because that node knows which caller's rate limits to charge.
+/// How long the leader waits after an image's import before it takes over an unfinished prefetch. Until then, the node
+/// that imported the image does the prefetch. That is preferred, because that node knows the caller and can charge the
+/// downloads to the caller's rate limits.
 const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
-/// An image's prefetch is resumed only if the image was imported or pulled within this time. Older images are not worth
-/// the upstream's bandwidth.
+/// Unfinished prefetches are resumed only for images that were imported or pulled this recently. Other images are not
+/// worth the upstream's bandwidth.
 const MAX_IDLE_AGE: Duration = Duration::from_secs(24 * 3600);
 /// Number of repositories or images read from the state at a time.
 const PAGE_SIZE: usize = 256;

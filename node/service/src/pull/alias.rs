@@ -47,11 +47,11 @@ impl Pull {
         Ok(only_alias_holds.then(local))
     }
 
-    /// Runs a pull, and falls back to the repository's alias if the upstream fails or is slow. An alias is another name
-    /// for the same upstream repository.
+    /// Runs the pull `own`, and falls back to `of_alias` if the upstream fails or is slow.
     ///
-    /// `own` pulls from the requested repository, and `of_alias` pulls the same content from the alias. An import that
-    /// `own` has started continues in the background.
+    /// `own` pulls from the requested repository. `of_alias` pulls the same content from its alias, which is another
+    /// local name for the same upstream repository. If `own` has started an import, that import continues in the
+    /// background.
     pub(super) async fn own_or_alias<T>(
         &self,
         target: &Target,
@@ -61,8 +61,8 @@ impl Pull {
         let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
         let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
-        // `own` must get to check whether an operator has blocked the requested repository. It does so even if `wait`
-        // is zero, because `timeout` polls it at least once.
+        // `own` must run even if `wait` is zero, because it checks whether an operator has blocked the repository.
+        // `timeout` ensures that: it always polls its future at least once.
         let failure = match tokio::time::timeout(wait, &mut own).await {
             Ok(Err(error)) if is_outage(&error) => Some(error),
             Ok(outcome) => return outcome,

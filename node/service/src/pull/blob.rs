@@ -26,8 +26,11 @@ use super::{
 };
 use crate::{Caller, Parts, ServiceError, limits::Payer};
 
-/// How long this node remembers that a repository's upstream has a blob. Meanwhile the repository may serve the blob,
-/// even if the replicated state does not list it there yet. The time is long enough to download a large blob.
+/// How long this node remembers that an upstream has confirmed having a blob. It is long enough to download a large
+/// blob.
+///
+/// A repository normally serves only the blobs that the replicated state lists for it. The remembered confirmation lets
+/// it serve a new blob before that entry is written.
 const PROOF_TTL: Duration = Duration::from_secs(3600);
 
 /// How long a blob length reported by an upstream is cached.
@@ -37,30 +40,32 @@ const LENGTH_TTL: Duration = Duration::from_secs(60);
 /// that work ends just as it joins.
 const MAX_ATTEMPTS: usize = 4;
 
-/// How long shutdown waits for recently pulled blobs to be recorded as belonging to their repositories. Each needs a
-/// disk sync and one Raft proposal.
+/// How long shutdown waits for recent pulls to be recorded. For each pulled blob, the node still has to record which
+/// repository has it. That takes a disk sync and one Raft proposal.
 pub(super) const SHUTDOWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Evidence that the upstream `origin` has a blob. It lets the repository serve the blob before the replicated state
-/// records that the repository has it. It is valid only while the repository's upstream and the version of its cache
-/// rule stay the same.
+/// A note that the upstream `origin` has confirmed having a blob. With it, the repository may serve the blob before the
+/// replicated state lists the blob for that repository.
+///
+/// The note becomes invalid when the repository's upstream or cache rule changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
     rule_version: u64,
 }
 
-/// The result of a proof, which is the check that a repository's upstream has a blob. It is shared with all requests
-/// that wait for the same blob in the same repository.
+/// The result of checking that a repository's upstream has a blob. Concurrent requests for the same blob and repository
+/// share one check.
 #[derive(Clone, Debug)]
 enum ProofResult {
     /// The upstream is trusted, and confirmed that it has the blob.
     Confirmed,
-    /// The upstream is untrusted, so it must prove that it has the blob by sending it. It is doing so now, from this
-    /// origin. The bytes are being stored, so other requests can read them as they arrive.
+    /// An untrusted upstream is sending the blob right now, to prove that it has it. The value is the upstream
+    /// repository that sends it. The bytes are being stored, so other requests can read them as they arrive.
     Delivering(Origin),
-    /// The upstream is untrusted, so it must prove that it has the blob by sending it. No shared download is doing
-    /// that. One request must therefore stream the blob from the upstream to its own client first.
+    /// The upstream is untrusted, and must prove that it has the blob by sending it. There is no shared download to
+    /// wait for. So one request has to stream the blob from the upstream to its own client, and that serves as the
+    /// proof.
     MustDeliver,
     Failed(Failure),
 }
@@ -74,9 +79,11 @@ struct ProofTask<'a> {
     priority: Arc<WorkPriority<(Name, Digest)>>,
 }
 
-/// Opens blobs for pulls. A repository may serve a blob only if a record, called a *link*, says that it has the blob.
-/// If there is no link yet, this type gets proof that the repository's upstream has the blob, and then records the
-/// link.
+/// Opens blobs for pulls.
+///
+/// A repository may serve a blob only if the replicated state records that the repository has it. That record is called
+/// a *link*. If the link is missing, this type first verifies that the repository's upstream has the blob, and then
+/// creates the link.
 pub(super) struct BlobProver {
     context: Arc<PullContext>,
     provisional: Arc<Provisional>,
@@ -87,15 +94,15 @@ pub(super) struct BlobProver {
     proof_priorities: PriorityTable<(Name, Digest)>,
     /// Blobs that will be linked to their repository as soon as their download has finished and matched the digest.
     links: SingleFlight<(Name, Digest), ()>,
-    /// This node's running downloads from untrusted upstreams, by host and digest. Such an upstream must send the
-    /// entire blob to prove that it has it.
+    /// The downloads from untrusted upstreams that are running on this node, keyed by host and digest. An untrusted
+    /// upstream is only believed to have a blob after it has sent the entire blob.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Caches which blobs are referenced by an image of their repository. Only clusters with an old state format (below
-    /// level 6) need this; see [`BlobProver::link`].
+    /// Remembers that an image of the repository references the blob. [`BlobProver::link`] has to check that, but only
+    /// below cluster version 6.
     named_links: TtlCache<(Name, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
-    /// Blob lengths that upstreams reported. Each is stored with the upstream and the cache rule version, and is valid
-    /// only while both are unchanged.
+    /// Caches the blob lengths that upstreams have reported. `Proven` says which upstream was asked, and under which
+    /// version of the cache rule. If either has changed, the length is ignored.
     blob_lengths: TtlCache<(Name, Digest), (Proven, ByteLen)>,
     /// Number of pulled blobs that are not yet recorded as belonging to their repository, because the download or the
     /// Raft proposal is still running.
@@ -175,10 +182,11 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// Opens a blob that is not yet recorded as belonging to the repository. First checks that the repository's
-    /// upstream has the blob. Concurrent requests share that check.
+    /// Checks that the repository's upstream has the blob, and then opens it. Used for a blob that is not yet recorded
+    /// as belonging to the repository. Concurrent requests share one check.
     ///
-    /// Returns `None` if the caller must start over. By then, another request may have recorded the blob.
+    /// Returns `None` if the caller must retry. The retry should look for the record again, because another request may
+    /// have created it.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -207,20 +215,20 @@ impl BlobProver {
         };
         let result = flight.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
-            // The upstream was asked with a different cache rule or credential than this request uses, so its
-            // confirmation does not count. Try again.
+            // Another request confirmed that the upstream has the blob, but under a different cache rule or credential.
+            // That does not count for this request, so try again.
             Some(ProofResult::Confirmed) if !self.is_proven(target, origin, digest) => {}
             Some(ProofResult::Confirmed) => return self.open(caller, wanted).await.map(Some),
             Some(ProofResult::MustDeliver) => {
                 self.context.limits.charge_miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // This request waited for another request's check at the upstream. That check failed because its priority
-            // was too low. Try again with this caller's priority.
+            // This request shared an upstream check that another request had started. The check got no turn at the
+            // upstream, perhaps because of that request's low priority. Try again with this caller's priority.
             Some(ProofResult::Failed(failure))
                 if failure.is_priority_specific() && wanted.class > Priority::Anonymous => {}
-            // The shared check failed because another client's request seemed to be going round a loop of caches. That
-            // says nothing about this request, so try again.
+            // The check that this request waited for was started by another client. It failed because that client's
+            // request seemed to loop between caches. This request may have come another way, so try again.
             Some(ProofResult::Failed(failure)) if failure.is_loop() => {}
             Some(ProofResult::Failed(failure)) => return Err(failure),
             Some(ProofResult::Delivering(source)) => {
@@ -235,8 +243,8 @@ impl BlobProver {
                     self.charge_passthrough(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // There is no download to read from, normally because it has already finished. A finished download
-                // records that the repository may serve the blob. Wait for that record, and then try again.
+                // There is no download to read from, normally because it has just finished. In that case the blob is
+                // about to be recorded as belonging to the repository. Wait for that, and let the caller try again.
                 self.wait_for_pending_link(target, digest).await;
             }
             // This request waited for another request's upstream check, which ended without a result. The caller tries
@@ -295,11 +303,12 @@ impl BlobProver {
         }
     }
 
-    /// Checks that the repository's own upstream has the blob. All waiting requests share the result. A successful
-    /// download proves it. If the blob is already stored and the upstream is trusted, a HEAD request is enough.
+    /// Checks that the repository's own upstream has the blob, and shares the result with all waiting requests.
     ///
-    /// The check runs in its own task, so it completes even if the client disconnects. Returns the opened blob, or
-    /// `None` if another request has already completed the check.
+    /// Normally the check is to download the blob. A HEAD request is enough if the blob is already stored and the
+    /// upstream is trusted. The check runs in its own task, so it completes even if the client disconnects.
+    ///
+    /// Returns the opened blob, or `None` if another request has already completed the check.
     async fn prove(
         self: &Arc<Self>,
         task: ProofTask<'_>,
@@ -332,8 +341,8 @@ impl BlobProver {
         }
     }
 
-    /// Checks that the upstream has the blob. Returns the result, together with the blob if the check opened it.
-    /// Returns `None` if the check is no longer needed.
+    /// Checks that the upstream has the blob. If the check had to open the blob, the open blob is returned with the
+    /// result. Returns `None` if another request has just completed the same check.
     async fn run_proof(
         self: &Arc<Self>,
         target: &Target,
@@ -375,8 +384,9 @@ impl BlobProver {
         Ok(Some((ProofResult::Confirmed, Some(blob))))
     }
 
-    /// Downloads the blob to prove that the upstream has it, or joins such a download if one is running. If a more
-    /// urgent request starts to wait for the download, its priority is raised.
+    /// Downloads the blob to prove that the upstream has it. Joins such a download if one is already running.
+    ///
+    /// The download's priority is raised whenever a more urgent request starts to wait for it.
     async fn open_as_proof(
         &self,
         wanted: &BlobRequest,
@@ -431,8 +441,8 @@ impl BlobProver {
                 return if linked { self.link(&target.repository, digest)?.ok_or(failure) } else { Err(failure) };
             }
         };
-        // If the upstream reports no length, fall back to the length in the replicated state. Do this only for a
-        // trusted upstream. An untrusted one could claim any digest, and the answer would reveal which blobs other
+        // If a trusted upstream reports no length, use the length from the replicated state. Never do this for an
+        // untrusted upstream. It could pretend to have any blob, and a client could then find out which blobs other
         // repositories store.
         let known = || self.context.view.load().tables().blob(digest).map(|blob| blob.and_then(|blob| blob.size));
         let known =

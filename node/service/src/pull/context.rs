@@ -24,8 +24,9 @@ pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
 use crate::{Parts, ServiceError, access::CREATE, content::blocks::Blocks, limits::Limits, proposer::Proposer};
 
-/// How far a timestamp in the replicated state may be ahead of this node's clock and still be believed. Such timestamps
-/// come from other nodes' clocks (invariant 19 in `docs/invariants.md`).
+/// The tolerated difference between the nodes' clocks. Timestamps in the replicated state come from other nodes, so
+/// they can lie slightly in this node's future. A timestamp that is further ahead than this is not trusted (invariant
+/// 19 in `docs/invariants.md`).
 pub(super) const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 pub(super) struct PullContext {
@@ -39,8 +40,9 @@ pub(super) struct PullContext {
     pub limits: Limits,
     pub metrics: Metrics,
     upstreams: Upstreams,
-    /// Whether this node has caught up with the leader since it started or last lost contact. Only used if
-    /// `isolated_pulls` is `refuse`; pulls are then refused until the node has caught up.
+    /// Whether this node has caught up with the leader. It is `false` after a start, and again after the node loses
+    /// contact with the cluster. If the setting `isolated_pulls` is `refuse`, pulls are refused while this is `false`.
+    /// Otherwise it is unused.
     is_caught_up: AtomicBool,
 }
 
@@ -105,10 +107,10 @@ impl PullContext {
         self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
     }
 
-    /// Replaces a "not found" error with a more specific one in these cases:
-    /// - The cache rule is offline, or its filters exclude the name.
+    /// Replaces a "not found" error with one that explains the cause, if the cause is one of these:
+    /// - The upstream was not asked, because the cache rule is offline or filters out the name.
+    /// - The upstream was not asked, because the caller may not import from it.
     /// - The repository does not exist.
-    /// - The caller may not import.
     pub(super) fn refine_not_found(&self, target: &Target, absence: ServiceError) -> ServiceError {
         let is_absence = matches!(absence, ServiceError::NoManifest { .. } | ServiceError::NoBlob { .. });
         let is_lost = matches!(absence, ServiceError::Transfer(TransferError::Lost(_)));
@@ -119,8 +121,8 @@ impl PullContext {
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
-        // If the repository does not exist, say so. There is one exception, as in ECR. A caller who may create the
-        // repository but may not import into it gets "no such image".
+        // Report a missing repository as "no such repository". ECR makes one exception, which is copied here: the
+        // answer stays "no such image" if the caller may create the repository, but may not import images into it.
         let withheld = target.import_denied.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {

@@ -33,14 +33,16 @@ pub(super) struct ImportBasis {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
-    /// The tag's deletion counter. The import is refused if the counter has changed, so that it cannot bring back a tag
-    /// that was created and deleted meanwhile.
+    /// The tag's deletion counter when this state was read. The import is refused if the counter has changed since.
+    /// Otherwise, if someone created and deleted the tag meanwhile, the import would bring it back.
     ///
-    /// `None` if the tag exists, or if the cluster's version is too old to count deletions.
+    /// `None` if the tag already exists, or if the cluster's version is too old to count deletions.
     pub deletions: Option<u64>,
     pub resolved: ResolvedOrigin,
-    /// Whether a majority of the nodes responded just before this state was read. Without a majority the import cannot
-    /// be recorded. It is then not attempted, to spare the client the wait for a timeout.
+    /// Whether a majority of the nodes was reachable just before this state was read.
+    ///
+    /// If `false`, the import is skipped. Recording it needs a majority, so trying would only make the client wait for
+    /// a timeout.
     pub has_quorum: bool,
 }
 
@@ -66,11 +68,11 @@ impl Importer {
         Self { context, imports_failing: AtomicBool::new(false) }
     }
 
-    /// Reads the cache rule, repository and tag on which an import is based. The import is refused if any of them
-    /// changes before it is applied.
+    /// Reads the current cache rule, repository and tag before an import. If any of them changes before the import is
+    /// recorded, the import is refused.
     ///
     /// # Errors
-    /// `Origin` if the upstream cannot be resolved, and `Filtered` if the rule excludes the name.
+    /// `Origin` if the rule's upstream cannot be used. `Filtered` if the rule's filters exclude the repository.
     pub(super) fn read_import_basis(&self, target: &Target, tag: Option<&Tag>) -> Result<ImportBasis, Failure> {
         let origin = target.origin.clone().ok_or(Failure::Absent)?;
         let view = self.context.view.load();
@@ -106,10 +108,11 @@ impl Importer {
         Ok(VerifiedManifest { digest: fetched.digest, media_type: manifest.media_type, bytes: fetched.bytes })
     }
 
-    /// Records `image` and points `tag` to it, provided that the state in `read` is still current.
+    /// Records `image` and points `tag` to it. `read` is the state as it was before the image was fetched.
     ///
     /// # Errors
-    /// - `Refused(Moved)` if that state has changed, and `Refused` with another reason for any other refusal.
+    /// - `Refused(Moved)` if the state in `read` has changed since.
+    /// - Another `Refused` error if the state machine rejects the import for a different reason.
     /// - `Blocked` if an operator has blocked the image.
     pub(super) async fn import(
         &self,
@@ -138,9 +141,9 @@ impl Importer {
             bytes: (fits && !stored).then(|| image.bytes.clone()),
         };
         let mut staged = fits || stored;
-        // If the import does not carry the manifest's bytes, they must already be in the state: as a stored manifest,
-        // or as parts that `stage` wrote. They may be deleted before the import is applied. In that case, write the
-        // parts and retry.
+        // An import can leave out the manifest's bytes if the state already has them. Either the manifest is stored, or
+        // `stage` has uploaded it in parts. But those bytes may be deleted before the import is applied. The loop then
+        // uploads them again and retries.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
                 return Ok(ImportOutcome::NotRecorded);
@@ -175,11 +178,11 @@ impl Importer {
         Some(())
     }
 
-    /// Proposes `op`, and returns `None` if its outcome is unknown. The client then still gets the image, although the
-    /// import may not be recorded.
+    /// Proposes `op`. Returns `None` if it is unknown whether the operation was applied. The client still gets the
+    /// image in that case.
     ///
-    /// This waits for the full proposal timeout. The caller has just reached a majority of the nodes, so a delay is
-    /// probably only a busy disk or an election.
+    /// No shorter timeout is used here, although a client is waiting. The caller has just reached a majority of the
+    /// nodes, so any delay is probably only a busy disk or an election.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
         let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
@@ -208,12 +211,13 @@ impl Importer {
     }
 }
 
-/// Parses a manifest from an upstream. The response's `Content-Type` may be generic or wrong, so it is used only if the
-/// body has no `mediaType`.
+/// Parses a manifest from an upstream. The `mediaType` in the body takes precedence over the response's `Content-Type`,
+/// which may be generic or wrong.
 ///
 /// # Errors
-/// Fails if the manifest is invalid. Also fails if `Content-Type` says "index" while the body is an image, or the
-/// reverse. Clients disagree on how to read such a manifest, and none of them can pull it.
+/// - Fails if the manifest is invalid.
+/// - Fails if `Content-Type` and the body disagree on whether it is an index or an image. No client could pull such a
+///   manifest.
 fn parse_fetched(fetched: &FetchedManifest) -> Result<Manifest, InvalidManifest> {
     let by_body = Manifest::parse(None, &fetched.bytes)?;
     let is_image = |label: &MediaType| matches!(&*label.0, MediaType::OCI_MANIFEST | MediaType::DOCKER_MANIFEST);

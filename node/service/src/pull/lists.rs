@@ -31,8 +31,8 @@ use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Limits the total wait for a list to this multiple of the wait for one page. It applies only to callers that can fall
-/// back to stored data.
+/// A caller waits for a whole list at most this many times as long as for one page. It then answers from stored data
+/// instead. If nothing is stored, this limit does not apply.
 const MAX_PAGE_WAITS: u32 = 4;
 /// How long a list stays in memory. Whether it is fresh is decided at each use.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -57,8 +57,8 @@ struct List {
 /// How a list request is charged, and how long its caller waits.
 #[derive(Clone, Copy)]
 struct ListOptions {
-    /// Whether the request only refreshes data that is already stored. If not, it counts as a cache miss. This decides
-    /// its priority and how it counts against the caller's rate limits.
+    /// `true` if the request refreshes stored data, and `false` if it is a cache miss. The two cases have different
+    /// priorities and different rate limits.
     is_revalidation: bool,
     /// How long to wait for each page from the upstream before answering from stored data instead. `None` if nothing is
     /// stored, in which case the caller waits for the whole list.
@@ -138,8 +138,8 @@ impl ListFetcher {
         of_rule.unwrap_or(Duration::from_secs(self.context.config.revalidate_after_seconds))
     }
 
-    /// Returns whether `at` is less than `age` ago. A time in the future does not count, because it comes from a clock
-    /// that has since been set back.
+    /// Returns whether `at` is less than `age` ago. Returns `false` if `at` is clearly in the future, because the clock
+    /// must have been set back since then.
     fn is_within(&self, at: Timestamp, age: Duration) -> bool {
         let now = self.context.host.clock.now();
         at <= now.plus(CLOCK_SKEW) && now.since(at) < age
@@ -262,8 +262,8 @@ impl ListFetcher {
     }
 }
 
-/// Returns whether the failure applies only to the request that started the fetch, so that other requests may retry.
-/// That is so if its priority was too low, or if it came through a loop of caches.
+/// Returns whether a shared fetch failed only because of the request that started it. The other waiting requests may
+/// then retry. This happens if the starting request had too low a priority, or if caches were forwarding it in a loop.
 fn concerns_one_caller(failure: &Failure) -> bool {
     failure.is_priority_specific() || failure.is_loop()
 }

@@ -47,8 +47,8 @@ use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
 const STATUS_OK: u16 = 200;
-/// Maximum number of retries after joining another request's fetch that failed because caches forwarded it in a loop.
-/// Only that other request went through the loop, so a retry may succeed.
+/// Maximum number of retries when a shared fetch fails with a loop error, meaning that caches forwarded it in a circle.
+/// The error concerns only the request that started the fetch, so a request that merely joined it tries again.
 const MAX_LOOP_RETRIES: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
@@ -135,8 +135,8 @@ impl ManifestResolver {
             Reference::Digest(digest) => self.by_digest(caller, target, digest).await,
         };
         let served = served.map_err(|failure| {
-            // Remember these errors for a while, as is done for "not found". Docker Hub answers "denied" for a mistyped
-            // name. Without this, every retry by every client would cause another upstream request.
+            // Cache these errors for a while, like "not found". They can be just as permanent: Docker Hub answers
+            // "denied" for a mistyped name. Without caching, each client retry would cause another upstream request.
             if let Failure::Upstream(
                 UpstreamError::Denied { .. } | UpstreamError::Unauthorized { .. } | UpstreamError::Schema1 { .. },
             ) = &failure
@@ -267,8 +267,10 @@ impl ManifestResolver {
         self.run_shared(&self.tags, caller, &key, pay, lead).await
     }
 
-    /// Runs work at most once per key. The first caller is charged and starts the work; later callers wait for its
-    /// result.
+    /// Lets concurrent callers with the same `key` share one piece of work, and returns its result.
+    ///
+    /// If no work is running for the key, calls `pay` to charge the caller's rate limits, and `lead` to start the work.
+    /// Otherwise just waits for the running work.
     async fn run_shared<T: Clone>(
         &self,
         flights: &SingleFlight<LeaseKey, Result<T, Failure>>,
@@ -299,12 +301,12 @@ impl ManifestResolver {
             };
             let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
-                // The shared fetch failed because its priority was too low. This caller may have joined too late to
-                // raise the priority, so retry once.
+                // This request joined another request's fetch, which failed because its priority was too low. Joining
+                // raises the priority, but that may have come too late. Retry once.
                 Err(failure) if failure.is_priority_specific() && !is_last => is_last = true,
-                // This request waited for work that another request had started, and that work failed with a loop of
-                // caches. Retry instead of failing too. Loops are detected from a request header, which the other
-                // client may have forged.
+                // Another request started the fetch, and it failed because caches seemed to forward it in a loop. That
+                // verdict is based on a header that the other client sent, and may have forged. So retry instead of
+                // sharing its failure.
                 Err(failure) if failure.is_loop() && !leads && loop_retries < MAX_LOOP_RETRIES => loop_retries += 1,
                 ended => return ended,
             }
@@ -361,8 +363,8 @@ impl ManifestResolver {
         self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
     }
 
-    /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. The repository may
-    /// serve the image from then on, because its own upstream has sent it.
+    /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. The upstream has
+    /// thereby proved that the image belongs to this repository, so later pulls can be served from the record.
     async fn fetch_digest(
         self: &Arc<Self>,
         target: &Target,
@@ -405,12 +407,13 @@ impl ManifestResolver {
         }
     }
 
-    /// Chooses the failure to report when the upstream has answered "not found". `barrier` is the result of catching up
-    /// with the leader.
+    /// Chooses the failure to report after the upstream has answered "not found".
     ///
-    /// If this node caught up, returns `Absent` and caches that for a few seconds. If not, returns the error in
-    /// `barrier`, because the cluster may have an image that this node has not seen (invariant 13 in
-    /// `docs/invariants.md`).
+    /// The cluster may still have the image, and this node may just not have seen it yet (invariant 13 in
+    /// `docs/invariants.md`). So the caller first tries to catch up with the leader, and passes the result as
+    /// `barrier`:
+    /// - If that succeeded, the image is really missing. Returns `Absent`, and caches that for a few seconds.
+    /// - If it failed, returns its error.
     fn confirm_absence(&self, target: &Target, reference: Reference, barrier: Result<(), Failure>) -> Failure {
         match barrier {
             Ok(()) => {

@@ -21,10 +21,11 @@ impl Pull {
         &self.context.limits
     }
 
-    /// Returns the caller to charge for a resumed prefetch whose original caller is no longer known.
+    /// Returns the caller whose rate limits apply when an interrupted prefetch is resumed. The caller who caused the
+    /// prefetch is no longer known by then.
     ///
-    /// This is the anonymous caller, who has the lowest rate limits. Otherwise callers could evade their limits by
-    /// waiting for a prefetch to be resumed. If anonymous callers cannot import at all, the system is charged instead.
+    /// Normally this is the anonymous caller, who has the lowest limits. With higher limits, callers could evade their
+    /// own by waiting for the prefetch to be resumed. If anonymous callers may not import at all, this is the system.
     pub(crate) fn unknown_importer(&self) -> Caller {
         let principal = if self.context.limits.allows_anonymous_misses() {
             PrincipalArn::anonymous()

@@ -76,8 +76,7 @@ impl<K: Eq + Hash> WorkPriority<K> {
 impl<K: Eq + Hash> Drop for WorkPriority<K> {
     fn drop(&mut self) {
         let mut table = lock(&self.table);
-        // New work may have replaced this value's entry under the same key. So remove the entry only if nothing uses it
-        // any more.
+        // Remove the entry only if it is unused. Newer work may already have stored its own entry under the same key.
         if table.get(&self.key).is_some_and(|shared| shared.strong_count() == 0) {
             table.remove(&self.key);
         }

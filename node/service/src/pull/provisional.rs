@@ -1,7 +1,10 @@
-//! Handles pulls that were served while no majority could record them. Their images and links (records that a
-//! repository has a blob) are kept in memory as *provisional* entries, and are recorded once a leader is back. Until
-//! then only this node knows them, and they appear in no listing. A restart loses them, and the next pull asks the
-//! upstream again.
+//! Keeps pulls from upstreams working while the cluster has no majority, and so cannot record anything.
+//!
+//! A pull normally records its image, and which blobs the repository has. Without a majority, this node keeps those
+//! records in memory as *provisional* entries. It writes them to the replicated state once there is a leader again.
+//!
+//! Until then, other nodes do not know the entries, and listings do not show them. A restart loses them, so the next
+//! pull asks the upstream again.
 //!
 //! Invariants (the numbers refer to `docs/invariants.md`):
 //! - A provisional image is served only while its cache rule is unchanged (invariant 6).
@@ -28,8 +31,8 @@ use crate::ServiceError;
 
 const MAX_IMAGES: usize = 1_024;
 const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
-/// Maximum number of unsaved links in memory. A link records that a repository has a blob, and can only be saved while
-/// the cluster has a majority. Each takes a few hundred bytes.
+/// Maximum number of links that wait in memory while the cluster has no majority to save them. A link records that a
+/// repository has a blob, and takes a few hundred bytes.
 const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
@@ -51,8 +54,8 @@ pub(super) struct ProvisionalImage {
 /// A callback that runs if the state machine refuses to record that a repository has a blob.
 type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
 
-/// Queues pulled images and links (records that a repository has a blob) while there is no quorum. A background task
-/// records them later, starting with the images.
+/// Remembers pulled images and blobs that cannot be recorded in the replicated state yet, because no majority of the
+/// nodes is reachable. A background task records them later, images first.
 pub(super) struct Provisional {
     context: Arc<PullContext>,
     importer: Arc<Importer>,
@@ -99,8 +102,10 @@ impl Provisional {
         self.lock().links.front().cloned()
     }
 
-    /// Returns whether no images or links are left to record. If so, the task that records them must end, and the next
-    /// one added starts a new task.
+    /// Returns whether the background task has recorded all waiting images and blob links.
+    ///
+    /// After `true`, the task must exit. This call has marked it as stopped, so adding another image or link starts a
+    /// new task.
     fn is_done(&self) -> bool {
         let mut entries = self.lock();
         entries.has_recorder = !(entries.images.is_empty() && entries.links.is_empty());
@@ -177,8 +182,11 @@ impl Provisional {
         });
     }
 
-    /// Serves an image that is kept in memory because it could not be recorded yet. Returns `None` if the cache rule
-    /// has changed since, or if the tag is due for revalidation.
+    /// Serves an image that exists only in this node's memory, because writing it to the replicated state has not
+    /// succeeded yet.
+    ///
+    /// Returns `None` if there is no such image, or if its cache rule has changed since the pull. Also returns `None`
+    /// if it is time to check the tag against the upstream again.
     pub(super) fn serve_provisional(&self, target: &Target, reference: &Reference) -> Option<ServedManifest> {
         let entry = self.find(&target.repository, reference)?;
         let is_same_origin = target.origin.as_ref() == Some(&entry.read.origin);
@@ -197,8 +205,8 @@ impl Provisional {
         self.context.host.clock.now().since(entry.at) < ttl
     }
 
-    /// Writes the images and blob records that are queued in memory to the replicated state. Returns `false` if a
-    /// majority of the nodes is not reachable.
+    /// Writes the pulls that so far exist only in memory to the replicated state: first their images, then their blobs.
+    /// Returns `false` if that is not possible yet, because no majority of the nodes is reachable.
     async fn record_provisional(&self) -> bool {
         if self.first_image().is_none() && self.first_link().is_none() {
             return true;
@@ -231,8 +239,8 @@ impl Provisional {
     /// dropped if its repository, rule or tag has changed since it was fetched.
     async fn record_image(&self, entry: &ProvisionalImage) -> bool {
         let (repository, digest) = (&entry.target.repository, entry.image.digest);
-        // The import is refused if the repository is created just after the read below. That can happen when one of the
-        // image's blobs is recorded at the same time. In that case, read again and retry.
+        // Retry, because the import is refused if the repository is created between the read below and the import.
+        // Recording one of the image's blobs at the same moment can create it.
         for _ in 0..MAX_ATTEMPTS {
             let read = match self.refresh_import_basis(entry) {
                 Ok(Some(read)) => read,
@@ -263,8 +271,8 @@ impl Provisional {
         true
     }
 
-    /// Prepares another attempt to import the image. Returns what the original pull read from the state, but with the
-    /// repository's current record.
+    /// Prepares another attempt to record the image. An import is based on data that the pull read from the state. This
+    /// returns that data again, with the repository's record brought up to date.
     ///
     /// Returns `None` if the repository has since been deleted, or replaced by another one of the same name.
     fn refresh_import_basis(&self, entry: &ProvisionalImage) -> Result<Option<ImportBasis>, StoreError> {

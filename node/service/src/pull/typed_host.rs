@@ -12,15 +12,19 @@ impl Pull {
     /// Returns whether `host/name` is an image of another registry, rather than of this cluster. `host` must be in
     /// canonical form.
     ///
-    /// Well-known public registries and the upstreams of cache rules are other registries. Any other host could be a
-    /// load balancer or DNS name in front of this cluster. It counts as this cluster if it is a loopback address, or if
-    /// `name` exists here or begins with a cache rule's prefix.
+    /// Returns `true` for well-known public registries and for the upstreams of cache rules.
+    ///
+    /// Any other host could be a load balancer in front of this cluster, so the answer is a guess. It is `true` if all
+    /// of these hold:
+    /// - `host` is not a loopback address.
+    /// - This cluster has no repository called `name`.
+    /// - `name` does not begin with a cache rule's prefix.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
     pub fn is_other_registry(&self, host: &str, name: &Name) -> Result<bool, ServiceError> {
         let view = self.context.view.load();
-        // Amazon ECR is a well-known registry, but it is left out here. An operator can point ECR host names at this
+        // Do not assume that an Amazon ECR host is another registry. An operator can point ECR host names at this
         // cluster (`http.ecr_hosts`).
         let is_public = upstream::is_built_in(host) && !upstream::HostPattern::Ecr.matches(host);
         if is_public || view.rules.iter().any(|rule| rule.upstream_host == host) {

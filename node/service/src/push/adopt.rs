@@ -1,6 +1,7 @@
-//! Adds blobs that are already on some node's disk to a repository, without an upload. A forced disaster recovery can
-//! lose the records of recent pushes while their blobs survive, and this restores such pushes (see
-//! `docs/protocols.md#losing-the-majority`).
+//! Adds blobs that are already on some node's disk to a repository, without an upload.
+//!
+//! This is used to restore pushes after a disaster recovery. The records of the most recent pushes may be lost then,
+//! although their blobs survived. See `docs/protocols.md#losing-the-majority`.
 
 use flotilla_oci::{Digest, Name};
 
@@ -24,11 +25,11 @@ impl Push {
         Ok(missing)
     }
 
-    /// Adds a blob that some node already stores to `repository`, as if it had been uploaded. Existing copies are
-    /// reused. Returns `false` if no reachable node has the blob.
+    /// Adds a blob to `repository` without an upload, by reusing a copy that some node already stores. Returns `false`
+    /// if no reachable node has the blob.
     ///
-    /// The caller needs only the digest, and could gain access to any private blob this way. So this is only for
-    /// callers who may read everything.
+    /// Allow this only for callers who may read every repository. Anyone else could use it to get a private blob just
+    /// by knowing its digest.
     ///
     /// # Errors
     /// As [`Push::finish`].

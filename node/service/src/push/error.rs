@@ -46,8 +46,7 @@ pub enum PushError {
     Failed(String),
     /// The node that stores the upload is down. The upload can continue when that node returns.
     ///
-    /// Other nodes forward upload requests to that node. The forwarding node creates this error itself, whereas it only
-    /// passes on the other errors.
+    /// This error comes from another node, which tried to forward the client's request to it.
     #[error("the node that owns the upload does not respond")]
     OwnerDown,
     #[error(transparent)]

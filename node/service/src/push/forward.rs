@@ -34,8 +34,10 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Decodes an upload id. Also returns the repository's incarnation number, which changes if the repository is
-    /// deleted and created again. An upload that began in an earlier incarnation is reported as unknown.
+    /// Decodes an upload id. Returns its contents and the repository's incarnation number, which changes if the
+    /// repository is deleted and created again.
+    ///
+    /// If the repository has been deleted since the upload began, the upload is cancelled and reported as unknown.
     pub(super) async fn open(
         &self,
         permit: Permit<'_>,
@@ -102,8 +104,10 @@ impl Push {
         pending::<()>().await;
     }
 
-    /// Returns the error for an upload whose node does not respond. The upload survives a restart of that node, but is
-    /// given up if the node has left the cluster or has been down for too long.
+    /// Returns the error to report when the node that holds an upload does not respond.
+    ///
+    /// Normally that is `OwnerDown`, because the upload can continue after the node restarts. It is `UnknownUpload` if
+    /// the node has left the cluster or has been down for too long.
     fn owner_down_error(&self, node: NodeId) -> PushError {
         let is_member = self.view.load().cluster.present().any(|present| present.id() == node);
         let silence = silence(&self.health.load(), node, self.clock.now());

@@ -10,8 +10,10 @@ use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
 use super::{Push, PushError};
 use crate::{Permit, ServiceError, warming::warm::wait_until_stored};
 
-/// Maximum attempts to store a manifest. A large manifest is written in parts, which a final command then assembles. If
-/// the parts expire before that, another attempt is needed.
+/// Maximum attempts to store a manifest.
+///
+/// A large manifest is sent to the replicated state in parts, and a final command joins them. The parts can expire
+/// before that command arrives, and must then be sent again.
 const MAX_ATTEMPTS: usize = 3;
 
 #[derive(Clone, Debug)]
@@ -145,8 +147,10 @@ impl Push {
         Ok(())
     }
 
-    /// Pulls a cached blob again if it has been evicted. The client was told that the repository has the blob, and will
-    /// not upload it.
+    /// Fetches a cached blob from its upstream again if no node has it any more.
+    ///
+    /// A pushed image may use such a blob. The client does not upload it, because it was told that the repository
+    /// already has the blob.
     async fn refetch_if_evicted(
         &self,
         permit: Permit<'_>,
@@ -163,8 +167,10 @@ impl Push {
         if wait_until_stored(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 
-    /// With `dr.sync` (synchronous disaster recovery), waits until the recovery regions have all blobs of the manifest.
-    /// This includes blobs from earlier pushes, which may have been stored while the setting was off.
+    /// Waits until the disaster recovery regions have all blobs of the manifest. Does nothing unless the setting
+    /// `dr.sync` is on.
+    ///
+    /// Blobs from earlier pushes are checked too, because the setting may have been off when they were pushed.
     async fn sync_blobs(&self, repository: &Name, manifest: &Manifest) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !view.recovery().sync {

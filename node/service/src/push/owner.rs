@@ -55,10 +55,11 @@ pub(super) enum UploadStep {
 impl Protocol for Upload {
     const KIND: Kind = Kind(0x0320);
     const CLASS: Class = Class::Bulk;
-    /// Long enough to receive a large body and copy it to a second node. A silent peer ends the request much earlier.
+    /// Long enough for the receiving node to take a large upload and store a second copy on another node. If the
+    /// receiving node stops responding, the request fails much earlier.
     const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
-    /// The receiver does not first catch up with the sender's Raft log. It need not, because the change that completes
-    /// the upload is checked against the latest state.
+    /// The receiver handles the request without first catching up with the sender's Raft log. An outdated state does no
+    /// harm here, because the final step of an upload is checked against the latest state.
     const AFTER_SEEN: bool = false;
     type Request = UploadRequest;
     type Response = Result<ByteLen, PushError>;
@@ -151,8 +152,8 @@ impl UploadOwner {
                 if self.parts.get(&request.session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
-                // This node may be copying the same blob from another region with a bandwidth limit. The upload cannot
-                // complete until that copy has ended, so remove the limit.
+                // If this node is also copying the same blob from another region, `publish` waits for that copy to end.
+                // Remove the copy's bandwidth limit, so that the client does not wait long.
                 self.transfer.lift_rate_limit(&digest);
                 let size = upload.publish(&digest).await?;
                 self.completed.put(request.session, (digest, size), COMPLETED_TTL);
@@ -162,8 +163,10 @@ impl UploadOwner {
         }
     }
 
-    /// Handles a repeated final request for an upload whose blob is already stored. A client repeats the request if
-    /// adding the blob to the repository failed, or if the response was lost.
+    /// Handles a client's retry of the request that completes an upload. The first attempt has already stored the blob,
+    /// so this only adds it to the repository.
+    ///
+    /// A client retries if that last step failed, or if the response was lost.
     async fn finish_again(&self, request: UploadRequest, mut body: ByteStream) -> Result<ByteLen, PushError> {
         let completed = self.completed.get(&request.session);
         let (UploadStep::Finish { repository, incarnation, digest, .. }, Some((known, size))) =
@@ -227,8 +230,8 @@ impl UploadOwner {
         };
         match self.proposer.propose_as_node(Op::PushBlob(Box::new(push))).await {
             Ok(_) => {
-                // Ignore a timeout. When the client pushes the manifest, that push waits again for the disaster
-                // recovery regions to have this blob.
+                // Wait until the disaster recovery regions have the blob, if that is configured. A timeout can be
+                // ignored here, because the push of the manifest waits for the same blob again.
                 let _ = self.wait_for_dr_sync(&[(*digest, size)]).await;
                 Ok(())
             }

@@ -140,8 +140,8 @@ impl Configuration {
                 self.proposer.barrier().await?;
                 stored = self.view.load().tables().document(&id)?;
             }
-            // Propose even if the document is missing. This call may be the retry of one that deleted it, and the state
-            // machine then recognizes its idempotency key and returns the original result.
+            // Propose the deletion even if the document is missing, because this call may be a retry of a deletion that
+            // succeeded. The state machine recognizes a retry by its idempotency key, and returns the original result.
             let expect_revision = stored.map_or(0, |stored| stored.revision);
             match self.proposer.propose(permit, Op::DeleteDocument { id: id.clone(), expect_revision }).await {
                 Err(ServiceError::Refused(Refusal::Moved)) => self.proposer.barrier().await?,

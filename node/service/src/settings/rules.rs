@@ -124,11 +124,11 @@ impl Rules {
         }
     }
 
-    /// Returns the initial options of a new rule.
+    /// Returns the initial options of a new rule. These are the defaults, with one exception.
     ///
-    /// The new rule may replace a default rule that `flotilla dev` created with the same prefix. It then inherits the
-    /// `mirror` option, provided that the upstream host is the same. Without that option, clients that use the cluster
-    /// as a registry mirror would silently bypass it.
+    /// `flotilla dev` creates default rules, and a new rule with the same prefix replaces one of them. If both have the
+    /// same upstream host, the new rule keeps the old rule's `mirror` option. If that option were lost, clients that
+    /// use the cluster as a registry mirror would silently bypass it.
     ///
     /// Anonymous access is never inherited, because the new rule may fetch private content with a credential.
     fn inherited_options(&self, rule: &CacheRule) -> CacheRuleOptions {
@@ -321,11 +321,14 @@ impl Rules {
         Ok(view.rules.get(prefix).cloned().ok_or_else(|| Refusal::NoRule(prefix.clone()))?)
     }
 
-    /// Checks that a cache rule may use the secret: it exists in this account, the caller may read it, and its value is
-    /// a credential. A secret without a value is accepted, because infrastructure tools set the value later.
+    /// Checks that a cache rule may use the secret `id`:
+    /// - The secret exists in this account.
+    /// - The caller may read it.
+    /// - Its value is a valid credential. It may also have no value yet, because infrastructure tools set the value
+    ///   later.
     ///
-    /// The state machine makes two more checks: that the secret is not deleted, and that it is not already tied to
-    /// another upstream host.
+    /// Two more checks follow when the rule is applied to the replicated state. The secret must not be deleted, and
+    /// must not be tied to another upstream host.
     async fn check_secret(&self, permit: Permit<'_>, id: Option<&str>) -> Result<(), ServiceError> {
         let Some(id) = id else { return Ok(()) };
         let invalid = |why: String| ServiceError::Invalid { member: "credentialArn", why };
@@ -392,8 +395,9 @@ impl Rules {
     }
 }
 
-/// Returns the prefix that is prepended to names at the upstream. It comes from the URL's path or from the upstream
-/// prefix; giving both is an error.
+/// Returns the prefix to put before repository names in requests to the upstream.
+///
+/// The user can give it in `new.upstream_prefix`, or as the path of the upstream URL (`path`). Giving both is an error.
 fn upstream_prefix(new: &NewCacheRule, path: Option<Name>) -> Result<Option<Name>, ServiceError> {
     let invalid = |why: &str| ServiceError::Invalid { member: "upstreamRepositoryPrefix", why: why.to_owned() };
     let sent = match new.upstream_prefix.as_deref() {

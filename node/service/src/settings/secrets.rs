@@ -139,12 +139,12 @@ impl Secrets {
         Ok((secret, token))
     }
 
-    /// Changes a secret's description, KMS key id or value. Returns the secret, and the version id if a value was
-    /// given.
+    /// Changes a secret's description, KMS key id or value. Returns the updated secret. If `update` has a value, also
+    /// returns the id of that value's version.
     ///
     /// # Errors
     /// Fails if the secret does not exist or is scheduled for deletion. Also fails if the value is too large, or if the
-    /// token was already used for another value.
+    /// idempotency token `update.token` was already used for another value.
     pub async fn update(
         &self,
         permit: Permit<'_>,
@@ -225,11 +225,12 @@ impl Secrets {
         }
     }
 
-    /// Schedules a secret for deletion after `window`. Without a window, deletes it immediately, and returns `None` if
-    /// it does not exist.
+    /// Deletes a secret, either immediately or after the delay `window`.
+    ///
+    /// An immediate deletion returns `None` if the secret does not exist.
     ///
     /// # Errors
-    /// With a window, fails if the secret does not exist or is already scheduled for deletion.
+    /// A delayed deletion fails if the secret does not exist, or is already scheduled for deletion.
     pub async fn delete(
         &self,
         permit: Permit<'_>,
@@ -375,9 +376,9 @@ impl Secrets {
     }
 
     async fn propose(&self, permit: Permit<'_>, op: Op, has_value: bool) -> Result<Secret, ServiceError> {
-        // If the request contains a secret value, leave out the idempotency key. That key includes a hash of the
-        // request body, from which a short password could be guessed. Retries are recognized by the client's request
-        // token instead.
+        // Do not store an idempotency key for a request that contains a secret value. The key includes a hash of the
+        // request body, and a short password could be guessed from that hash. Retries are recognized by the client's
+        // request token instead.
         let proposed = if has_value {
             self.proposer.propose_without_key(permit, op).await
         } else {

@@ -1,5 +1,7 @@
-//! Stores stacks: the lists of resources that `flotilla apply` created from each template. The client interprets them.
-//! This module only stores them, and makes sure that concurrent applies lose nothing.
+//! Stores stacks. A *stack* lists the resources that `flotilla apply` created from one template.
+//!
+//! Only the command-line client interprets a stack. This module just keeps two concurrent applies from overwriting each
+//! other's changes.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +12,8 @@ use flotilla_state::{Op, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// A stack's list of resources is stored in parts. This is the maximum total size of the strings in one part. It leaves
-/// room for encoding overhead, because each part must fit into a record of 56 KiB.
+/// Maximum total size of the strings in one part of a stack's resource list. The list is stored in parts, because a
+/// record holds at most 56 KiB. The rest of that size is left for encoding overhead.
 const PART_BYTES: usize = 40 << 10;
 
 pub struct Stacks {
@@ -73,8 +75,8 @@ impl Stacks {
         let mut version = expected;
         for resources in split(resources) {
             let part = Stack { part: format!("{name}/{version}"), resources };
-            // Use no idempotency key: one call makes several changes, and the second must not be taken for a retry of
-            // the first.
+            // Propose without the request's idempotency key. This request makes several changes. If they shared a key,
+            // the second would be skipped as a retry of the first.
             let op = Op::PutDocument { expect_revision: 0, document: Box::new(Document::Stack(part)) };
             self.proposer.propose_without_key(permit, op).await?;
             version += 1;
@@ -139,8 +141,9 @@ impl Part {
     }
 }
 
-/// Returns the stack's version. A stack is stored as numbered parts, and each update writes new parts with higher
-/// numbers. The version is the next unused number.
+/// Returns the stack's version: the highest part number plus one, or 0 if there are no parts.
+///
+/// A stack is stored in numbered parts. Each update writes new parts with higher numbers, and so raises the version.
 fn version(parts: &[Part]) -> u64 {
     parts.last().map_or(0, |part| part.number.saturating_add(1))
 }

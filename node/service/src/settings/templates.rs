@@ -28,8 +28,8 @@ impl Templates {
     /// most `limit` templates, starting after `after`.
     ///
     /// # Errors
-    /// Before it skips an unknown prefix, this node catches up with the leader. If that fails, the error is
-    /// [`ServiceError::Unavailable`].
+    /// [`ServiceError::Unavailable`] if a prefix is unknown here, and the node cannot ask the leader whether it has
+    /// just been created.
     pub async fn describe(
         &self,
         _: Permit<'_>,

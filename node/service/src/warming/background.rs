@@ -1,11 +1,11 @@
 //! Background warming jobs, which fetch images without a waiting client (`flotilla cache warm --background`).
 //!
-//! Each job is stored in the replicated state. The leader works on one job at a time for a few seconds, and then
-//! records its progress, so that the next leader can continue. If an old and a new leader briefly work on the same job,
-//! they share the downloads.
+//! The leader runs the jobs, one at a time. Every few seconds it saves the job's progress in the replicated state, so
+//! that a new leader can continue. An old and a new leader may briefly run the same job. That is harmless, because they
+//! share the downloads.
 //!
-//! Invariant: each image is fetched on behalf of the job's requester, with the permissions that the requester has at
-//! that moment (invariant 10 in `docs/invariants.md`).
+//! Invariant: each image is fetched with the current permissions of whoever started the job (invariant 10 in
+//! `docs/invariants.md`).
 
 mod progress;
 
@@ -34,8 +34,8 @@ const MAX_CONCURRENT_IMAGES: usize = 3;
 const TIME_PER_STEP: Duration = Duration::from_secs(5);
 /// How long a finished job is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// A new job's record must be at least this far below the size limit. That leaves room to add error messages for images
-/// that fail later.
+/// Space that a new job must leave unused in its stored record, whose size is limited. The space is needed later for
+/// the error messages of images that fail.
 const SPARE_BYTES: usize = 10 << 10;
 /// Maximum attempts to cancel a job. A running job's progress is written every few seconds, which can conflict with the
 /// cancellation.

@@ -1,8 +1,9 @@
-//! Fetches an image before any client pulls it. Its blobs are stored on this node and on the nodes that are responsible
-//! for them, or optionally on every node.
+//! Fetches an image before any client pulls it. Its blobs are stored on this node and on the nodes that must keep them.
+//! Optionally they are stored on every node.
 //!
-//! A call works for a few seconds and then reports its progress. Repeating the call continues the work, so no state is
-//! kept between calls. Downloads that have started keep running in between.
+//! Each call works for a few seconds and then reports its progress. The client repeats the call until the image is
+//! complete. A call needs no saved state, because it simply fetches whatever is still missing. Downloads keep running
+//! between calls.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -124,11 +125,12 @@ impl Warm {
         Ok((permit, Target { alias: None, ..target }))
     }
 
-    /// Warms an image for a few seconds and returns the progress. Cancel safe.
+    /// Fetches an image into the cache ahead of use. Works for only a few seconds and then returns the progress, so
+    /// call it again until it is done. Cancel safe.
     ///
     /// # Errors
-    /// As [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]; `Invalid` if the index lacks a requested
-    /// platform.
+    /// Fails like a pull of the image: see [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]. `Invalid` if
+    /// the image lacks a requested platform.
     pub async fn warm(&self, permit: Permit<'_>, request: &WarmRequest) -> Result<WarmProgress, ServiceError> {
         let (permit, target) = self.authorize(permit.caller, request).await?;
         let WarmRequest { reference, platforms, everywhere, .. } = request;
@@ -290,10 +292,10 @@ pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &
             drop(reader);
             Ok(is_stored)
         }
-        // The blob is streamed instead of stored, for one of two reasons:
-        // - The disk has no room. Give up.
-        // - The blob is already stored, but an untrusted upstream must prove that it has it too. Read the whole stream
-        //   to complete that proof.
+        // The blob arrives as a plain stream, for one of two reasons:
+        // - The disk has no room for it. Give up.
+        // - It is already stored, but its upstream is untrusted and must prove that it has the blob by sending it. Read
+        //   the stream to its end, to complete that proof.
         Blob::PassThrough { mut body, .. } => {
             if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
                 return Ok(false);

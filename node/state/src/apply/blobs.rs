@@ -25,7 +25,8 @@ impl Applier<'_, '_> {
             (Some(repository), Some(expected), _) if repository.incarnation == expected => {
                 Destination::Existing(repository)
             }
-            // The proposer saw no repository, but another pull through the same cache rule has created it since.
+            // The repository did not exist when this operation was proposed. Another pull through the same cache rule
+            // has created it since, so use that one.
             (Some(repository), None, Some(_)) => Destination::Existing(repository),
             (None, None, Some(origin)) => {
                 let settings = self.settings_from_template(&name)?;
@@ -38,8 +39,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
-        // Blobs with the same digest have the same size. A different size means that the proposing node read the wrong
-        // content. Record nothing, and answer `Moved` so that the node retries.
+        // The size must match the one already recorded for this digest. Otherwise the proposing node has read the wrong
+        // content. Refuse with `Moved`, because that error makes the node try again.
         if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
@@ -52,9 +53,11 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // Record that this upstream host has sent the blob. From now on, the host is believed when it answers a HEAD
-        // request for this blob. It has certainly sent the bytes, because nodes require that before they first link a
-        // blob from such a host. Well-known public registries are always believed, and need no record.
+        // Record that this upstream host has sent the blob's bytes. In future, a HEAD request to this host is then
+        // enough to prove that it has the blob. The record is accurate, because a node proposes the first link only
+        // after it has received the bytes from this host.
+        //
+        // Well-known public registries need no such record, because their answers are always trusted.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }

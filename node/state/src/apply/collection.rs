@@ -1,5 +1,8 @@
-//! Operations on blob records: storing their BLAKE3 root hashes, tracking their copies, and garbage collection
-//! (`docs/protocols.md#deleting-a-blob`). Reference counts are exact, so no mark and sweep is needed.
+//! Operations on blob records. They store a blob's BLAKE3 hash, track its copies, and delete blobs that are no longer
+//! used (`docs/protocols.md#deleting-a-blob`).
+//!
+//! Unused blobs are recognized by their reference counts. These are exact, so garbage collection needs no
+//! mark-and-sweep pass.
 
 use std::time::Duration;
 
@@ -31,8 +34,9 @@ impl Applier<'_, '_> {
             }
         }
         for (digest, root) in new {
-            // The root hash may arrive before the blob has a record. Create the record, so that garbage collection can
-            // find the hash: if no repository ever gets the blob, it deletes both together.
+            // A blob's hash may be reported before the blob has a record. Create an empty record then, because garbage
+            // collection deletes a hash only together with its blob's record. Without one, the hash of an unused blob
+            // would stay forever.
             if self.tables().blob(&digest)?.is_none() {
                 self.change_blob(&digest, |_| {})?;
             }
@@ -67,8 +71,9 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(condemned))
     }
 
-    /// Deletes the records of unreferenced blobs whose grace period is over. This applies to blobs that are only
-    /// cached, and to blobs that are marked for deletion from every disk (`condemned`). All others are skipped.
+    /// Deletes the records of the given blobs. A blob is skipped unless it meets both conditions:
+    /// - Nothing has referenced it for the whole grace period.
+    /// - It is only cached, or it is already marked for deletion from every disk (`condemned`).
     pub(super) fn forget_cached(&mut self, digests: Vec<Digest>) -> Result<Outcome, OpError> {
         check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
         let mut forgotten = Vec::new();
@@ -84,8 +89,10 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(forgotten))
     }
 
-    /// Removes blobs from the given repositories, unless an image refers to them. This cleans up after pushes whose
-    /// manifest never came, and also serves a client's request to delete a blob.
+    /// Removes blobs from the given repositories. Keeps a blob if an image refers to it, or if it was added less than
+    /// `older_than` ago.
+    ///
+    /// This is used to clean up after unfinished pushes, and when a client deletes a blob.
     pub(super) fn unlink_blobs(
         &mut self,
         links: Vec<(Name, Digest)>,

@@ -20,19 +20,21 @@ use crate::{
     records::{ProposerSession, StoredOutcome},
 };
 
-/// Maximum number of replies kept for each process that proposes operations. A process never has more than this many
-/// operations in flight.
+/// Maximum number of replies that are stored for one process, to answer its retries. This is enough, because a process
+/// never has more operations than this in flight.
 const MAX_REPLIES: u64 = 1_024;
 
-/// How long a node's stored replies are kept after its last operation. They are only needed to answer retries, and the
-/// node stops retrying long before this.
+/// The replies to a node's operations are stored, so that a retry gets the same reply. They are deleted once the node
+/// has proposed nothing for this long. A node stops retrying much earlier.
 const REPLIES_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// How long the outcome for an idempotency key is kept. AWS SDKs stop retrying much earlier.
 const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// Maximum number of outcomes that are stored for idempotency keys. Beyond it, the oldest are deleted. Only a client
-/// that floods the API can reach this limit, and most of the deleted outcomes are then that client's own.
+/// Maximum number of outcomes that are stored for idempotency keys. Beyond it, the oldest are deleted.
+///
+/// The limit is reached only if a client floods the API. That mostly harms the same client, since most of the outcomes
+/// are its own.
 const MAX_OUTCOMES: u64 = 100_000;
 
 /// Rows read per page.
@@ -46,13 +48,13 @@ pub(super) fn key_hash(by: &PrincipalArn, key: &IdempotencyKey) -> [u8; 32] {
 }
 
 impl Applier<'_, '_> {
-    /// Checks whether operation `id` is a retry, and returns:
+    /// Detects a retry of operation `id`, so that the operation is not applied twice. Returns:
     /// - its stored reply, if it was already applied;
     /// - `StaleOperation`, if it is too old to tell;
     /// - `None`, if it is new.
     ///
-    /// For a new operation, this also deletes the stored replies that the proposer has already received. Those are the
-    /// ones with sequence numbers below `acked_below`.
+    /// For a new operation, this also deletes the proposer's stored replies with sequence numbers below `acked_below`.
+    /// The proposer has already received those.
     pub(super) fn previous_reply(&mut self, id: OpId, acked_below: u64) -> Result<Option<Reply>, StoreError> {
         let fresh = ProposerSession { boot: id.boot, floor: 0, kept: 0, last_at: self.meta.time };
         let mut process = match self.process(id.node)? {
@@ -70,8 +72,8 @@ impl Applier<'_, '_> {
         if id.seq < process.floor {
             return Ok(Some(Err(Refusal::StaleOperation)));
         }
-        // `acked_below` says which replies the proposer has received. That cannot include the reply to this operation,
-        // which is new, so cap the value.
+        // The proposing node says that it has received the replies to all operations numbered below `acked_below`. It
+        // cannot have the reply to this new operation yet, so cap the number.
         let acked_below = acked_below.min(id.seq);
         if acked_below > process.floor {
             process = self.raise_floor(id.node, process, Some(acked_below))?;
@@ -92,11 +94,11 @@ impl Applier<'_, '_> {
         self.put(PROCESSES, node_key(id.node), &process)
     }
 
-    /// Deletes the stored replies to the operations of one node process. `to` is the first sequence number to keep, and
-    /// `None` deletes all.
+    /// Deletes the replies that were stored in case `node` retries an operation. Replies with sequence number `to` or
+    /// higher are kept. `None` deletes all.
     ///
-    /// Also raises `process.floor` past the deleted replies. Operations below the floor are refused, so a late retry is
-    /// not applied a second time.
+    /// Without its reply, a retried operation would be applied twice. To prevent that, this also raises
+    /// `process.floor`, the lowest sequence number that is still accepted.
     fn raise_floor(
         &mut self,
         node: NodeId,
@@ -118,8 +120,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Returns one page of the sequence numbers that have a stored reply. The scan starts at `process.floor`, because
-    /// all earlier replies have been deleted.
+    /// Returns the sequence numbers of this process's operations whose replies are still stored, at most one page of
+    /// them. The scan starts at `process.floor`, because all replies below that number have been deleted.
     fn stored_sequence_numbers(&self, node: NodeId, process: &ProposerSession) -> Result<Vec<u64>, StoreError> {
         let mut prefix = reply_key(OpId { node, boot: process.boot, seq: 0 });
         prefix.truncate(prefix.len() - size_of::<u64>());
@@ -129,8 +131,8 @@ impl Applier<'_, '_> {
         page.iter().map(|(seq, _)| read_number(REPLIES, seq)).collect()
     }
 
-    /// Finds a node process that has proposed nothing for a long time, and deletes the replies that were stored for its
-    /// retries. Handles at most one process, to keep the write batch small.
+    /// Deletes the stored replies of a node that has proposed nothing for a long time, and so will not retry any more.
+    /// Handles at most one node per call, to keep the write batch small.
     pub(super) fn expire_replies(&mut self) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
@@ -157,7 +159,8 @@ impl Applier<'_, '_> {
         self.tables().row(PROCESSES, &node_key(node))
     }
 
-    /// Returns the outcome of the same call by the same principal, if it succeeded within the last 15 minutes.
+    /// Detects a retried API call, and returns the outcome of the original call. `key_hash` identifies the caller and
+    /// its idempotency key. Only successful calls from the last 15 minutes are remembered.
     pub(super) fn previous_outcome(&self, key_hash: Option<&[u8; 32]>) -> Result<Option<Outcome>, StoreError> {
         let Some(key_hash) = key_hash else { return Ok(None) };
         let kept = self.tables().row::<StoredOutcome>(IDEMPOTENCY, key_hash)?;

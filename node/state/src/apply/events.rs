@@ -52,7 +52,8 @@ impl Applier<'_, '_> {
         let next = self.tables().event_range()?.next;
         match self.tables().event_position(&id.name)? {
             None => Err(Refusal::NoDocument(id).into()),
-            // Delivery has already got at least this far. Ignore the report, which comes from a former or slow leader.
+            // Never move the delivery position backwards. Such an outdated update can come from a former or slow
+            // leader.
             Some(position) if below <= position => Ok(Outcome::Done),
             Some(_) => {
                 self.put(EVENT_POSITIONS, id.name.into_bytes(), &below.min(next))?;

@@ -1,9 +1,8 @@
-//! Records and removes images together with their manifest bytes, blob references, children and referrers, and keeps
-//! the sizes of manifest lists up to date.
+//! Records and removes images. This includes their manifest bytes, blob references, children and referrers. It also
+//! keeps the sizes of manifest lists up to date.
 //!
-//! The blobs of an image are not recorded: its manifest is parsed again when it is deleted. The behaviour of
-//! [`Manifest::parse`] is therefore part of the format and must not change: a manifest that was accepted once must
-//! always yield the same blobs.
+//! The state does not store a list of each image's blobs. When an image is deleted, its manifest is parsed again to
+//! find them. So [`Manifest::parse`] must always return the same blobs for a manifest that it once accepted.
 
 use std::collections::BTreeSet;
 
@@ -22,8 +21,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Adds an image to a repository. If it is already there, nothing changes, except that pushing a cached image turns
-    /// it into a pushed one.
+    /// Adds an image to a repository. If the repository has the image as a cached one and it is now pushed, marks it as
+    /// pushed. Any other existing image stays unchanged.
     pub(super) fn record_image(
         &mut self,
         name: &Name,
@@ -118,11 +117,11 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Removes a blob from repository `name`, if no image in any repository refers to the blob. Other repositories
-    /// count because references are not tracked per repository: any remaining image might be in this one.
+    /// Removes a blob from repository `name`, if no image in any repository refers to it. The check covers all
+    /// repositories, because the state keeps only a total count of references.
     ///
-    /// A pushed blob stays in the repository, because a push in progress may rely on it. Only the time of its link
-    /// record is reset. Garbage collection removes that link later if no manifest is pushed for the blob.
+    /// A pushed blob is not removed yet, because a running push may need it. Instead it is marked as just added.
+    /// Garbage collection removes it later if no new manifest refers to it.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
@@ -164,10 +163,10 @@ impl Applier<'_, '_> {
         self.remove(MANIFEST_BYTES, digest.key())
     }
 
-    /// Raises the size of each manifest list that contains `child` to at least `size`, because a list's size is that of
-    /// its largest stored child. This includes lists that contain `child` through nested lists.
+    /// Updates the sizes of the manifest lists that contain `child`, directly or through other lists. A list's size is
+    /// defined as the size of its largest stored child. So each list that is smaller than `size` is set to `size`.
     ///
-    /// The loop ends because each list is raised at most once.
+    /// The loop ends because each list is updated at most once.
     fn raise_list_sizes(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
@@ -184,7 +183,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Updates a blob's record. Every change to its counts must go through here, to keep `unreferenced_since` correct.
+    /// Applies `change` to a blob's record. Always use this to change a blob's reference counts. It keeps
+    /// `unreferenced_since` up to date, which tells garbage collection how long the blob has been unused.
     pub(super) fn change_blob(
         &mut self,
         digest: &Digest,
@@ -198,8 +198,8 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         let unreferenced_since = blob.unreferenced_since.unwrap_or(self.meta.time);
-        // If the blob is referenced again, cancel its planned deletion (`condemned`). Some nodes may already have
-        // deleted their copy. They fetch it from the upstream again.
+        // If the blob is referenced again, cancel its planned deletion (`condemned`). This is safe even if some nodes
+        // have already deleted their copy, because they fetch it from the upstream again.
         blob.condemned &= !blob.is_referenced();
         blob.unreferenced_since = if blob.is_referenced() { None } else { Some(unreferenced_since) };
         self.put(BLOBS, digest.key(), &blob)

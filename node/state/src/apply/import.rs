@@ -1,5 +1,7 @@
-//! Imports images from upstreams. The proposing node reads the rule, the repository and the tag before it asks the
-//! upstream. The import is applied only if all three are still unchanged.
+//! Records images that were imported from upstreams.
+//!
+//! Before a node fetches an image, it reads the cache rule, the repository and the tag. If any of them has changed by
+//! the time the import is applied, the import is refused.
 
 use std::time::Duration;
 
@@ -22,8 +24,8 @@ use crate::{
     records::StagedPart,
 };
 
-/// How long a part of a large manifest is kept while the rest arrives. This is enough to send 4 MiB twice over the
-/// slowest supported network link.
+/// How long a part of a large manifest is kept while the other parts arrive. Even on the slowest supported link, this
+/// is twice the time that a 4 MiB manifest needs.
 const PART_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Number of parts in a manifest of the maximum size.

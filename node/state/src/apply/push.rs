@@ -43,18 +43,18 @@ impl Applier<'_, '_> {
         if let Some(from) = &from
             && self.tables().is_private(from)?
         {
-            // The source repository has content that was fetched with a credential. Mark this repository as private
-            // too, so that the mount does not reveal the blob to anonymous callers.
+            // The blob is taken from the repository `from`, which has content that was fetched with a credential. Mark
+            // this repository as private too, or anonymous callers could read the blob here.
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         let is_new = self.tables().link(&name, &digest)?.is_none();
-        // Record that the repository has the blob. If it already has, refresh the record's time, so that garbage
-        // collection does not remove it before the client pushes the manifest.
+        // Record that the repository has the blob. An existing record is overwritten to renew its time. Otherwise
+        // garbage collection could remove it before the client pushes the manifest.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
             if std::mem::take(&mut blob.condemned) {
-                // The blob was marked for deletion, so its old copies are being deleted. `Cached` clears the record of
-                // where they are. The new copies are added below.
+                // The blob was marked for deletion, so its old copies may already be gone. Forget them by resetting the
+                // placement to `Cached`, which lists no copies. The new copies are added below.
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);
@@ -66,8 +66,8 @@ impl Applier<'_, '_> {
             }
             add_copies(&mut blob.placement, copies);
         })?;
-        // Tell the repair job about the blob even if no record changed. All its copies may have been lost, and this
-        // push makes it possible to recreate them.
+        // Tell the repair job about the blob even if its record is unchanged. The client may be pushing a blob whose
+        // copies were all lost. The job can now recreate them from the new upload.
         self.overlay.note_blob(&digest);
         Ok(Outcome::Linked { incarnation })
     }

@@ -1,7 +1,9 @@
-//! Tracks the replication of images to other regions. The target regions are decided when an image is recorded; the
-//! nodes of each region then report their progress.
+//! Tracks the replication of images to other regions.
 //!
-//! Invariant: a region's queue contains exactly its replication records that are not complete.
+//! When an image is recorded, it gets one replication record for each region that must have it. The nodes of each
+//! region then report their progress.
+//!
+//! Invariant: an image is in a region's queue exactly as long as its record for that region is not complete.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -31,8 +33,8 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// Maximum retry delay after a temporary problem (`NotYet`), such as an unreachable node. It is short, because the node
 /// may return at any moment and retrying is cheap.
 const MAX_UNREACHABLE_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Number of attempts after which a backfill (the replication of existing images) counts an image as failed. They take
-/// about two and a half minutes.
+/// Maximum attempts to replicate one image in a backfill (the replication of existing images). After that, the backfill
+/// counts the image as failed. With the retry delays, this takes about two and a half minutes.
 const MAX_BACKFILL_ATTEMPTS: u32 = 5;
 /// Maximum number of running backfills, the same as in AWS.
 const MAX_RUNNING_BACKFILLS: usize = 10;
@@ -54,7 +56,8 @@ fn has_storage_nodes(region: &str, nodes: &BTreeMap<NodeId, ClusterNode>) -> boo
 }
 
 impl Applier<'_, '_> {
-    /// Queues a new or restored image for every region that should have it. A manifest list also queues its children.
+    /// Queues a new or restored image for every region that should have it. If the image is a manifest list, its
+    /// children are queued too.
     pub(super) fn replicate(&mut self, name: &Name, digest: &Digest, manifest: &Manifest) -> Result<(), StoreError> {
         if !self.meta.replicates() {
             return Ok(());
@@ -62,8 +65,10 @@ impl Applier<'_, '_> {
         self.replicate_to(self.target_regions(name)?, name, digest, manifest)
     }
 
-    /// Replicates a stored image that got a new tag, because tagging counts as a push. If the image is already in a
-    /// region's queue, it keeps its place there, so that frequent tagging cannot delay it.
+    /// Queues a stored image for replication after it got a new tag. Tagging counts as a push.
+    ///
+    /// An image that is already waiting in a region's queue keeps its place. Otherwise frequent tagging could keep
+    /// moving it to the back.
     pub(super) fn replicate_tagged(
         &mut self,
         name: &Name,
@@ -92,8 +97,8 @@ impl Applier<'_, '_> {
         for region in regions {
             self.enqueue(&region, name, &image, manifest, None)?;
             let mut children = distinct(&manifest.children);
-            // Queue only a limited number of child images, because that means reading each one's manifest. The region's
-            // nodes later ask for the rest to be queued; see `replicate_listed`.
+            // Limit the number of child images that are queued here, because each one's manifest has to be read. The
+            // rest are queued later by `replicate_listed`, at the request of the region's nodes.
             let mut left = MAX_REPLICATIONS;
             while left > 0
                 && let Some(child) = children.pop_first()
@@ -107,7 +112,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Queues further children of a manifest list, if the list itself is still waiting for the region.
+    /// Adds more child images of a manifest list to a region's replication queue. Does nothing if the list itself is no
+    /// longer in that queue.
     pub(super) fn replicate_listed(&mut self, listed: ListedImages) -> Result<Outcome, OpError> {
         let ListedImages { region, list, incarnation, images } = listed;
         check_batch_size("images", images.len(), MAX_REPLICATIONS)?;
@@ -132,10 +138,11 @@ impl Applier<'_, '_> {
         Ok(wanted.into_iter().map(|name| TargetRegion { has_nodes: has_storage_nodes(&name, &nodes), name }).collect())
     }
 
-    /// Queues an image for replication to a region, and returns its manifest so that the caller can queue its children.
+    /// Queues an image for replication to a region. Returns its manifest, so that the caller can queue the image's
+    /// children.
     ///
-    /// Does nothing and returns `None` if the image does not exist or was queued before. In the second case the caller
-    /// can skip the children, because the earlier request covers them too.
+    /// Returns `None` if there is nothing to do: the image does not exist, or was queued before. Whoever queued it
+    /// before is also responsible for queueing its children.
     fn enqueue_if_new(
         &mut self,
         region: &TargetRegion,
@@ -287,8 +294,8 @@ impl Applier<'_, '_> {
         self.emit(EventKind::Replication { repository: name, digest, tag, region, failure })
     }
 
-    /// Returns the tag to name in a replication event. It is the image's newest tag, because setting that tag started
-    /// the replication.
+    /// Returns the tag to name in a replication event. This is the image's newest tag, because adding a tag is what
+    /// starts a replication. Below cluster version 6, adding a tag does not do that, so the first tag is returned.
     fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
         let tags = self.tables().tags_of(name, digest)?;
         if !self.meta.replicates_new_tags() {
@@ -301,8 +308,10 @@ impl Applier<'_, '_> {
         Ok(newest.map(|(_, tag)| tag))
     }
 
-    /// If the image was pushed, records that the region must keep its blobs. Called when the image's replication
-    /// completes. This is normally recorded when the image is queued, but not if the region had no nodes then.
+    /// Records that `region` must keep the blobs of a pushed image. Does nothing for other images.
+    ///
+    /// Normally this is recorded when the image is queued for replication, but a region without nodes is skipped then.
+    /// So this function runs when the replication completes.
     fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
@@ -392,7 +401,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Stores a backfill and returns it, first marking it as finished if no images are outstanding.
+    /// Stores and returns a backfill, which is a job that replicates existing images. If the job has no images left, it
+    /// is first marked as finished.
     fn put_backfill(&mut self, mut backfill: Backfill) -> Result<Backfill, StoreError> {
         if let Some(end) = backfill.final_status() {
             backfill.status = end;
@@ -429,15 +439,16 @@ impl Applier<'_, '_> {
         self.put_backfill(backfill).map(drop)
     }
 
-    /// Called when a replication record is deleted. If a backfill was waiting for that record, lowers the backfill's
-    /// total so that it can still finish.
+    /// Removes an image from the total of the backfill that queued it, if any. Call this when the image's replication
+    /// record is deleted. Otherwise the backfill would wait for that image forever.
     fn leave_backfill(&mut self, record: &ReplicationRecord) -> Result<(), StoreError> {
         let Some(backfill) = self.backfill_of(record)? else { return Ok(()) };
         let total = backfill.total.saturating_sub(1);
         self.put_backfill(Backfill { total, ..backfill }).map(drop)
     }
 
-    /// Deletes backfills that finished long ago, with their results. Each call deletes only a limited number of rows.
+    /// Deletes a backfill that finished long ago, with its results. A backfill is a job that replicates existing
+    /// images. One call deletes only a limited number of rows, so a large backfill takes several calls.
     pub(super) fn expire_backfills(&mut self) -> Result<(), StoreError> {
         let now = self.meta.time;
         let is_old = |backfill: &Backfill| backfill.ended_at.is_some_and(|at| now.since(at) >= BACKFILL_RETENTION);

@@ -40,7 +40,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    /// Returns the settings for a repository that a pull would create, from the matching template. Writes nothing.
+    /// Returns the settings that the repository would get if a pull created it. They come from the creation template
+    /// that matches `name`. Writes nothing.
     pub(super) fn settings_from_template(&self, name: &Name) -> Result<RepositorySettings, OpError> {
         let creation = self.tables().settings()?.repository_creation;
         Ok(self.tables().templates()?.settings_for(name, Scenario::PullThroughCache, creation)?)
@@ -60,9 +61,11 @@ impl Applier<'_, '_> {
         Ok(repository)
     }
 
-    /// Marks a repository as private if `rule` has a credential, so that its content stays hidden from anonymous
-    /// callers. Checking the rule at each pull would not be enough: it can be deleted, replaced, or overridden by a
-    /// rule with a longer prefix.
+    /// Marks a repository as private if its cache rule signs in to the upstream with a credential. The mark hides the
+    /// repository's content from anonymous callers.
+    ///
+    /// The mark is stored because the content can outlive the rule. The rule may be deleted, replaced, or overridden by
+    /// a rule with a longer prefix.
     pub(super) fn mark_private(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
         let has_credential = rule.is_some_and(|rule| rule.credential_arn.is_some());
         if has_credential && !self.tables().is_private(name)? {

@@ -1,5 +1,7 @@
-//! State time: the leader's clock as stamped on log entries. It never goes backwards, and jumps far ahead only if the
-//! clocks of a majority agree (invariant 19 in `docs/invariants.md`).
+//! Maintains the time in the replicated state, which is taken from the leader's timestamps on log entries.
+//!
+//! This time never goes backwards. It makes a large jump forwards only if the clocks of a majority of nodes agree. See
+//! invariant 19 in `docs/invariants.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,12 +11,17 @@ use flotilla_registry::NodeState;
 use super::{Applier, OpError};
 use crate::{CommandBatch, Op, Outcome};
 
-/// The largest jump in time that is accepted without confirmation by a majority's clocks. An entry is logged every
-/// minute, so a larger jump means that the cluster was down or a clock is wrong.
+/// The largest accepted jump between the timestamps of consecutive log entries. A larger jump must be confirmed by the
+/// clocks of a majority of nodes.
+///
+/// Normally an entry is logged every minute. So a larger jump means that the cluster was down, or that a clock is
+/// wrong.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
-/// The tolerated difference between clocks. A node can confirm a proposed time even if its own clock is this far
-/// behind. The `consensus` crate uses the same value to judge the leader's clock.
+/// The tolerated difference between the nodes' clocks.
+///
+/// Before the state's time jumps far ahead, a majority of the clocks must show the new time. A clock still counts if it
+/// is at most this far behind. The `consensus` crate tolerates the same difference.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Maximum number of expired rows of one kind that one periodic cleanup deletes. After downtime all rows may have
@@ -22,8 +29,8 @@ const CLOCK_SKEW: Duration = Duration::from_secs(5);
 const MAX_EXPIRED_ROWS: usize = 512;
 
 impl Applier<'_, '_> {
-    /// Advances the state's clock to the time of `batch`. Returns `false` if the jump is too large; the entire batch
-    /// must then be refused.
+    /// Updates the current time in the replicated state to the timestamp of `batch`. Returns `false` if that would be
+    /// too large a jump forward. The caller must then refuse the entire batch.
     pub(super) fn advance_time(&mut self, batch: &CommandBatch) -> Result<bool, StoreError> {
         let allowed = |to: Timestamp| self.meta.cluster.is_none() || to.since(self.meta.time) <= MAX_TIME_STEP;
         let (to, accepted) = match batch.commands.as_slice() {
@@ -39,8 +46,10 @@ impl Applier<'_, '_> {
         Ok(accepted)
     }
 
-    /// Returns whether the nodes' `clocks` confirm that the time `to` has been reached. They must come from a majority
-    /// of the active and draining nodes. No clock may be more than `CLOCK_SKEW` behind `to`.
+    /// Returns whether enough nodes agree that the time `to` has been reached. `clocks` has each node's reading of its
+    /// own clock. Two conditions must hold:
+    /// - A majority of the active and draining nodes is in `clocks`.
+    /// - Every reading is at most `CLOCK_SKEW` behind `to`.
     fn majority_confirms(&self, to: Timestamp, clocks: &[(NodeId, Timestamp)]) -> Result<bool, StoreError> {
         if clocks.iter().any(|(_, clock)| to.since(*clock) > CLOCK_SKEW) {
             return Ok(false);

@@ -1,11 +1,11 @@
-//! Keeps deleted images restorable for a while. This applies to pushed images in replicated repositories. It does not
-//! apply if one of the repository's replication rules also replicates deletions.
+//! Keeps deleted images restorable for a while. This applies to pushed images in replicated repositories, unless one of
+//! the replication rules also replicates deletions.
 //!
-//! To clients, such an image is deleted like any other. Its record and its tags are removed. Later the repository also
-//! loses its links to the image's blobs, because a link would let clients still pull the blob.
+//! To clients, such an image is deleted like any other. Its record and its tags are removed. Later its blobs are
+//! removed from the repository too, so that clients cannot pull them.
 //!
-//! To protect the blobs from garbage collection, the link count of each is raised by one. The manifest and a
-//! `DeletedImage` record are kept too.
+//! For a restore, the state keeps the manifest and a `DeletedImage` record. It also adds one to each blob's `links`
+//! count, so that garbage collection leaves the blob alone.
 //!
 //! Invariant: an image is either in its repository or among the deleted images, never both.
 
@@ -51,8 +51,10 @@ impl Applier<'_, '_> {
         self.put(DELETED_IMAGES, digest_key(name, digest), &DeletedImage { image, tags: tags.to_vec(), deleted_at })
     }
 
-    /// Removes the record that makes a deleted image restorable, and releases its blobs and manifest. Called when the
-    /// record expires, or when the image is back in its repository.
+    /// Forgets a deleted image, so that it can no longer be restored. Its blobs and manifest are no longer kept for
+    /// that purpose.
+    ///
+    /// Called when the time for restoring the image has run out, or when the image is back in its repository.
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
@@ -83,8 +85,10 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Restores a deleted image and its deleted children. Their push time is set to now. With the original push time, a
-    /// lifecycle policy that deleted the image would delete it again within the hour.
+    /// Restores a deleted image and its deleted children.
+    ///
+    /// The restored images count as pushed now. If they kept their old age, a lifecycle policy could delete them again
+    /// within the hour.
     pub(super) fn restore_image(&mut self, name: Name, digest: Digest, tag: Option<Tag>) -> Result<Outcome, OpError> {
         let Some(repository) = self.tables().repository(&name)? else { return Err(Refusal::NoRepository(name).into()) };
         if let Some(tag) = &tag
@@ -131,8 +135,8 @@ impl Applier<'_, '_> {
         Err(Refusal::Unlinked { repository: name.clone(), digests }.into())
     }
 
-    /// Restores one image. It gets the tag `wanted`, if given. Otherwise it gets its old tags back, except those that
-    /// are now in use.
+    /// Restores one deleted image. If `wanted` is given, the image gets that tag. Otherwise it gets back each of its
+    /// old tags that is still free.
     fn restore_one(&mut self, name: &Name, digest: &Digest, wanted: Option<&Tag>) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         let manifest = self.stored_manifest(&deleted.image)?;
@@ -166,8 +170,8 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Links an image's blobs to the repository again, so that they can be pulled. The links were removed with the
-    /// image or soon after.
+    /// Adds a restored image's blobs to the repository again, so that they can be pulled. Deleting the image may have
+    /// removed them from the repository.
     fn relink_blobs(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
             // The size is known for every blob that was ever linked.

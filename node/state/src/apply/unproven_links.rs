@@ -1,12 +1,13 @@
-//! The migration to cluster version 6, which removes blob links that may have been created wrongly. A link lets a
+//! The migration to cluster version 6, which removes blob links that may be wrong. A *link* is the record that lets a
 //! repository serve a blob.
 //!
-//! Below version 6, a node took an upstream's redirect as proof that the upstream has a blob. Some registries redirect
-//! every request, so a client could link any blob of the cluster, even a private one, to a pull-through repository.
+//! Before version 6, a node created a link when the upstream answered a blob request with a redirect. But some
+//! registries redirect every request, even for blobs that they lack. A client could exploit this to read any blob of
+//! the cluster, even a private one, through a pull-through repository.
 //!
-//! A link does not record which proof created it. The migration keeps a link if an image of its repository refers to
-//! the blob, so that cached images survive an upstream outage. It removes the other suspect links, and the next pull
-//! asks the upstream again.
+//! Wrong links look the same as correct ones. So the migration removes every link that may have been created this way,
+//! and the next pull asks the upstream again. One exception: a link stays if an image of its repository refers to the
+//! blob. Cached images thus remain usable while the upstream is down.
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
 use flotilla_oci::{Digest, Name};
@@ -52,18 +53,21 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether the repository may have been linked to the blob without real proof that its upstream has the
-    /// blob. Below cluster version 6, a mere redirect from the upstream counts as proof.
+    /// Returns whether the record that this repository has the blob may be wrong.
     ///
-    /// Only pull-through repositories can have such links. A blob that a client uploaded to the repository needs no
-    /// proof, even if its manifest has not arrived yet.
+    /// Below cluster version 6, a pull-through repository gets that record as soon as its upstream answers with a
+    /// redirect. But a redirect does not prove that the upstream has the blob.
+    ///
+    /// Returns `false` for other repositories. Also returns `false` if a client uploaded the blob to the repository,
+    /// even if the image's manifest has not arrived yet.
     pub fn may_be_unproven(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let is_cached = self.repository(name)?.is_some_and(|repository| repository.cached_by.is_some());
         let Some(rule) = self.covering_rule(name)? else { return Ok(is_cached) };
         let content = self.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()))?;
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
-        // If the blob was pushed and no other repository has it, it must have been uploaded to this repository.
+        // Find out whether a client uploaded the blob to this repository. That is so if the blob was pushed (it has
+        // `homes`) and this is the only repository that has it (`links == 1`).
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

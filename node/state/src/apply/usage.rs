@@ -10,7 +10,8 @@ impl Applier<'_, '_> {
     /// Records when tags were last checked against their upstream, and when images were last pulled. Skips tags that
     /// have moved and images that no longer exist.
     ///
-    /// A time later than the state's own clock is lowered to it, because the reporting node's clock may be ahead.
+    /// Each reported time is capped at the current time of the replicated state, because the reporting node's clock may
+    /// be ahead.
     pub(super) fn record_use(&mut self, uses: UsageReport) -> Result<Outcome, OpError> {
         for (name, tag, version, at) in uses.validated {
             match self.tables().tag(&name, &tag)? {

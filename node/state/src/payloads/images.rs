@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportImage {
     pub repository: Name,
-    /// The repository's incarnation, which changes when it is deleted and created again. It was read before the
-    /// upstream was asked. `None` if the repository did not exist.
+    /// Detects that the repository was deleted and created again during the import, which changes its *incarnation*
+    /// number. This is the number from before the upstream was asked, or `None` if the repository did not exist then.
     pub expect_incarnation: Option<u64>,
     pub origin: Origin,
     pub expect_rule_version: u64,
@@ -41,8 +41,10 @@ pub struct TagUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,
-    /// The repository's incarnation, a number that changes when it is deleted and created again. This is the value that
-    /// the proposing node read. If it is `None` and `origin` is set, a missing repository is created from its template.
+    /// The repository's incarnation number, as the proposing node read it. The number changes when the repository is
+    /// deleted and created again.
+    ///
+    /// With `None`, a missing repository is created from its template, provided that `origin` is set.
     pub expect_incarnation: Option<u64>,
     pub origin: Option<Origin>,
     pub digest: Digest,
@@ -71,11 +73,12 @@ pub struct PushBlob {
     pub home: String,
     /// The nodes that have a complete copy.
     pub copies: Vec<NodeId>,
-    /// The source repository of a mount. The blob must still be linked there.
+    /// Set if the client reuses (mounts) a blob from another repository instead of uploading it. That repository must
+    /// still have the blob when this operation is applied.
     pub from: Option<Name>,
 }
 
-/// A manifest that a client pushed. Everything that it refers to must be in the repository.
+/// A manifest that a client pushed. The blobs and child manifests that it lists must already be in the repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PushImage {
     pub repository: Name,

@@ -31,7 +31,8 @@ pub struct JoinToken {
     pub uses_left: u32,
     /// If set, only a node with this name may use the token.
     pub name: Option<String>,
-    /// If set, the token may only be used from this network, in CIDR form. The proposer checks this, not `apply`.
+    /// If set, the token may only be used from this network, given in CIDR form. The node that receives the join
+    /// request checks this. The state machine does not.
     pub network: Option<String>,
     /// Whether an operator must approve each node that uses the token.
     pub approve: bool,
@@ -58,11 +59,14 @@ pub struct JoinRequest {
     pub at: Timestamp,
 }
 
-/// A node to admit to the cluster. Some fields are reset to their initial values on admission: the node's state, its
-/// join time, its maintenance time and `member.placed`.
+/// A node to admit to the cluster.
+///
+/// The values given for the node's state, join time, maintenance time and `member.placed` are ignored. Admission sets
+/// them to their initial values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Join {
-    /// SHA-256 of the token's secret; `None` if an operator approved this key pair's request.
+    /// The SHA-256 of the join token's secret. `None` if the node is admitted because an operator approved its join
+    /// request.
     pub token: Option<[u8; 32]>,
     pub record: NodeRecord,
     pub member: Member,

@@ -11,14 +11,15 @@ pub struct Promotion {
     pub epoch: Epoch,
     /// The promoted node.
     pub node: NodeId,
-    /// The index at which the promoted node's log ended when it took over the cluster. Later entries that only the
-    /// other nodes had are discarded, even if they were committed.
+    /// The last index in the promoted node's log when it took over the cluster. The unreachable nodes may have had
+    /// later entries. Those are discarded, even if they were committed.
     pub last: LogIndex,
-    /// The term and leader of the entry at `last`. The index alone does not identify that entry, because the other
-    /// nodes may have committed a different one at the same index.
+    /// The term and the leader under which the entry at `last` was written. The index alone is ambiguous, because the
+    /// other nodes may have committed a different entry there.
     ///
-    /// The cluster discards every entry that a later leader wrote on those nodes. It also discards the entries that
-    /// this leader wrote after `last`.
+    /// An entry on those nodes is discarded in two cases:
+    /// - A later leader wrote it.
+    /// - This leader wrote it, at an index after `last`.
     pub last_made: (u64, NodeId),
     /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,
@@ -30,8 +31,8 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// Returns the bytes to sign: every field except `authority` and `signature`. The prefix distinguishes them from
-    /// certificates, which the same keys sign.
+    /// Returns the bytes to sign, which cover every field except `authority` and `signature`. They begin with a fixed
+    /// text. The same keys also sign certificates, and that text prevents mistaking one for the other.
     pub fn message(&self) -> Vec<u8> {
         let (term, leader) = self.last_made;
         let numbers = [self.cluster.0, self.epoch.0, self.node.0, self.last.0, term, leader.0, self.at.0];

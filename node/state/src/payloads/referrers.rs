@@ -5,7 +5,8 @@ use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Digest, Name};
 use serde::{Deserialize, Serialize};
 
-/// An upstream's complete list of referrers for one subject. The row is deleted with the subject's image.
+/// All referrers that an upstream lists for one image, such as its signatures. The list is deleted together with that
+/// image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReferrerList {
     /// The version of the cache rule under which the upstream was asked.

@@ -30,8 +30,8 @@ pub struct ReplicationRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReplicationState {
     Waiting,
-    /// The region has the required number of copies of every blob, or had them once: blobs of cached images may have
-    /// been evicted since.
+    /// The region has received the required number of copies of every blob. If the image is only cached, some of those
+    /// copies may have been evicted since.
     Complete,
     /// The last attempt failed, and will be retried.
     Failed(ReplicationFailure),
@@ -49,7 +49,8 @@ pub struct WaitingImage {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationReport {
     pub region: String,
-    /// The queue entry that the node read. The report is ignored if the image has been queued again since.
+    /// The queue entry that this report is about. If the image has been queued again since the node read this entry,
+    /// the report is ignored.
     pub image: WaitingImage,
     /// The repository's incarnation, which changes when it is deleted and created again. The report is ignored if it no
     /// longer matches.
@@ -63,21 +64,23 @@ pub enum ReplicationOutcome {
     Failed(ReplicationFailure),
     /// A transient delay: a node was unreachable, or the image is still being pulled.
     NotYet,
-    /// No rule or backfill needs the image in the region any more. This is checked again when the report is applied to
-    /// the state.
+    /// The image no longer has to be replicated to the region, because no rule or on-demand job (backfill) asks for it.
+    /// The state machine verifies that before it acts on this outcome.
     Unwanted,
 }
 
-/// Queues more children of a manifest list for replication. Only a limited number are queued together with the list,
-/// and this operation adds the rest. A child is queued even if it is older than the replication rule.
+/// Adds more child images of a manifest list to a region's replication queue.
+///
+/// Queuing a list queues only a limited number of its children, so this operation adds the rest. It includes children
+/// that existed before the replication rule was created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,
-    /// The manifest list's own entry in the replication queue, as the proposing node read it. Nothing is queued if the
-    /// list has been queued again since.
+    /// The manifest list's entry in the replication queue. The children are queued only if this exact entry is still
+    /// there. If the list has been queued anew in the meantime, nothing happens.
     pub list: WaitingImage,
-    /// Identifies the repository across deletions: a repository that is deleted and created again gets a new number.
-    /// Nothing is queued if the number has changed.
+    /// The repository's incarnation number, which changes when it is deleted and created again. Nothing is queued if
+    /// the repository has another number by now.
     pub incarnation: u64,
     /// The children to queue, at most [`MAX_REPLICATIONS`].
     pub images: Vec<Digest>,
@@ -93,8 +96,8 @@ pub struct Backfill {
     pub status: BackfillStatus,
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
-    /// How far the scan for images has come. With a digest, the scan has reached that image of the repository. Without
-    /// one, it has finished the repository.
+    /// How far the search for images to replicate has come, as a repository and the last image seen in it. The digest
+    /// is `None` once that repository is finished.
     pub position: Option<(Name, Option<Digest>)>,
     /// Number of images that the backfill queued. Images already replicated or queued are not counted.
     pub total: u64,
@@ -136,7 +139,8 @@ impl Backfill {
         self.ended_at.is_some()
     }
 
-    /// Returns the backfill's final status, or `None` while it is preparing or has outstanding images.
+    /// Returns the status with which the backfill should now end. Returns `None` if it is still listing its images, or
+    /// if some of them have no result yet.
     pub(crate) fn final_status(&self) -> Option<BackfillStatus> {
         let left = self.total.saturating_sub(self.completed).saturating_sub(self.failed);
         match self.status {

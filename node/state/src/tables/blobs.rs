@@ -36,7 +36,8 @@ impl Tables<'_> {
         rows.iter().map(read).collect()
     }
 
-    /// Returns a page of the repository's images whose subject is `subject`, in digest order, after `after`.
+    /// Returns one page of the images that are attached to the image `subject`, such as its signatures. They are sorted
+    /// by digest, and the page starts after `after`.
     pub fn referrers(
         &self,
         repository: &Name,
@@ -54,8 +55,10 @@ impl Tables<'_> {
         Ok(referrers)
     }
 
-    /// Returns whether the upstream `host` has sent the blob's bytes to any node. This is recorded only for hosts that
-    /// the operator added. Well-known registries such as Docker Hub are trusted without it.
+    /// Returns whether the upstream `host` has proved that it has the blob, by sending its bytes to any node.
+    ///
+    /// Only hosts that the operator added need this proof. Nothing is recorded for well-known registries such as Docker
+    /// Hub.
     pub fn was_delivered_by(&self, digest: &Digest, host: &str) -> Result<bool, StoreError> {
         Ok(self.0.get(BLOB_HOSTS, &blob_host_key(digest, host))?.is_some())
     }

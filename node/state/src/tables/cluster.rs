@@ -57,7 +57,8 @@ impl Tables<'_> {
         Ok(self.row(VOTERS, KEY_VOTERS)?.unwrap_or_default())
     }
 
-    /// Reads the cluster's membership. Rings that are unchanged from `before` are shared with it.
+    /// Reads the cluster's membership. `before` is the previous result. Its hash rings are reused if they have not
+    /// changed, instead of being built again.
     pub fn cluster(&self, before: &Cluster) -> Result<Cluster, StoreError> {
         let nodes = self.cluster_nodes()?;
         let map = self.cluster_map(&before.map, &nodes)?;
@@ -74,10 +75,12 @@ impl Tables<'_> {
         Ok(nodes.collect())
     }
 
-    /// Returns the hash rings in use with their epochs, oldest first. For the oldest ring, all blobs are on the right
-    /// nodes. For the newer ones, blobs are still being moved.
+    /// Returns the versions of the hash ring that are still in use, oldest first. Each comes with its version number
+    /// (its epoch).
     ///
-    /// The result is empty if the cluster's ring has never changed.
+    /// The first is the last version for which rebalancing finished. Blobs are still being moved for all later ones.
+    ///
+    /// The result is empty if the ring has never changed.
     pub(crate) fn rings(&self) -> Result<Vec<(u64, Vec<RingNode>)>, StoreError> {
         let rows = self.scan_prefix(RINGS, &[], None, usize::MAX)?;
         let ring = |(key, row): &(bytes::Bytes, bytes::Bytes)| {

@@ -17,11 +17,11 @@ pub struct HiddenBlob {
 }
 
 impl BlobStore {
-    /// Replaces the set of blobs that must not be deleted. For example, a disaster recovery can discard recent pushes,
-    /// and their layers are needed to push them again.
+    /// Protects the blobs in `digests` from deletion, replacing the previous set. This is used after a disaster
+    /// recovery, for example, to keep the layers of lost pushes so that they can be pushed again.
     ///
-    /// Eviction skips these blobs, and garbage collection asks [`BlobStore::is_retained`]. The set is kept only in
-    /// memory. It may include blobs that the store does not have.
+    /// Eviction skips these blobs. Garbage collection must check [`BlobStore::is_retained`] itself. The set is kept
+    /// only in memory, and may include blobs that the store does not have.
     pub fn set_retained(&self, digests: HashSet<Digest>) {
         self.0.table().retained = digests;
     }

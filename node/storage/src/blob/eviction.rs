@@ -39,7 +39,8 @@ const MAX_CANDIDATES: usize = 65_536;
 pub struct Watermarks {
     /// Usage above which eviction starts. With 100, blobs are evicted only when a new blob does not fit.
     pub high_percent: u8,
-    /// Usage at which eviction stops. Above it, the store also takes no further replicas of cached blobs.
+    /// Usage at which eviction stops. While usage is above this, the store also refuses to take replicas of cached
+    /// blobs from other nodes.
     pub low_percent: u8,
 }
 
@@ -54,8 +55,8 @@ impl Watermarks {
     pub const NONE: Self = Self { high_percent: 100, low_percent: 100 };
 }
 
-/// A function that lists a set of blobs, by passing their digests page by page to a callback. It is called in the
-/// blocking pool, possibly more than once.
+/// A function that lists the blobs to consider for eviction. It passes their digests to the given callback, one page at
+/// a time. It runs in the blocking pool, and may be called more than once.
 pub type BlobSelection = Arc<dyn Fn(&mut dyn FnMut(&[Digest])) + Send + Sync>;
 
 /// The parameters of one call of [`BlobStore::evict`].
@@ -65,10 +66,12 @@ pub struct EvictionRequest {
     pub selection: Option<BlobSelection>,
     /// Whether to only report what would be evicted, without deleting anything.
     pub is_dry_run: bool,
-    /// Whether to protect blobs that were used repeatedly, so that a flood of new blobs cannot displace them. They are
-    /// then kept as long as any blob is left that was used only once, even one that is too recent to evict.
+    /// Whether to prevent a flood of new blobs from displacing popular ones. If set, blobs that were used repeatedly
+    /// are evicted only after all blobs that were used just once. If some of the latter are still too new to evict, the
+    /// popular blobs are kept too.
     pub prefers_used_once: bool,
-    /// Time after which eviction stops even if the goal is not reached. The first batch is always processed.
+    /// How long eviction may run before it stops, even short of its goal. At least one batch of blobs is processed,
+    /// however short this limit is.
     pub time_limit: Duration,
 }
 
@@ -178,8 +181,8 @@ struct Rank {
     digest: Digest,
 }
 
-/// Picks the blobs to evict from those that it is given, lowest rank first. It keeps just enough of them to free
-/// `need_bytes`, but no more than `limit` blobs.
+/// Collects the best blobs to evict during a scan. It keeps those with the lowest `Rank`, and only as many as are
+/// needed to free `need_bytes`. It never keeps more than `limit` blobs.
 struct Candidates {
     need_bytes: u64,
     limit: usize,
@@ -237,7 +240,8 @@ impl Inner {
     }
 
     fn run_eviction(&self, eviction: &EvictionRequest) -> Result<EvictionOutcome, StorageError> {
-        // The startup scan holds this lock while it adds its blobs to the index. Wait until it has added them all.
+        // Wait until the startup scan has added all blobs on disk to the index. The scan holds this lock while it does
+        // so.
         drop(self.eviction_lock());
         let deadline = Instant::now() + eviction.time_limit;
         let need_bytes = match eviction.goal {
@@ -287,8 +291,8 @@ impl Inner {
     fn evict_batch(&self, batch: &[(Rank, u64)], is_dry_run: bool, evicted: &mut EvictionOutcome) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
         let is_evictable = self.may_be_evicted(&digests);
-        // Take the eviction lock. A download that is making room has already chosen which blobs to evict, and they must
-        // not disappear under it.
+        // A download may be evicting blobs at the same time, to make room for itself. The lock keeps this batch from
+        // removing the blobs that the download has chosen.
         let _eviction_lock = self.eviction_lock();
         for (at, (rank, len)) in batch.iter().enumerate() {
             if is_evictable.get(at) != Some(&true) {

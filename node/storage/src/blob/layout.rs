@@ -135,7 +135,8 @@ impl Layout {
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match path.file_name().and_then(|name| name.to_str()?.parse().ok()) {
                 Some(id) => inventory.uploads.push((id, len(&path)?)),
-                // This is a leftover file of piece hashes, from an upload that was about to be committed.
+                // Delete a file whose name is not an upload id. It holds the piece hashes of an upload that was
+                // interrupted just before it became a blob.
                 None => drop(remove(disk, &path)?),
             }
         }
@@ -152,8 +153,9 @@ impl Layout {
 
     /// Lists the blobs in `folder`, and removes files that belong to no blob.
     ///
-    /// With `need_pieces`, also removes data files that have no `.pieces` file. That is for partial blobs, which cannot
-    /// be resumed without that file. For a complete blob it can be rebuilt from the data.
+    /// With `need_pieces`, also removes each blob that lacks its `.pieces` file of hashes. Use this for partial blobs,
+    /// which cannot be resumed without that file. Complete blobs do not need it, because the file can be rebuilt from
+    /// their data.
     fn list_and_clean(
         &self,
         disk: &dyn Disk,

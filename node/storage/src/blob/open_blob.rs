@@ -39,14 +39,16 @@ pub(super) struct OpenBlob {
     /// The piece hashes. They are set before the phase becomes `Complete`.
     pub(super) pieces: OnceLock<Vec<Hash>>,
     sums: Mutex<BlockSums>,
-    /// A channel that closes when the writer and its workers can no longer touch the files. `None` for a blob that was
-    /// opened complete.
+    /// Lets others wait until the blob's files are no longer being written. The channel closes when the writer and its
+    /// background workers have all ended. `None` if the blob was already complete when it was opened.
     pub(super) writer_released: Option<watch::Receiver<()>>,
-    /// Number of [`Pin`]s, which keep the blob from being removed. It rises only while the table of open blobs is
-    /// locked, or when an existing pin is cloned.
+    /// Number of [`Pin`]s, which keep the blob from being removed.
+    ///
+    /// To add a pin, lock the table of open blobs or clone an existing pin. Otherwise the blob could be removed at the
+    /// same moment.
     pins: AtomicUsize,
-    /// When this blob was last looked up, as a value of the counter of all lookups. The idle blob with the lowest value
-    /// is closed first.
+    /// The sequence number of the last lookup of this blob. Lookups of all blobs are numbered by one counter. The idle
+    /// blob with the lowest number is closed first.
     pub(super) last_lookup: AtomicU64,
     /// When the blob was last used according to the LRU index, in seconds, or 0 if not known yet. This copy can be read
     /// without taking the index's lock.

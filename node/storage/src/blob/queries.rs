@@ -71,12 +71,11 @@ impl BlobStore {
         self.0.host.blocking.run(move || digests.iter().map(len_of).collect()).await
     }
 
-    /// Updates a complete blob's modification time and returns its length, or returns `None` if the blob is absent.
-    /// This restarts the grace period, so that the blob is not garbage-collected before the caller has recorded a
-    /// reference to it.
+    /// Protects a complete blob from garbage collection for a while, by updating its modification time. This gives the
+    /// caller time to record a reference to the blob. Returns the blob's length, or `None` if the blob is absent.
     ///
     /// # Errors
-    /// [`StorageError::Busy`] if the blob is being written or is hidden for deletion.
+    /// [`StorageError::Busy`] if the blob is being written or is about to be deleted.
     pub async fn touch(&self, digest: &Digest) -> Result<Option<ByteLen>, StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
         let touch = move || {
@@ -92,8 +91,8 @@ impl BlobStore {
 
     /// Returns whether there is room for a replica of `len` bytes.
     ///
-    /// Space that is used by copies of blobs that other nodes must keep counts as free, because those can be evicted.
-    /// Part of the capacity is reserved for client requests, and does not count.
+    /// Replicas may not fill the whole store, because some space is reserved for client requests. Blobs that other
+    /// nodes are responsible for count as free space, because they can be evicted.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -10,8 +10,8 @@ use crate::metrics::Metrics;
 
 /// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
-/// Replicas of cached blobs are accepted only while the store stays within this percentage of its capacity. If the low
-/// eviction watermark is lower, that is the limit instead.
+/// How full the store may get by accepting replicas of cached blobs, in percent of its capacity. The actual limit is
+/// the lower of this value and the low watermark, at which eviction stops.
 const MAX_REPLICA_FILL_PERCENT: u8 = 95;
 /// Inodes per blob: one for the data and one for the piece hashes.
 const INODES_PER_BLOB: u64 = 2;
@@ -27,8 +27,8 @@ pub(crate) enum StorageClass {
 pub(super) struct Space {
     pub(super) blobs: u64,
     pub(super) complete_bytes: u64,
-    /// The size of each partial blob that has no writer. Code that removes an entry becomes responsible for resuming or
-    /// deleting the blob's files.
+    /// The sizes of the partial blobs that nobody is writing. Whoever removes an entry must either resume that blob or
+    /// delete its files.
     pub(super) idle_partials: BTreeMap<Digest, u64>,
     /// Bytes reserved for active writers and uploads.
     pub(super) reserved_bytes: u64,
@@ -69,8 +69,8 @@ impl Space {
         self.shortfall(self.used_bytes(), config, usage, len, existing_bytes).is_zero()
     }
 
-    /// Returns how much must be evicted to make room for the blob `digest`. The result assumes that abandoned partial
-    /// downloads of other blobs are deleted first.
+    /// Returns how much space must be freed by evicting complete blobs, so that the blob `digest` fits. Other blobs'
+    /// abandoned partial downloads count as free space, because they are deleted first.
     pub(super) fn shortfall_without_idle(
         &self,
         config: &BlobConfig,
@@ -97,8 +97,9 @@ impl Space {
 
     /// Returns how much would have to be evicted to fit a replica of `len` bytes.
     ///
-    /// A replica may fill the store only up to the low watermark, where eviction stops. This leaves room for client
-    /// requests. It also keeps repair from copying back the blobs that eviction has just deleted.
+    /// Replicas may fill the store only up to the low watermark, which is the usage that eviction aims for. This leaves
+    /// room for blobs that clients request. It also prevents a cycle in which eviction deletes a blob and the repair
+    /// job copies it back.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
         let room =

@@ -1,8 +1,9 @@
 //! Scans the complete blobs when the store is opened, to count them and build the LRU index. Scanning a million blobs
-//! takes ten seconds or more, but requests need not wait for it: a lookup of a single blob checks the disk.
+//! takes ten seconds or more. Requests do not wait for the scan, because they can look up a blob directly on disk.
 //!
-//! Invariant: each folder is locked while it is scanned, so no blob in it is added or removed meanwhile. The scan
-//! accounts for all earlier changes to that folder. Later changes update the counts themselves.
+//! Invariant: each blob is counted exactly once, even if it is added during the scan. A folder is locked while it is
+//! scanned. Before that, adding or removing a blob leaves the totals alone, because the scan will see the result.
+//! Afterwards, each such change updates the totals itself.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -22,8 +23,9 @@ use super::{
 };
 use crate::metrics::Metrics;
 
-/// How long [`BlobStore::open_with_background_scan`] waits before it leaves the scan to the background. About ten
-/// thousand blobs can be scanned in this time. Very large stores would take too long to wait for anyway.
+/// How long [`BlobStore::open_with_background_scan`] waits for the scan of the stored blobs. After that, it returns and
+/// the scan continues in the background. This is enough for about ten thousand blobs. Waiting for a very large store
+/// would delay the start too much.
 const SCAN_WAIT: Duration = Duration::from_millis(200);
 /// The scan moves to the background only after it has counted more than this many blobs. A smaller store is always
 /// scanned fully before it opens, however slow the disk is.
@@ -50,9 +52,10 @@ impl BlobStore {
         Ok(store)
     }
 
-    /// Like [`BlobStore::open`], but finishes the scan in the background if there are many blobs. Until the scan ends,
-    /// blobs from before the start cannot be evicted. [`BlobStore::usage`] and the methods that list blobs also miss
-    /// some of them.
+    /// Like [`BlobStore::open`], but starts faster if there are many blobs on disk, by counting them in the background.
+    ///
+    /// Until the count ends, the blobs that were already on disk cannot be evicted. Some of them are also missing from
+    /// [`BlobStore::usage`] and from listings.
     ///
     /// # Errors
     /// Fails on a disk error. An unreadable folder of complete blobs is only logged and skipped.
@@ -138,8 +141,8 @@ impl Inner {
 
     /// Adds the scanned blobs to the LRU index, most recently used first.
     pub(super) fn index_scanned(&self, mut found: Vec<ScannedBlob>) {
-        // Block eviction until the index is complete. The most recently used blobs are added first, so an earlier
-        // eviction would see only those and delete them.
+        // Block eviction until the index is complete. A half-built index holds only the most recently used blobs, so
+        // eviction would delete exactly the wrong ones.
         let _eviction_lock = self.eviction_lock();
         found.sort_by_key(|(_, _, _, used_s)| *used_s);
         for last in found.rchunks(INDEX_BATCH_SIZE) {

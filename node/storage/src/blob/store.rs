@@ -1,37 +1,47 @@
 //! The blob store, and the rules that all of its modules follow.
 //!
-//! A blob is **absent**, **growing** (it has one writer in this process, and its bytes are in `partial/`), or
-//! **complete** (in `sealed/`). The disk is the source of truth. The in-memory table caches open files, and is where
-//! readers find the writer.
+//! A blob is in one of three states:
+//! - **absent**;
+//! - **growing**: it has one writer in this process, and its bytes are in `partial/`;
+//! - **complete**: its bytes are in `sealed/`.
 //!
-//! Two hashes are used. OCI requires sha256 (or sha512), which is known only after the last byte. Each 1 MiB *piece* is
-//! also verified with BLAKE3. A file beside the blob lists the piece hashes. It is called the *journal* while the blob
-//! is growing, and the *outboard* once it is complete.
+//! The disk is the source of truth. An in-memory *table* caches open files, and lets readers find a blob's writer.
 //!
-//! Invariant: the last piece of a growing blob is not readable until the digest and the length have matched. For a copy
-//! of a blob whose BLAKE3 hash the cluster has recorded, that hash is checked instead of the digest. On a mismatch,
-//! readers get an error, never a clean end, and the partial file is deleted.
+//! # Hashes
+//! The OCI digest (sha256 or sha512) can be checked only after the last byte. So each 1 MiB *piece* also has a BLAKE3
+//! hash. These piece hashes are stored in a file beside the blob. That file is called the *journal* while the blob is
+//! growing, and the *outboard* once it is complete.
 //!
-//! Publishing, in this order:
-//! 1. The digest and the length match. Readers get the last piece, since the bytes are correct whatever happens to the
-//!    disk.
-//! 2. The BLAKE3 hash of the entire blob is written into the journal, which is the outboard from then on.
-//! 3. The data, then the outboard, are synced, so that the final file names never refer to unsynced bytes.
-//! 4. The outboard is renamed, then the data. The name of the data file alone means "complete". A crash in between
-//!    leaves an outboard without a blob, which the next start removes. The disk may also reorder the renames and leave
-//!    a blob without an outboard, which is then rebuilt from bytes that match the digest.
-//! 5. The folder is synced. From here on a caller may rely on the blob.
+//! Invariant: readers get the last piece of a growing blob only after the digest and the length have matched. On a
+//! mismatch, readers get an error and the partial file is deleted. A corrupt blob therefore never looks complete.
 //!
-//! A crash before step 5 leaves a partial blob, the complete blob, or nothing. A partial blob is resumed after each of
-//! its pieces was hashed again. Removal uses the reverse order: the data first.
+//! A copy from another node may be checked against the blob's BLAKE3 hash instead of the digest, if the cluster has
+//! recorded that hash.
 //!
-//! Locks are held either briefly or only in the blocking pool:
-//! - A digest's *stripe lock* orders the operations on its files (load, begin, rename, quarantine, remove).
-//! - The *table* lock may be taken inside a stripe lock, and no lock inside the table lock. A lookup that hits the
-//!   table takes no stripe lock.
-//! - A writer's slow work (rehashing a prefix) runs outside both, under its `WriteGuard`.
-//! - The eviction lock lets one thread at a time make room. It is taken outside all stripe locks.
-//! - `space` and `lru` are locked for one change at a time, inside any other lock.
+//! # Completing a blob
+//! 1. Check the digest and the length. Readers now get the last piece, because the bytes are known to be correct.
+//! 2. Write the BLAKE3 hash of the entire blob into the journal. This turns it into the outboard.
+//! 3. Sync the data, then the outboard. The final file names must never refer to unsynced bytes.
+//! 4. Rename the outboard, then the data. A blob counts as complete as soon as its data file has its final name.
+//! 5. Sync the folder. From here on, a caller may rely on the blob.
+//!
+//! Removal uses the reverse order: the data file goes first.
+//!
+//! A crash before step 5 can leave nothing, the complete blob, or one of these:
+//! - A partial blob. Its pieces are hashed again before it is resumed.
+//! - An outboard without a blob. The next start removes it.
+//! - A blob without an outboard, if the disk reordered the renames. The outboard is rebuilt from the data, which must
+//!   match the digest.
+//!
+//! # Locks
+//! Locks are held either briefly or only in the blocking pool.
+//! - A blob's *stripe lock* guards operations on its files: load, begin, rename, quarantine and remove.
+//! - The table's lock may be taken while holding a stripe lock. No lock may be taken while holding the table's lock.
+//!   Finding a blob in the table needs no stripe lock.
+//! - A writer holds neither lock during slow work, such as rehashing a partial file. Its `WriteGuard` protects that
+//!   work.
+//! - The eviction lock lets one thread at a time make room. Take it before any stripe lock.
+//! - `space` and `lru` are locked for one change at a time. They are taken after any other lock.
 
 use std::{
     path::PathBuf,
@@ -74,9 +84,11 @@ const STRIPES: usize = 64;
 /// How long a blob's new writer waits for the previous writer to finish its last write or sync. The wait is long
 /// because a busy disk can take seconds, and a timeout fails the request.
 const PREVIOUS_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
-/// A blob is hidden while the node decides whether to delete it. This is how long a new writer waits for that decision.
+/// How long a new writer waits for a *hidden* blob to be either deleted or made visible again. A blob is hidden from
+/// readers while the node decides whether to delete it.
 const HIDDEN_BLOB_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a waiting writer checks whether the node has decided to delete or keep a hidden blob.
+/// A blob is hidden while the node decides whether to delete it. A new writer of that blob checks for the decision at
+/// this interval.
 const HIDDEN_BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -129,8 +141,10 @@ pub(super) struct Inner {
     pub(super) buffers: BufferPool,
     table: Mutex<BlobTable>,
     stripes: [Mutex<()>; STRIPES],
-    /// For each blob folder, whether the startup scan has counted it in `space`. The index is the first byte of the
-    /// blobs' hashes. Access an entry only while holding the folder's lock in `stripes`.
+    /// Whether the startup scan has already added each folder's blobs to `space`. There are 256 folders, one for each
+    /// value of a hash's first byte.
+    ///
+    /// Hold the folder's lock in `stripes` while reading or changing its flag.
     pub(super) counted: [AtomicBool; 256],
     space: Mutex<Space>,
     lru: Mutex<SegmentedLru>,
@@ -403,7 +417,8 @@ impl Inner {
             },
         };
         let blob = Arc::new(OpenBlob::complete(*digest, len, file, hashes));
-        // Create the reader before inserting the blob, because the table may close a blob without readers at once.
+        // Create the reader first. The table may close any blob that has no readers, even one that was only just
+        // inserted.
         let found = self.pin_reader(&blob).unwrap_or(BlobLookup::Absent);
         self.table().insert(blob);
         Ok(found)
@@ -455,11 +470,14 @@ impl Inner {
         Ok(())
     }
 
-    /// Removes a complete blob's files, data first. Returns its length, or `None` if it did not exist. The caller must
-    /// hold the blob's stripe lock, and have removed the blob from the table of open blobs.
+    /// Deletes a complete blob: first its data file, then its file of hashes. Returns the blob's length, or `None` if
+    /// it did not exist.
+    ///
+    /// The caller must hold the lock from `lock_stripe` for this blob. It must also have removed the blob from the
+    /// table of open blobs.
     ///
     /// # Errors
-    /// Fails on a disk error, which may leave the file of piece hashes without its data file.
+    /// Fails on a disk error. The file of hashes may then be left behind on its own.
     pub(super) fn unlink(&self, digest: &Digest) -> Result<Option<u64>, StorageError> {
         let disk = &*self.host.disk;
         let paths = self.layout.complete(digest);
@@ -472,8 +490,8 @@ impl Inner {
         Ok(Some(stat.len_bytes))
     }
 
-    /// Updates the table of open blobs when a blob's writer is gone. The blob's entry is removed unless the blob was
-    /// completed.
+    /// Cleans up the table of open blobs after the writer of `blob` has ended. An unfinished blob is removed from the
+    /// table. A complete blob may stay open for readers.
     pub(super) fn release_writer(&self, blob: &Arc<OpenBlob>) {
         if blob.is_complete() {
             self.table().trim();

@@ -9,7 +9,8 @@ use flotilla_oci::Digest;
 
 use super::open_blob::OpenBlob;
 
-/// Maximum number of blobs kept open without a reader: a quarter of the usual limit of 1,024 file descriptors.
+/// Maximum number of blobs that are kept open without a reader. Each uses a file descriptor, so this takes at most a
+/// quarter of the usual limit of 1,024.
 const MAX_IDLE_BLOBS: usize = 256;
 /// Maximum total number of 1 MiB pieces in the blobs that are kept open without a reader. That is 128 GiB of blobs,
 /// whose hashes and checksums take 25 MiB of memory.

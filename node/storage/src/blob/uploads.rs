@@ -1,11 +1,13 @@
-//! Stores blobs that clients upload. Each upload is a session whose bytes stay in `uploads/` until the client states
-//! their digest.
+//! Stores blobs that clients upload. Each upload is a session. Its bytes stay in a file in `uploads/` until the client
+//! finishes the upload by sending the digest.
 //!
-//! A session belongs to this node and survives a restart: its file is hashed again when the client continues. Bytes are
-//! durable once [`Upload::sync`] has returned. After a power loss the file may be longer than that, and the extra bytes
-//! may be wrong. The final digest check catches that.
+//! A session belongs to this node and survives a restart. When the client continues, the file is hashed again.
 //!
-//! Space is reserved ahead in steps, evicting cached blobs if necessary. If the disk is full, the upload is refused.
+//! Bytes are durable once [`Upload::sync`] has returned. Bytes written after the last sync may be corrupted by a power
+//! loss. The digest check at the end of the upload detects that.
+//!
+//! Disk space is reserved in steps as the upload grows, and cached blobs are evicted if necessary. If the disk is full,
+//! the upload is refused.
 
 mod commit;
 mod reservation;
@@ -138,7 +140,8 @@ impl Inner {
     }
 
     fn create_upload(&self, id: UploadId) -> Result<Session, UploadError> {
-        // Try to make room for at least one byte before creating the file.
+        // If the store is full, try to free some space first. The upload's size is not known yet, so ask for just one
+        // byte.
         drop(self.make_room(None, 1, true)?);
         let path = self.upload_path(id);
         let folder = self.layout.uploads();

@@ -28,7 +28,8 @@ impl LogReader {
     pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Self, LogError> {
         let slots = Slots::open(&*disk, dir)?;
         let mut segments = VecDeque::from(segments_in(&*disk, dir)?);
-        // Skip segments left over from an interrupted purge, because they may not be contiguous with the rest.
+        // Skip segments whose entries have all been purged. A crash can leave such files behind, and there may be a gap
+        // between them and the rest of the log.
         if let Some(purge_point) = slots.purged_upto() {
             while segments.get(1).is_some_and(|(next, _)| next.0 <= purge_point.0.saturating_add(1)) {
                 segments.pop_front();
@@ -41,11 +42,12 @@ impl LogReader {
         self.slots.value(slot)
     }
 
-    /// Returns the entries of the next segment, possibly none, or `None` after the last segment. Loads the entire file
-    /// into memory.
+    /// Returns the entries of the next segment file, which is loaded into memory as a whole. The list may be empty.
+    /// Returns `None` after the last segment.
     ///
     /// # Errors
-    /// Any [`LogError`]. `Corrupt` names the damaged file, and means that acknowledged entries are missing.
+    /// Fails if the file cannot be read. [`LogError::Corrupt`] means that the file is damaged and acknowledged entries
+    /// are missing.
     pub fn read(&mut self) -> Result<Option<Vec<(LogIndex, Bytes)>>, LogError> {
         let Some((first, path)) = self.segments.pop_front() else { return Ok(None) };
         let next = self.segments.front().map(|(next, _)| *next);

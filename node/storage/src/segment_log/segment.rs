@@ -1,8 +1,14 @@
-//! One segment file: a header followed by records. All integers are little-endian.
+//! One segment file of the Raft log: a header followed by records. All integers are little-endian.
 //!
-//! - Header: `FLOTLOG`, a version byte, the first index, and a checksum of those fields.
-//! - Record: a marker, the payload length, the index, the file offset at which the record's batch begins, a checksum of
-//!   those fields and the payload, and the payload.
+//! The header holds `FLOTLOG`, a version byte, the first log index, and a checksum of those fields.
+//!
+//! Each record holds, in order:
+//! 1. A marker.
+//! 2. The payload's length.
+//! 3. The log index.
+//! 4. The file offset of the first record in its batch. A batch is the records of one append.
+//! 5. A checksum of the fields above and the payload.
+//! 6. The payload.
 
 use std::{
     io,
@@ -110,11 +116,13 @@ struct Scan {
     offsets: Vec<u64>,
     /// The file offset at which the last batch (the records of one append) begins.
     batch: usize,
-    /// The end of the last valid record. Any bytes after it are a torn append.
+    /// The file offset at which the last valid record ends. Any bytes after it are from an append that a crash
+    /// interrupted.
     end: usize,
 }
 
-/// Validates every record after the header. Only the log's `last` segment may end with a torn append.
+/// Validates every record after the header. `last` says whether this is the log's last segment. Only that segment may
+/// end with an append that a crash left half-written.
 fn scan(path: &Path, bytes: &[u8], first: LogIndex, last: bool) -> Result<Scan, LogError> {
     let corrupt = |offset: usize, reason| LogError::Corrupt { path: path.to_owned(), offset: offset as u64, reason };
     let mut scan = Scan { offsets: Vec::new(), batch: HEADER_BYTES, end: HEADER_BYTES };
@@ -305,10 +313,10 @@ impl Segment {
     }
 }
 
-/// Returns whether a valid record from a later append follows the damage at `offset`.
+/// Returns whether a later append has written a valid record after the damage at `offset`.
 ///
-/// If so, the damaged data had been synced and acknowledged, because an append starts only after the previous one was
-/// synced. The damage then cannot be just a write that a crash interrupted.
+/// This tells real corruption from a write that a crash interrupted. An append starts only after the previous one was
+/// synced. So if a later append exists, the damaged data was once complete and acknowledged.
 fn has_later_batch(bytes: &[u8], offset: usize) -> bool {
     let Some(rest) = bytes.get(offset..) else { return false };
     let marks = rest.windows(RECORD_MARKER.len()).enumerate().filter(|(_, window)| *window == RECORD_MARKER);

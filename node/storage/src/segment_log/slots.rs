@@ -18,8 +18,8 @@ pub(super) struct Slots {
     dir: PathBuf,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
-    /// The index of the last entry that was purged from the log, and the bytes that the caller stored in
-    /// [`Slot::Purged`].
+    /// The index of the last purged entry, and the caller's own value for [`Slot::Purged`]. The index is `None` if a
+    /// value was saved but nothing has been purged.
     purged: Option<(Option<LogIndex>, Bytes)>,
 }
 

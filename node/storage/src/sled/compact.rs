@@ -1,9 +1,13 @@
-//! Compacts a store that holds little live data by copying it. sled's log grows to many times the size of its content,
-//! and never shrinks by itself.
+//! Shrinks a mostly empty store by copying its live rows to a new one. This is needed because sled's log grows to many
+//! times the size of its content, and never shrinks by itself.
 //!
-//! The order is: write and sync the copy, rename the store to `.old`, rename the copy into place, sync the folder,
-//! delete `.old`. After a crash before the second rename, the old store is either in place or at `.old`, from where
-//! [`recover`] restores it. After the second rename, the copy is the store.
+//! The steps are:
+//! 1. Write and sync the copy.
+//! 2. Rename the store to `.old`.
+//! 3. Rename the copy to the store's name.
+//! 4. Sync the folder and delete `.old`.
+//!
+//! A crash at any point leaves a complete store. After a crash between steps 2 and 3, [`recover`] renames `.old` back.
 
 use std::{
     ffi::OsString,
@@ -73,8 +77,9 @@ fn disk_bytes(dir: &Path) -> io::Result<u64> {
     Ok(sum)
 }
 
-/// Compacts the store in `dir` if it exceeds `threshold`, and returns the open store. If the copy fails, returns the
-/// store unchanged.
+/// Compacts the store in `dir` if it wastes more disk space than `threshold` allows, and returns the open store.
+///
+/// Compacting copies the live rows to a new store. If that copy fails, the original store is returned unchanged.
 pub(super) fn compact(dir: &Path, db: Db, live_bytes: u64, threshold: Threshold) -> Result<Db, StoreError> {
     let on_disk = disk_bytes(dir).map_err(io_error("measure the store"))?;
     if on_disk <= threshold.disk_bytes || live_bytes >= on_disk / threshold.times_live.max(1) {

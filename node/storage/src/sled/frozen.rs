@@ -13,7 +13,8 @@ use sled::Db;
 
 use super::{Inner, rows};
 
-/// The old values of the keys changed since one view was created. `None` means that the key did not exist.
+/// The old values that one snapshot of the store needs. Before a write changes a key, it saves the key's old value
+/// here, so that the snapshot can still read it. A saved `None` means that the key did not exist.
 #[derive(Default)]
 pub(super) struct BeforeImages(Mutex<State>);
 
@@ -21,8 +22,8 @@ pub(super) struct BeforeImages(Mutex<State>);
 struct State {
     rows: BTreeMap<(Table, Vec<u8>), Option<Bytes>>,
     bytes: usize,
-    /// Whether the old values in `rows` were discarded because they took too much memory. The snapshot that needs them
-    /// can then no longer be read.
+    /// Whether `rows` grew too large and was discarded. Reads from this snapshot then fail, because they need the old
+    /// values that `rows` held.
     overflowed: bool,
 }
 

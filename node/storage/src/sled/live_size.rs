@@ -6,8 +6,8 @@ use sled::{Batch, Db};
 
 use super::sled_error;
 
-/// The counter's key. Every write changes the counter, so the key sorts first, next to the bookkeeping rows that every
-/// write changes too.
+/// The key under which the total size is stored. It sorts first, next to the bookkeeping rows. Every write changes both
+/// the total and those rows, so keeping them together touches fewer pages.
 pub(super) const KEY: [u8; 1] = [0];
 
 /// Returns the approximate total size of all keys and values.

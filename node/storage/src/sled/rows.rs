@@ -1,13 +1,11 @@
-//! Encodes rows in the sled tree. There are two kinds of entries:
+//! Encodes rows in the sled tree. There are two kinds of entries: heads and pieces.
 //!
-//! - Every row has a *head*, at the key `0, table, key`. Heads therefore sort in the order that `Store` requires. A
-//!   head
+//! Every row has a *head*, stored under the key `0, table, key`. Heads therefore sort in the order that `Store`
+//! requires. A head starts with a tag byte. For a short value, the value itself follows. For a long value, only its
+//! length follows.
 //!
-//! has a tag byte, followed by the value if it is short, or else by its length.
-//! - A long value is split into *pieces*, at the keys `1, table, key length, key, piece number`. The key length keeps
-//!   the
-//!
-//! pieces of different rows apart.
+//! A long value is split into *pieces*, stored under the keys `1, table, key length, key, piece number`. The key length
+//! keeps the pieces of different rows apart.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use flotilla_base::store::{Page, Row, StoreError, Table};
@@ -32,8 +30,8 @@ fn piece_key(table: Table, key: &[u8], number: u32) -> Vec<u8> {
     [&[PIECE, table.0], len.as_slice(), key, &number.to_be_bytes()].concat()
 }
 
-/// The decoded first entry (head) of a row: either the value itself, or the size of a value that is stored in separate
-/// pieces.
+/// What sled stores under a row's own key. A small value is stored there directly. A large value is split into pieces
+/// under other keys, and only its length and number of pieces are stored there.
 enum Head<'a> {
     Inline(&'a [u8]),
     Split { pieces: u32, len: u32 },

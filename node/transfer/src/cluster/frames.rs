@@ -1,6 +1,7 @@
-//! The framing of the response body in which one node sends a blob to another (a `Want` request). A frame consists of a
-//! one-byte kind, a four-byte length and the payload. Control frames are small, and the bytes of data frames are
-//! forwarded without copying.
+//! The format in which one node sends a blob to another, in response to a `Want` request.
+//!
+//! The response body is a sequence of frames. Each has a one-byte kind, a four-byte length and the payload. Data frames
+//! carry the blob's bytes, which are forwarded without copying. Control frames carry small messages.
 
 use std::collections::VecDeque;
 
@@ -13,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::failure_reason::FailureReason;
 
 const FORMAT: u8 = 1;
-/// Maximum payload size of a head frame or end frame, in bytes.
+/// Maximum payload size, in bytes, of the frames that begin and end a blob (`HEAD` and `END`).
 const MAX_CONTROL_FRAME_LEN: usize = 64 << 10;
 /// Maximum size in bytes of a blob's list of hashes, which has one hash per 1 MiB piece. This covers blobs of up to 32
 /// GiB. Larger blobs are verified only by their digest.

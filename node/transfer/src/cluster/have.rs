@@ -45,7 +45,8 @@ impl Cluster {
     pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
-        // An error reading the state is reported elsewhere. The nodes from the rings are still usable.
+        // If the blob's record cannot be read, return only the nodes from the hash rings. Other code reports the read
+        // error.
         if let Ok(Some(record)) = view.tables().blob(digest)
             && let flotilla_state::Placement::Copies(copies) = &record.placement
         {
@@ -56,12 +57,14 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the other nodes that store `digest`, best first. They are sorted by completeness of their copy, then
-    /// with this region first, then by round-trip time. Cancel safe.
+    /// Returns the other nodes that store `digest`, best first. Complete copies rank highest, then nodes in this
+    /// region, then those with the shortest round-trip time. Cancel safe.
     ///
-    /// Nodes that are suspected to be down are not asked. Until some node reports a complete copy, slow nodes get their
-    /// full idle timeout to answer. Giving up earlier could miss a stored blob, which would then be downloaded again or
-    /// not served. If this region has the blob, answers from other regions are not awaited.
+    /// Nodes that are suspected to be down are not asked. If a node in this region has the blob, other regions are not
+    /// waited for.
+    ///
+    /// As long as no complete copy is found, a slow node is waited for until it times out. It may have the only copy.
+    /// Missing that copy would cause another download, or a failed pull.
     pub(crate) async fn holders(&self, digest: &Digest) -> Vec<Holder> {
         if self.is_alone() {
             return Vec::new();
@@ -71,9 +74,9 @@ impl Cluster {
         if !holders.is_empty() || !self.is_durable(digest) {
             return holders;
         }
-        // This blob must be kept permanently, so ask all remaining nodes too. A node that rejoined the cluster, as
-        // nodes do after disaster recovery, still has its blobs. But it has new positions on the hash ring, so the
-        // first lookup can miss it.
+        // The expected nodes do not have the blob. It must never be lost, so ask all other nodes too. For example, a
+        // node that rejoins after a disaster recovery still has its blobs, but the hash ring now assigns them to other
+        // nodes.
         let nodes = self.nodes();
         let rest: Vec<NodeId> =
             nodes.map.nodes().iter().map(|node| node.id).filter(|node| !read_set.contains(node)).collect();

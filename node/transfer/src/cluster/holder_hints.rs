@@ -22,8 +22,8 @@ use crate::{Transfer, cluster::have::Holder};
 const HINT_TTL: Duration = Duration::from_secs(60);
 const MAX_HINTS: usize = 16_384;
 
-/// Maximum number of manifests whose blobs are being located at once. The blobs of further manifests are located on
-/// demand.
+/// Maximum number of manifests for which this node is looking up in advance which nodes have their blobs. Beyond this
+/// limit the lookup is skipped, and each blob is located when a client asks for it.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 #[derive(Clone)]
@@ -39,16 +39,16 @@ impl Default for HolderHints {
 }
 
 impl Cluster {
-    /// Removes and returns the hint for a blob: the nearest node that recently had the complete blob. Returns `None` if
-    /// that node is suspected to be down.
+    /// Returns the nearest node that was recently seen to have the complete blob, and forgets this hint. Returns `None`
+    /// if there is no hint, or if that node seems to be down.
     pub(crate) fn take_hint(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         self.hints.holders.remove(digest);
         (!self.is_suspect(holder)).then_some(holder)
     }
 
-    /// Like [`Cluster::take_hint`], but ignores a hint that points to another region. A blob should travel between
-    /// regions only once, so only one node per region fetches it from outside.
+    /// Like [`Cluster::take_hint`], but returns a node only if it is in this region. This saves traffic between
+    /// regions: only one node per region should fetch a blob from outside, and the others copy it from that node.
     pub(crate) fn take_hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         if self.is_in_region(holder) { self.take_hint(digest) } else { None }
@@ -59,12 +59,12 @@ impl Cluster {
         self.hints.holders.put(*digest, holder, HINT_TTL);
     }
 
-    /// Returns the nodes that probably have the blob. If a recent lookup left a hint, returns only that node. Otherwise
-    /// asks the other nodes with [`Cluster::holders`].
+    /// Returns the nodes that probably have the blob. If a recent lookup found such a node, returns only that one.
+    /// Otherwise asks the other nodes with [`Cluster::holders`].
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.take_hint(digest) {
-            // The length and the BLAKE3 hash (`root`) are placeholders. The real values arrive with the node's
-            // response.
+            // A hint names only the node, so fill in zeros for the blob's length and BLAKE3 hash (`root`). That node
+            // sends the real values when it is asked for the blob.
             Some(node) => {
                 vec![Holder { node, held: Holding::Complete { len: flotilla_base::ByteLen(0), root: [0; 32] } }]
             }

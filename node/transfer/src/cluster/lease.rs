@@ -1,14 +1,14 @@
 //! Acquires and renews leases. A lease is the right to ask an upstream for something on behalf of the cluster. See
 //! `docs/protocols.md#fills`.
 //!
-//! For each lease, the hash ring picks the nodes that vote on it, called its *members*. The lease is granted when a
-//! majority of them agree in one round of requests. The holder treats it as expired slightly earlier than the members
-//! do. A background task renews it until its guard is dropped.
+//! For each lease, the hash ring picks a few nodes to vote on it, called its *members*. A node gets the lease if a
+//! majority of the members grant the same round of requests. A background task then renews the lease until its guard is
+//! dropped. For safety, the holder lets the lease expire slightly earlier than the members do.
 //!
-//! Each attempt to get a lease is a *claim*, and has an id. Invariant: once a claim is released, lost or abandoned, its
-//! id is never used again.
+//! Each attempt to get a lease is called a *claim*, and has its own id. Invariant: the id of a claim that has ended is
+//! never used again.
 //!
-//! In a single-node cluster, the node grants leases to itself. It does not lose them by renewing late.
+//! In a single-node cluster, the node grants leases to itself. They stay valid even if it renews them late.
 
 use std::{
     sync::{
@@ -36,18 +36,20 @@ use crate::{
     metrics::{LeaseResult, Metrics},
 };
 
-/// How long the holder treats a lease as valid, counted from when it sent the successful request. This is shorter than
-/// [`super::lease_table::LEASE_TTL`], so the holder stops before the granting nodes expire the lease.
+/// How long a node may use a lease, counted from when it sent the request that won or renewed the lease.
+///
+/// The nodes that granted the lease expire it after [`super::lease_table::LEASE_TTL`]. This time is shorter, so that
+/// the holder has stopped by then.
 pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// The delay before asking for a lease again after a split vote. A random delay of up to [`RETRY_JITTER`] is added.
+/// The delay before asking for a lease again, for example when no node got a majority of the votes. A random delay of
+/// up to [`RETRY_JITTER`] is added.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const RETRY_JITTER: Duration = Duration::from_millis(200);
-/// How long to try for a majority of votes before continuing without a lease. Without this limit, voters that answer
-/// but never grant the lease could block a client forever.
+/// How long to wait for this node to learn of a newer hash ring, after a voting node has reported one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest time to try for a majority of votes. After that, this node continues without a lease, whatever the
-/// reason for the delay.
+/// How long to try to get a lease from a majority of the voting nodes. After that, this node goes ahead without the
+/// lease, so that a client is never blocked forever.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
@@ -64,12 +66,12 @@ enum RoundResult {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// Another claim, with this id, wins. Either a majority has already granted it the lease, or both claims are still
-    /// collecting votes and the other one has the lower id.
+    /// This node has lost the lease to the claim with this id. That claim may already have a majority of the votes. Or
+    /// both claims are still collecting votes, in which case the lower id wins.
     HeldBy(ClaimId),
     Split,
-    /// A voting node has a newer version (epoch) of the hash ring, given here. The voters may have changed, so the
-    /// round does not count.
+    /// The votes do not count, because a voting node knows a newer version of the hash ring. The ring decides which
+    /// nodes vote. The value is that newer version.
     Stale(u64),
     IdExpired,
     /// Fewer than a majority of the voting nodes answered.
@@ -116,8 +118,8 @@ impl MajorityLease {
                     attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
                     attempt.back_off().await;
                 }
-                // Here `HeldBy` names an earlier claim of this node. That claim was released, but the voters have not
-                // heard so yet.
+                // In this arm, `HeldBy` means that this node's own earlier claim is in the way. This node has released
+                // that claim, but the voters have not heard so yet. Wait and try again.
                 RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
@@ -130,8 +132,8 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One attempt to get a lease, which a majority of the voting nodes must grant. Dropping it gives back the votes
-/// received so far.
+/// One attempt to get a lease, by collecting the votes of a majority of the nodes that decide on it. If the attempt is
+/// dropped early, those nodes are told to release their votes.
 struct ClaimAttempt {
     cluster: Cluster,
     key: LeaseKey,
@@ -211,8 +213,8 @@ impl ClaimAttempt {
 
     /// Computes the result of a voting round from the answers so far. The lease is granted if a majority agrees.
     ///
-    /// A new claim fails if any voter says that its id has expired. A renewal ignores that answer, because the voter
-    /// may just have missed an earlier renewal.
+    /// A voter may answer that the claim's id has expired. One such answer fails a new claim. It does not fail a
+    /// renewal, because that voter may just have missed an earlier renewal.
     fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -247,9 +249,9 @@ impl ClaimAttempt {
     }
 
     /// Returns whether to stop trying for the lease and continue without it. There are two cases:
-    /// - A majority of the voting nodes is unreachable.
-    /// - The attempt has taken too long. Voters with a different hash ring may never grant the lease, and must not
-    ///   block a client forever.
+    /// - Too many voting nodes are unreachable to form a majority.
+    /// - The attempt has taken too long. For example, voters refuse as long as they have a different version of the
+    ///   hash ring than this node. A client must not wait forever for that.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -271,10 +273,10 @@ impl ClaimAttempt {
         tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// Starts the renewal task and returns the lease's guard.
+    /// Returns the guard that holds the lease, and starts a task that keeps renewing it.
     ///
-    /// `sent` is when this node sent the request that a majority granted. It is `None` if the work goes ahead without a
-    /// majority.
+    /// The lease's lifetime counts from `sent`, the time at which this node sent its claim. `sent` is `None` if no
+    /// majority granted the lease and the work goes ahead anyway.
     fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
         let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
@@ -343,8 +345,8 @@ impl LeaseState {
         }
         self.ungoverned.load(Ordering::Acquire)
             || self.base.elapsed().as_millis() < u128::from(self.valid_ms.load(Ordering::Acquire))
-            // In a single-node cluster the lease never expires. Otherwise a suspended or overloaded machine would lose
-            // it and fetch the blob twice.
+            // In a single-node cluster the lease never expires. If it did, a suspended or overloaded machine could miss
+            // a renewal, and would needlessly fetch the blob again.
             || self.cluster.is_alone()
     }
 }
@@ -375,8 +377,8 @@ impl LeaseGuard for MajorityLeaseGuard {
 
 /// Renews the lease until the guard is dropped or the lease is lost.
 ///
-/// The work may have started without a lease, because no majority granted one. This loop then keeps asking for the
-/// lease, and gives up as soon as another node holds it.
+/// If no majority granted the lease at first, the caller may be working without it. This loop then keeps trying to get
+/// the lease. It gives up as soon as it finds that another node holds it.
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,
@@ -402,8 +404,8 @@ async fn renew_loop(
             round = attempt.round(renew) => round,
         };
         match round {
-            // Accept a renewal only if the lease has not expired meanwhile. An expired lease must never be resumed
-            // under the same claim id.
+            // Extend the lease only if it is still valid. If it expired while the votes were being collected, it is
+            // lost: an expired claim must never become valid again.
             RoundResult::Granted { sent, .. } if state.is_valid() => {
                 state.extend(sent);
                 state.ungoverned.store(false, Ordering::Release);
@@ -422,7 +424,8 @@ async fn renew_loop(
     metrics.record_lease(LeaseResult::Lost);
 }
 
-/// Finishes an attempt whose guard was dropped. Counts the lease as lost if it expired before the work was done.
+/// Copies into `attempt` whether the work under the lease was finished. Called after the lease's guard is dropped. If
+/// the work is unfinished and the lease has expired, the metrics count the lease as lost.
 fn finish_attempt(attempt: &mut ClaimAttempt, state: &LeaseState, metrics: &Metrics) {
     attempt.done = state.done.load(Ordering::Acquire);
     if !attempt.done && !state.is_valid() {

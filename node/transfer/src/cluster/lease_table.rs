@@ -1,12 +1,15 @@
-//! An in-memory table of the leases that this node has granted. A lease is the right to ask an upstream for something
-//! on behalf of the cluster, and the nodes that vote on it are its *members*. The table is neither stored nor
-//! replicated, and callers pass in the current time. See `docs/protocols.md#fills`.
+//! The table of leases that this node has voted for. See `docs/protocols.md#fills`.
+//!
+//! A *lease* is the right to ask an upstream for something on behalf of the cluster. A node gets it by sending a
+//! *claim* to the lease's voters, which are called its *members*.
+//!
+//! The table exists only in this node's memory. Callers pass in the current time.
 //!
 //! Invariants:
 //! - Each key has at most one lease at a time.
-//! - A claim id that was released or has expired is not granted again while messages with it could still be in flight.
-//! - After this node starts, or becomes a member for a key, it grants no new lease for [`WARM_UP`]. An earlier grant by
-//!   this node or by the previous member may still be valid.
+//! - A delayed message cannot revive a claim that was released or has expired.
+//! - This node grants no new lease for [`WARM_UP`] after it starts, or after it becomes a member for a key. It does not
+//!   know the earlier grants, and one of them may still be valid.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -23,14 +26,15 @@ use super::{
 };
 use crate::LeaseKey;
 
-/// How long a lease lasts, counted from when this node receives the request for it. The node that holds the lease gives
-/// it up sooner, after [`super::lease::HOLDER_VALIDITY`]. This margin is enough even if one node's clock runs 10 %
-/// faster than the other's.
+/// How long this node treats a lease that it has granted as taken, counted from the arrival of the request.
+///
+/// The holder stops using the lease earlier, after [`super::lease::HOLDER_VALIDITY`]. So two nodes never use it at
+/// once, even if one clock runs 10 % faster than another.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WARM_UP: Duration = LEASE_TTL;
 
-/// How long the table remembers who last held a lease, and which claims have expired. No message is in flight for this
-/// long, so a delayed claim is still recognised as expired.
+/// How long the table remembers a lease's previous holder, and the ids of requests that have ended. This is longer than
+/// any network delay, so a late duplicate of an ended request is still recognised.
 const HISTORY_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of expired claim ids remembered per key.
 const MAX_EXPIRED_IDS: usize = 4;
@@ -42,9 +46,9 @@ pub(crate) struct LeaseTable {
     me: NodeId,
     started: Instant,
     map: ClusterMap,
-    /// Recently replaced cluster maps, each with the time when it was replaced. They show whether this node has only
-    /// just become a voter for a key. If so, it waits before granting that lease, because the former voters may have
-    /// granted one that is still valid.
+    /// Recent versions of the cluster map, each with the time at which it was replaced. They are used to detect that
+    /// this node has only just become a voter for a key. It must then wait before it votes, because a lease granted by
+    /// the previous voters may still be valid.
     previous_maps: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
@@ -60,16 +64,16 @@ pub(crate) struct LeaseRules {
 
 struct Slot {
     held: Option<(ClaimId, Instant)>,
-    /// The last node that held this lease and finished its work, and when to forget it. Until then, a new holder is
-    /// told about that node, because it has the result.
+    /// The last node that finished its work under this lease, and when to forget that node. Until then, the next holder
+    /// is told about it, and can get the result from it instead of from the upstream.
     last_holder: Option<(NodeId, Instant)>,
     expired_ids: VecDeque<ClaimId>,
     keep_until: Instant,
 }
 
 impl Slot {
-    /// Drops whatever has expired by `now`: the lease itself, the record of its last holder, and the ids of earlier
-    /// claims.
+    /// Forgets whatever has expired by `now`. That can be the lease itself, its previous holder, and the ids of earlier
+    /// requests for it.
     fn expire(&mut self, now: Instant) {
         if let Some((fill_id, expires)) = self.held
             && expires <= now
@@ -132,9 +136,10 @@ impl LeaseTable {
 
     /// Updates the hash ring, which decides which nodes vote on the lease for each key.
     ///
-    /// The new ring may make this node a voter for further keys. Leases from their former voters may still be valid, so
-    /// this node grants none for those keys for [`WARM_UP`]. That pause starts with this call, so make it soon after a
-    /// ring change.
+    /// This node may become a voter for additional keys. It does not know which leases the previous voters granted for
+    /// them. So it grants none for [`WARM_UP`], until any such lease has expired.
+    ///
+    /// The wait starts with this call, so call it soon after the ring changes.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
         if map.epoch() == self.map.epoch() {
             return;
@@ -159,9 +164,10 @@ impl LeaseTable {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // While warming up, do not even repeat an earlier vote. This claim is not a renewal, so it never won a
-                // majority, and another claim may hold the lease. If the voters have changed, those that refused this
-                // claim may be gone. Repeating the vote could then give the lease a second holder.
+                // This node voted for the same claim before, but must not repeat that vote while it is warming up after
+                // a change of the voters. The claim never won a majority, or this request would be a renewal. So
+                // another claim may hold the lease, and the new voters may not know that. With this vote, they could
+                // grant the lease a second time.
                 Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + LEASE_TTL));
@@ -182,8 +188,10 @@ impl LeaseTable {
         ClaimAnswer::Ok { last_holder: slot.last_holder() }
     }
 
-    /// Releases a lease. The claim's id is marked as expired even if this node has not seen that claim. A claim that
-    /// arrives after its own release is then refused.
+    /// Releases a lease, and marks the id of its claim as expired.
+    ///
+    /// A release can arrive before the claim that it belongs to. The id is marked in that case too, so that the late
+    /// claim is refused.
     pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
         let Some(slot) = self.slot(&release.key, now) else { return };
         slot.expire(now);
@@ -195,12 +203,13 @@ impl LeaseTable {
 
     fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
-        // After a restart, a node normally waits before it grants leases, because earlier ones may still be valid. A
-        // single node need not wait: only its own previous process could have held a lease.
+        // A restarted node has forgotten which leases it granted, so it waits for them to expire before it grants new
+        // ones. The only node of a cluster need not wait. Its old leases belonged to its own previous process, which is
+        // gone.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
-        // Also pause new grants when the number of voters has shrunk, because the former voters may have granted a
-        // lease that is still valid.
+        // Also wait after the ring has changed in one of two ways: this node has just become a voter for this key, or
+        // the key now has fewer voters. In both cases the earlier voters may have granted a lease that is still valid.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
         let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
         became || (is_recent(self.started) && !alone)

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseKey;
 
-/// The unique id of one attempt to hold a lease. An id is never used again after its lease was released or has expired.
-/// In a split vote the lower id wins.
+/// Identifies one attempt to get and hold a lease. If two attempts compete and neither has a majority of the votes, the
+/// one with the lower id wins. An id is never reused after its lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClaimId {
     /// A random number that decides between competing claims: the lower one wins. It is compared before `node`, so that
@@ -38,7 +38,7 @@ pub(crate) struct Claim;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClaimRequest {
     pub key: LeaseKey,
-    /// The version of the hash ring from which the requester chose the voting nodes.
+    /// The version of the requester's hash ring. The ring determines which nodes vote on this claim.
     pub epoch: u64,
     pub fill_id: ClaimId,
     /// Whether the requester already holds the lease and is renewing it.
@@ -48,8 +48,8 @@ pub(crate) struct ClaimRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Ok {
-        /// The node that recently held this lease and finished its download or import, if any. The requester can get
-        /// the result from that node.
+        /// The previous holder of this lease, if it has recently finished its work. The requester can get the blob or
+        /// manifest from that node instead of asking the upstream.
         last_holder: Option<NodeId>,
     },
     HeldBy {
@@ -62,8 +62,8 @@ pub(crate) enum ClaimAnswer {
     /// The answering node's hash ring is older than the requester's.
     Behind,
     NotMember,
-    /// The answering node cannot grant this lease yet. It has only just started, or only just become one of the nodes
-    /// that vote on this lease. An earlier grant may still be valid without this node knowing of it.
+    /// The answering node cannot grant this lease yet, because it does not know whether someone else still holds it.
+    /// That is the case just after the node has started, or has newly become a voter for this lease.
     WarmingUp,
     /// The claim id was released or has expired.
     IdExpired,
@@ -131,8 +131,10 @@ impl Protocol for Have {
     type Response = Vec<Holding>;
 }
 
-/// Request for the bytes of a blob, starting at offset `from`. The receiver answers at once, even if it does not have
-/// the blob yet. The response body then reports progress and the outcome.
+/// Asks another node for the bytes of a blob, starting at offset `from`.
+///
+/// The response begins at once, even if that node must first fetch the blob. Progress, success and failure are
+/// therefore reported in the response body.
 pub(crate) struct Want;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -153,33 +155,35 @@ pub(crate) struct WantRequest {
 /// is waiting for the blob on the requesting node.
 pub(crate) const MAX_ORIGINS: usize = 64;
 
-/// How a node should answer another node's request for a blob (a `Want` request).
+/// Tells the receiver of a `Want` request how far it may go to get the blob.
 ///
-/// The modes prevent deadlock. A node may only wait for a download on a node that is closer to an upstream, so two
+/// The modes prevent deadlock. They let a node wait only for nodes that are closer to the upstream than itself, so two
 /// nodes never wait for each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
-    /// Fetch the blob from any source. One node fetches each blob for a whole region, and the requester has chosen the
-    /// receiver as that node.
+    /// Send the blob, and fetch it from any source if necessary. The requester has chosen the receiver as the one node
+    /// that fetches this blob for the whole region.
     Lead,
-    /// Send what is available, without starting a download. In order of preference, that is:
-    /// - the complete blob;
-    /// - the bytes of a running download as they arrive, if it holds the lease (the right to ask the upstream);
-    /// - the bytes stored so far.
+    /// Send what is available, without starting a download. In order of preference:
+    /// 1. The complete blob.
+    /// 2. The bytes of a running download, as they arrive. That download must hold the cluster-wide right to ask the
+    ///    upstream for the blob.
+    /// 3. The bytes stored so far.
     Copy,
-    /// Send the complete blob, or the bytes of any running download as they arrive. A node that starts a download
-    /// notifies the nodes that must keep a copy, and they then ask it in this mode.
+    /// Send the complete blob. If it is still being downloaded, send its bytes as they arrive.
+    ///
+    /// The nodes that must keep a copy use this mode, after the downloading node has told them about the blob.
     Follow,
     /// Like `Copy`, but rate-limited. Used when no client is waiting for the blob. Only nodes that support cluster
     /// version 5 or later understand this mode.
     CopySlowly { bytes_per_second: ByteLen },
-    /// Send only bytes that came from one particular upstream repository, the only entry in `origins`. The requester
-    /// needs proof that this upstream has the blob, so a copy from another source must not be used.
+    /// Send only bytes that came from the one upstream repository in `origins`. The requester needs proof that this
+    /// upstream has the blob, and a copy from another source would prove nothing.
     ///
-    /// This mode was added in version (level) 6 of the state format. Older nodes do not know it.
+    /// Only nodes that support version 6 of the state format know this mode.
     FromOrigin,
-    /// Like `FromOrigin`, but if necessary the receiver first fetches the blob from the upstream in `origins`. Only
-    /// nodes that support version 6 of the state format know this mode.
+    /// Send only bytes that came from the upstream repository in `origins`, and fetch the blob from there if necessary.
+    /// Nodes below cluster version 6 do not know this mode.
     LeadFromOrigin,
 }
 
@@ -198,9 +202,9 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // Serve the request at once, even if the receiver's log is behind the requester's. Sending a stored blob does not
-    // depend on the latest cache rules. Fetching from an upstream does, so in that case the receiver catches up first,
-    // and sends keep-alives while it waits.
+    // The receiver does not first catch up with the requester's Raft log, because it can send a stored blob without
+    // that. It catches up only if it has to fetch the blob from an upstream, which needs the latest cache rules. It
+    // sends keep-alives during that wait.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();

@@ -1,19 +1,23 @@
-//! Permanently deletes blobs from this node. No other code does that; eviction only removes cached blobs. See
+//! Deletes blobs that this node no longer needs. Elsewhere, only eviction removes blobs, and only cached ones. See
 //! `docs/protocols.md#deleting-a-blob`.
 //!
-//! A deletion first hides the blob from readers. It then waits until the local state is up to date, decides from that
-//! state, and unlinks the file.
+//! A deletion has these steps:
+//! 1. Hide the blob from readers.
+//! 2. Wait until the local state is up to date.
+//! 3. Decide from that state whether the blob may go.
+//! 4. Delete the file.
 //!
-//! Invariant: a copy that the cluster relies on is never deleted. A *durable* blob is one that must be kept
-//! permanently. A blob's *owners* are the nodes to which the hash ring assigns it. This node keeps a blob if:
-//! - a repository refers to it, unless it is durable and stored on other nodes;
-//! - this node owns it, or its record says that this node has a copy;
-//! - it is durable, and this node is still joining;
-//! - it is durable, and some owner has not confirmed its own copy. Each owner must first verify its copy, and then
-//!   confirm it again once the blob is hidden here.
+//! A *durable* blob is one that must be kept permanently. A blob's *owners* are the nodes to which the hash ring
+//! assigns it.
 //!
-//! A blob that only other regions must store is not deleted here either. Like a cached blob, it stays until its space
-//! is needed.
+//! Invariant: a copy that the cluster relies on is never deleted. This node keeps a blob in each of these cases:
+//! - This node is an owner, or the blob's record lists this node as having a copy.
+//! - A repository refers to the blob. Only a durable blob that other nodes store may still be deleted then.
+//! - The blob is durable, and this node is still joining.
+//! - The blob is durable, and an owner has not confirmed its copy. Each owner must confirm twice: once by verifying its
+//!   copy, and again after the blob is hidden here.
+//!
+//! A blob that only other regions must store is treated like a cached blob. It stays until its space is needed.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -35,7 +39,8 @@ use crate::Transfer;
 /// Maximum number of blobs that are deleted in one batch. The node catches up with the leader once per batch.
 pub const MAX_REMOVAL_BATCH: usize = MAX_HAVE_DIGESTS;
 
-/// A read barrier. The caller supplies it, because this crate does not depend on consensus.
+/// Lets this node catch up with the Raft leader before it deletes blobs. The caller implements it, because this crate
+/// does not depend on consensus.
 pub trait RemovalBarrier: Send + Sync {
     /// Waits until this node has applied every change that was acknowledged before the call. Returns `false` if that
     /// cannot be confirmed. Cancel safe.
@@ -90,10 +95,10 @@ enum RemovalDecision {
 }
 
 impl Transfer {
-    /// Finds blobs on this node that may be deleted, judging only by its copy of the replicated state. This is cheap:
-    /// it contacts no node and reads no blob.
+    /// Finds blobs that this node probably no longer needs. This is cheap, because it only reads the local copy of the
+    /// replicated state. It contacts no node and reads no blob.
     ///
-    /// It skips the first `from` blobs, and checks at most `limit`.
+    /// Skips the first `from` stored blobs, and checks at most `limit`.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
@@ -105,8 +110,8 @@ impl Transfer {
         for digest in held {
             let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // Skip blobs that are kept for replaying pushes that disaster recovery discarded. An attempt to remove one
-            // would be refused, but would briefly hide it from readers.
+            // Skip a blob that is kept so that a push lost in a disaster recovery can be repeated. It cannot be
+            // removed, and even a refused attempt would briefly hide it from readers.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -134,8 +139,8 @@ impl Transfer {
     /// Cancel safe: blobs that were not deleted yet are kept.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
-        // Have the other nodes verify their copies first. If one of them is damaged, its repair may need this node's
-        // copy. That copy becomes unreadable below, when it is hidden for deletion.
+        // Have the other nodes verify their copies before this node hides its own. If they find damage, they may need
+        // this node's copy for the repair, and a hidden copy cannot be read.
         let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<HiddenBlob, Removal>> = Vec::new();
         for digest in digests {
@@ -173,11 +178,11 @@ impl Transfer {
         removals
     }
 
-    /// Checks that other nodes have intact copies of blobs that this node no longer has to keep. Only blobs that were
-    /// reassigned to other nodes are checked.
+    /// Checks that it is safe to delete this node's copies of blobs that were reassigned to other nodes. Each of those
+    /// nodes must confirm that its own copy is intact.
     ///
-    /// The result maps each such blob to the nodes that must now keep it. The value is `None` unless all of them
-    /// confirmed an intact copy.
+    /// Returns one entry per reassigned blob: the nodes that now keep it, or `None` if any of them did not confirm.
+    /// Other blobs in `digests` get no entry.
     async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
         let cluster = &self.core.cluster;
         let mut verified = BTreeMap::new();
@@ -215,16 +220,16 @@ impl Transfer {
         Ok((leaving, decision))
     }
 
-    /// Returns whether the blob is kept only because disaster recovery discarded its push, so that the push can be
-    /// repeated. This applies only to blobs that have no record in the replicated state.
+    /// Returns whether the blob must be kept although the replicated state has no record of it. This is the case if its
+    /// push was lost in disaster recovery. The blob is needed to repeat that push.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
         record.is_none() && self.core.blobs.is_retained(digest)
     }
 
-    /// For each blob that may only be deleted if other nodes have it (`DeleteIfStoredOn`), asks which nodes do.
+    /// Asks which other nodes have a copy of each blob whose decision is `DeleteIfStoredOn`.
     ///
-    /// First hide this node's copies from lookups. Otherwise two nodes could each see the other's copy, and both delete
-    /// their own.
+    /// The caller must already have hidden this node's own copies from other nodes. Otherwise two nodes could each see
+    /// the other's copy, and both delete their own.
     async fn held_by_owners(
         &self,
         decisions: &[Result<(HiddenBlob, RemovalDecision), Removal>],
@@ -254,8 +259,9 @@ async fn remove(leaving: HiddenBlob) -> Removal {
 struct BlobPlacement<'a> {
     map: &'a ClusterMap,
     node: NodeId,
-    /// Whether this node is still joining the cluster. It then keeps its blobs, although the ring assigns it none yet.
-    /// Its copy may be one of only two, and the ring may soon assign the blob to it.
+    /// Whether this node is still joining the cluster. The ring assigns no blobs to a joining node, but the node must
+    /// not delete the ones it has. The cluster may have only one other copy, and the ring may soon assign the blob to
+    /// this node.
     is_joining: bool,
     digest: &'a Digest,
 }
@@ -266,8 +272,8 @@ impl<'a> BlobPlacement<'a> {
         Self { map: &view.cluster.map, node, is_joining, digest }
     }
 
-    /// Returns why the blob may be deleted, or `None` if it must stay. A cached blob that is still referenced gives
-    /// `None`, because only eviction removes such blobs.
+    /// Returns why this node's copy of the blob may be deleted, or `None` if it must stay. A cached blob that is still
+    /// referenced always stays, because removing those is left to eviction.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
@@ -279,8 +285,8 @@ impl<'a> BlobPlacement<'a> {
 
     fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
         if !is_state_current {
-            // This node could not catch up with the leader, so its state may be outdated. Delete only a cached blob
-            // that the hash ring assigns to other nodes.
+            // This node could not catch up with the leader, so its state may be outdated. To be safe, delete only spare
+            // copies: the blob is merely cached, and keeping it is the job of other nodes.
             let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
             return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
         }

@@ -1,9 +1,9 @@
 //! Pure functions that decide which regions must store copies of a blob.
 //!
-//! Invariant: a permanently kept (durable) blob must be stored on at least two nodes, if the cluster has two.
+//! Invariant: a blob that is kept permanently must be stored on at least two nodes, if the cluster has two.
 //!
-//! The blob's record names the regions that normally store it, its *home regions*. If those have fewer than two nodes
-//! in total, every region must store the blob.
+//! Normally only a blob's *home regions* must store it. They are listed in the blob's record. But if they have fewer
+//! than two nodes in total, every region must store the blob.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
@@ -12,11 +12,14 @@ use flotilla_state::{BlobRecord, Placement};
 
 use super::blob_key;
 
-/// Number of replicas of a permanently kept blob in each region that must store it, if the region has that many nodes.
+/// Number of copies that a region stores of each blob that it must keep permanently. A region with fewer nodes stores
+/// one copy per node.
 pub const DURABLE_COPIES: usize = 3;
 
-/// Minimum number of nodes that a blob's home regions must have together. The home regions are those that keep the blob
-/// permanently. With fewer nodes, one failure could lose the blob, so all regions keep it instead.
+/// Minimum number of nodes that must be available to keep a permanent blob.
+///
+/// Normally only the blob's own regions (its *homes*) keep it. If they have fewer nodes than this in total, one failure
+/// could lose the blob. All regions then keep it.
 const MIN_HOME_NODES: usize = 2;
 
 /// Whether, and for how long, a region must store a blob.
@@ -24,15 +27,15 @@ const MIN_HOME_NODES: usize = 2;
 pub enum ReplicaRequirement {
     /// This region must store the blob permanently. These replicas are never evicted.
     Durable,
-    /// The region is for disaster recovery, so it also stores cached blobs that none of its clients requested, as long
-    /// as it has room.
+    /// The blob is only cached, but this is a disaster recovery region. It stores the blob if it has room, even if none
+    /// of its own clients has requested it.
     DisasterRecovery,
     /// The region stores the blob only after one of its clients requested it. These copies can be evicted, because the
     /// blob can be fetched again.
     Cached,
 }
 
-/// Returns the obligation of `region` to store the blob that `record` describes.
+/// Returns whether, and why, `region` must store the blob that `record` describes.
 pub fn replica_requirement(map: &ClusterMap, region: &str, record: &BlobRecord) -> ReplicaRequirement {
     let is_for_recovery = is_recovery_region(map, region);
     if record.is_durable() && (is_for_recovery || is_home(map, region, record)) {
@@ -57,11 +60,11 @@ pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<No
     regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
 }
 
-/// Returns whether only other regions must keep this blob permanently, so that the copy on `node` can be treated as a
-/// cached one.
+/// Returns whether keeping this blob permanently is the job of other regions only. The copy on `node` can then be
+/// treated like a cached blob.
 ///
-/// Always `false` while blobs are still moving after a change of the hash ring. The responsible region may have been
-/// lost and just got new, empty nodes. The only copies may then still be in this region.
+/// Always returns `false` while blobs are being moved after a change of the hash ring. For example, a lost region may
+/// just have been rebuilt with empty nodes. The copy on `node` could then be the last one.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     let region = map.region_of(node).unwrap_or_default();
     map.is_settled()
@@ -69,10 +72,11 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         && replica_requirement(map, region, record) != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` is a home of the blob, that is, a region that must keep it.
+/// Returns whether `region` must keep the blob. Such a region is called a *home* of the blob.
 ///
-/// The blob's record names its homes. If it names none, the homes are the regions of its recorded copies. If the homes
-/// together have too few nodes, every region counts as a home.
+/// The homes are listed in `record.homes`. If that list is empty, they are the regions in which the blob has recorded
+/// copies. If all homes together have fewer than `MIN_HOME_NODES` nodes that store blobs, every region must keep the
+/// blob.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),

@@ -32,11 +32,12 @@ use crate::{
 /// The interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long another node's request for a blob waits for a download on this node. It waits either for the download to
-/// get its lease (the right to ask the upstream), or for the download to end.
+/// The longest that another node's request is held up by a download on this node. Some requests wait to learn whether
+/// the download gets the right to ask the upstream (the lease). Others wait for the download to end.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node that is asked to fetch a blob may take to apply the log up to the requester's index.
+/// Before this node fetches a blob for another node, it must have applied as much of the Raft log as that node. This is
+/// how long it waits for that before it declines the request.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
@@ -120,8 +121,8 @@ impl Serve<Attach> for Transfer {
         }
         if let flotilla_runtime::Flight::Lead(lead) = core.fills.claim(request.digest) {
             let fill = Arc::new(Fill::new(request.digest, Some(request.len), None));
-            // Avoid the lowest priority, `Background`. The priority is sent to other nodes, and nodes of older releases
-            // cannot decode that one.
+            // This copy is background work, but `Priority::Background` cannot be used. The priority is sent to other
+            // nodes, and older releases cannot decode that value.
             fill.raise_priority(Priority::Anonymous);
             lead.publish(fill.clone());
             core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
@@ -137,8 +138,8 @@ impl Serve<Want> for Transfer {
         }
         let mut keep_alives = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
         keep_alives.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // An obligation makes this node's shutdown wait for the response. Rate-limited copies get none, because they
-        // can take hours and no client waits for them.
+        // Make this node's shutdown wait until the response has been sent. Rate-limited copies are the exception: they
+        // can take hours, and no client waits for them.
         let obligation =
             (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.begin_obligation());
         let opening = Box::pin(open(self, from, request));
@@ -159,8 +160,8 @@ struct OpenedBlob {
     head: BlobHead,
     /// The running download whose bytes this response forwards, if the blob is not complete yet.
     follow: Option<Follower>,
-    /// Tracks whether the forwarded download still holds its lease (the right to ask the upstream). Set only if the
-    /// response must end when the lease is lost.
+    /// Ends this response early if the download that it forwards loses its lease (the right to ask the upstream).
+    /// `None` if the response does not depend on that lease.
     lease_watch: Option<watch::Receiver<FillLeaseStatus>>,
     /// The offset at which the response stops, if that is before the end of the blob.
     until: Option<u64>,
@@ -236,8 +237,10 @@ impl OpenedBlob {
     fn end_after_success(&self) -> End {
         match (self.until, self.reader.root()) {
             (Some(_), _) => End::Incomplete,
-            // The blob matches its digest, because its last piece becomes readable only after that check. Its BLAKE3
-            // hash (`root`) may not be available yet. Zeros are fine then, because receivers ignore this field.
+            // It is safe to report success, because the end of a blob can be read only after its digest was verified.
+            //
+            // `root`, the blob's BLAKE3 hash, may not be known yet. Send zeros in that case, since receivers ignore the
+            // field.
             (None, root) => End::Complete { root: root.unwrap_or_default() },
         }
     }
@@ -260,10 +263,10 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
     chunk
 }
 
-/// Waits until this node's download loses its lease, which is the right to ask the upstream for the blob. Cancel safe.
+/// Waits until this node loses its lease on a blob, which is the right to download it from the upstream. Cancel safe.
 ///
-/// The caller must then stop forwarding the download to the other node. Without the lease, this node may start to copy
-/// the blob from that same node, and the two would wait for each other.
+/// The caller is forwarding the download to another node, and must stop when this returns. Otherwise there could be a
+/// deadlock: this node may now try to copy the blob from the node that is waiting for it.
 async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     if let Some(lease_status) = leased
         && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
@@ -273,9 +276,9 @@ async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     std::future::pending::<()>().await;
 }
 
-/// Returns the reason why the download failed at each of the upstream repositories in `origins`.
+/// Returns why the download failed at each upstream repository in `origins`.
 ///
-/// Returns `None` if the download has not run out of sources, or if one of these repositories has not failed.
+/// Returns `Some` only if the download has run out of sources and every one of `origins` has failed.
 fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
     if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
         return None;
@@ -309,12 +312,14 @@ async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Resu
     }
 }
 
-/// Checks that this node may send its complete copy of the blob. Some requests are meant to prove that an untrusted
-/// upstream repository has the blob. For those, this node must have recently received the blob from that repository.
+/// Checks that this node's complete copy of the blob may be used to answer `request`.
+///
+/// Usually any copy will do. But some requests want proof that a certain untrusted upstream repository has the blob. A
+/// copy proves that only if this node recently received it from that very repository.
 async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
     let Some(origin) = bound_origin(request)? else { return Ok(()) };
-    // If a download from that upstream is still running, wait for it to end. The blob is added to `delivered`, which is
-    // checked below, only a moment after it is complete.
+    // Wait for a running download from that upstream to end. It records the blob in `delivered` slightly after the blob
+    // is complete, so the check below could otherwise come too early.
     if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
     {
         let mut stage = fill.stage();
@@ -323,8 +328,9 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the upstream repository from which the blob must have come, if the request accepts only that one source.
-/// Returns `None` if any source will do.
+/// Returns the only upstream repository from which the requester accepts the blob, or `None` if any source will do.
+///
+/// Fails if the request demands one source, but does not list exactly one.
 fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
@@ -333,8 +339,10 @@ fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     }
 }
 
-/// Serves a request that is meant to prove that an untrusted upstream repository has the blob. Only bytes from that
-/// repository count. So the blob is sent only if this node is downloading it from there, or has just done so.
+/// Serves a request that accepts bytes from one upstream repository only. The requester needs them as proof that this
+/// untrusted upstream has the blob.
+///
+/// The blob is sent only if this node is downloading it from that repository, or did so recently.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<OpenedBlob, End> {
     let (core, only) = (&transfer.core, bound_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
@@ -350,8 +358,10 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
 }
 
-/// Lets another node read from a download that is running on this node. This is allowed only while the download holds
-/// the lease, which is the right to ask the upstream. Returns `None` if the download has no lease or is ending.
+/// Lets another node read a blob while this node is still downloading it.
+///
+/// The download must hold the lease, which is the right to ask the upstream. Otherwise two nodes could end up waiting
+/// for each other. Returns `None` if the download has no lease or is ending.
 async fn follow_lease_holder(
     transfer: &Transfer,
     fill: Arc<Fill>,
@@ -453,9 +463,10 @@ async fn open_from_fill(
     }
 }
 
-/// Serves another node's request to copy a blob that is not complete here. Usually only the bytes stored so far are
-/// sent. But if this node is the one that fetches the blob from the upstream for the cluster, the bytes are forwarded
-/// as they arrive.
+/// Sends another node a blob that is only partly stored here.
+///
+/// If this node is downloading the blob from the upstream for the cluster, it forwards the bytes as they arrive.
+/// Otherwise it sends only the bytes that it already has.
 async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     if let Some(flight) = core.fills.follow(&request.digest)

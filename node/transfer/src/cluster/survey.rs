@@ -12,8 +12,8 @@ use super::{
     protocol::{Have, Holding, MAX_HAVE_DIGESTS},
 };
 
-/// Number of batches of [`MAX_HAVE_DIGESTS`] digests that are sent concurrently. Sent one at a time, batches to another
-/// region would spend most of their time in transit.
+/// Number of requests in flight at once, each with up to [`MAX_HAVE_DIGESTS`] digests. With only one, a survey of
+/// another region would spend most of its time waiting for the network.
 const CONCURRENT_BATCHES: usize = 4;
 
 /// The other nodes' answers about one blob.
@@ -28,7 +28,8 @@ pub struct SurveyResult {
 /// The set of nodes to ask about a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SurveyScope {
-    /// The nodes that may have the blob according to the hash rings, plus the nodes listed in the blob's record.
+    /// The nodes that probably have the blob: those that the hash rings choose for it, and those that the replicated
+    /// state lists as having a copy.
     ReadSet,
     /// Like `ReadSet`, but only the nodes in this node's region.
     LocalRegion,

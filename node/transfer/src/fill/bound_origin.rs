@@ -1,6 +1,7 @@
-//! Looks up which upstream repository a running blob download comes from, if the upstream host is untrusted.
+//! Lets several repositories of one untrusted upstream host share the download of a blob.
 //!
-//! This lets requests for other repositories on the same host share that download.
+//! To join a running download, a request must know which upstream repository the download reads from. This module looks
+//! that up.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,8 +13,8 @@ use flotilla_runtime::ByteStream;
 
 use crate::Transfer;
 
-/// Asks a node whether it is downloading a blob from an untrusted upstream, and from which repository there. Only nodes
-/// that support version 6 of the state format understand this message.
+/// Asks a node which repository of an untrusted upstream it is downloading a blob from, if any. Only nodes that support
+/// version 6 of the state format understand this message.
 pub(crate) struct FillOrigin;
 
 impl Protocol for FillOrigin {
@@ -32,11 +33,11 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Looks for a running download of the blob from an untrusted upstream, and returns the repository that it reads
-    /// from. Returns `None` unless that repository is on the same host as `origin`.
+    /// Returns the upstream repository from which the blob is being downloaded right now. Only a download from an
+    /// untrusted upstream counts, and it must use the same host as `origin`.
     ///
-    /// Looks on this node first, then on the node `other`. By default, `other` is the node that fetches the blob for
-    /// this region.
+    /// Looks for the download on this node first, then on the node `other`. If `other` is `None`, asks the node that
+    /// fetches the blob for this region.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;
         let other =

@@ -21,8 +21,8 @@ const MAX_FILLS: usize = 256;
 /// An anonymous caller cannot start a download while this many are running. The remaining slots are for authenticated
 /// callers.
 pub(crate) const MAX_ANONYMOUS_FILLS: usize = MAX_FILLS / 4 * 3;
-/// Maximum number of concurrent downloads per upstream, so that a stalled upstream does not block the others. A quarter
-/// of these slots is also reserved for authenticated callers.
+/// Maximum number of concurrent downloads per upstream, so that a stalled upstream does not block the others. Anonymous
+/// callers cannot use the last quarter of these slots.
 pub(crate) const MAX_FILLS_PER_UPSTREAM: usize = MAX_FILLS / 2;
 
 /// A request for a blob, from a local client or from another node.
@@ -34,14 +34,16 @@ pub(crate) struct FillRequest<'a> {
     /// If set, the bytes must come from this upstream repository. That is how an untrusted upstream proves that it has
     /// the blob.
     pub bound_origin: Option<&'a Origin>,
-    /// How this node gets the blob, if this request is the one that starts the download.
+    /// This node's role in the download, which decides where it gets the bytes. Ignored if the request joins a download
+    /// that is already running.
     pub role: FillRole,
-    /// If set, the bytes must come from this upstream repository. It is not trusted, so it has to prove that it has the
-    /// blob by sending it.
+    /// If set, other nodes send the blob at no more than this many bytes per second. The limit is lifted when a client
+    /// or another node starts to wait for the blob.
     pub rate_limit: Option<ByteLen>,
 }
 
-/// A request's handle on the shared download of a blob. The download may not have reached any source yet.
+/// A request's handle on a download that all requests for the same blob share. The download might still be looking for
+/// a node or upstream to read from.
 pub(crate) struct JoinedFill {
     pub follow: Follower,
     /// Whether this request started the download, rather than joining a running one.
@@ -104,9 +106,8 @@ impl Transfer {
                 let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
                     return Ok(None);
                 };
-                // Read the priority again. A more urgent request may have arrived before this download was published
-                // above, and could not raise its priority then. From now on, such requests call `raise_priority`
-                // themselves.
+                // Read the shared priority again, in case a more urgent request raised it while this download was being
+                // set up. That request could not see the download yet, so it could not call `raise_priority` itself.
                 fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                 core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                 Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -123,9 +124,9 @@ impl Transfer {
                         .as_ref()
                         .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
                 {
-                    // This request cannot join the running download, which comes from an untrusted host that is not one
-                    // of its upstreams. Until the digest has matched, the bytes may only go to repositories that pull
-                    // from that host.
+                    // Do not join the running download. It comes from an untrusted host that this request does not pull
+                    // from. That host's bytes are not verified yet, so they must not reach the clients of other
+                    // upstreams.
                     if request.origins.is_empty() && core.cluster.is_alone() {
                         return Err(TransferError::Busy);
                     }
@@ -138,7 +139,9 @@ impl Transfer {
                 }
                 let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
                 if let Some(follow) = fill.and_then(attach) {
-                    // If the download is rate-limited and this request is not, restart the download at full speed.
+                    // Make the running download fetch the blob directly and at full speed, in two cases:
+                    // - This request requires this node to fetch the blob itself.
+                    // - The download has a rate limit, but this request has none.
                     let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
                     if request.role == FillRole::Fetcher || is_throttled {
                         follow.fill().take_over();

@@ -8,8 +8,8 @@ use flotilla_upstream::Download;
 
 use crate::cluster::want::{PeerBody, PeerDownload, PeerDownloadError};
 
-/// Chunks are merged up to this many bytes per write to the store. At this size the fixed cost of a write is negligible
-/// next to hashing.
+/// Small chunks are merged until they have this many bytes, and then written to the store at once. At this size, the
+/// overhead of a write is negligible compared with hashing the bytes.
 const MAX_WRITE_LEN: usize = 256 << 10;
 
 /// An opened download from an upstream or another node.
@@ -33,8 +33,10 @@ impl SourceDownload {
         }
     }
 
-    /// Returns the BLAKE3 hash against which the incoming pieces are verified, or `None` if they are not verified one
-    /// by one. The hash comes from the replicated state.
+    /// Returns the blob's expected BLAKE3 hash, as recorded in the replicated state. Each piece is verified against it
+    /// on arrival.
+    ///
+    /// Returns `None` if this source's pieces are not verified on arrival.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
             Self::Origin(_) => None,
@@ -106,7 +108,7 @@ impl ChunkCoalescer {
         }
         match (self.chunks.pop(), self.end.replace(Ok(()))) {
             (Some(chunk), end) => {
-                // The end of the body, or its error, is returned by the next call.
+                // Return the buffered chunk first. If the body has ended or failed, save that result for the next call.
                 self.end = end;
                 Poll::Ready(Some(Ok(chunk)))
             }

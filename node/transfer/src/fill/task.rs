@@ -27,34 +27,36 @@ use crate::{
     origins::limits::FillSlot,
 };
 
-/// If the blob's length is known, the client gets its response headers after this long, even if no source has answered
-/// yet.
+/// How long a client's response headers are held back while no node or upstream has started to send the blob. After
+/// that, the headers are sent anyway, provided that the blob's length is known.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The minimum that an upstream must send per [`PROGRESS_WINDOW`]. The wait for its headers counts towards that time.
+/// An upstream counts as too slow if it sends less than this within [`PROGRESS_WINDOW`]. The time spent waiting for its
+/// response headers is included.
 ///
-/// Clients that want the same blob share one download, even if they pull from different upstreams. If the current
-/// upstream is too slow, the download switches to one that it has not tried yet.
+/// The download then switches to another upstream, if an untried one is known. There can be several, because clients
+/// that pull the same blob from different upstreams share one download.
 const MIN_PROGRESS: ByteLen = ByteLen::kib(320);
 const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 
-/// The delay before retrying when the node that holds the lease (the right to ask the upstream) has sent nothing.
+/// How long to wait before retrying when this node cannot get the blob from the lease holder. That is the one node that
+/// may currently fetch the blob from the upstream.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// A download that must get its bytes from one untrusted upstream can ask another node to relay them. This is the
-/// maximum number of such requests per download.
+/// Maximum number of times that one download asks another node to forward the bytes from an untrusted upstream.
 const MAX_RELAYS: usize = 3;
 
 /// How long this node remembers that an untrusted upstream has sent it a blob. During that time, other nodes may copy
-/// the blob from here instead of making that upstream send it again. The replicated state records that the upstream has
-/// the blob long before the time is over.
+/// the blob from here instead of making the upstream send it again.
+///
+/// This only has to last until the replicated state records that the upstream has the blob, which takes far less time.
 const DELIVERED_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of nodes that may send corrupt bytes before the download fails.
 const MAX_CORRUPT_PEERS: usize = 4;
 
-/// This node does not start copying a replica while this many downloads are running. The remaining download slots are
-/// for clients.
+/// Limit on running downloads, at which this node stops starting background copies of blobs from other nodes. This
+/// keeps the remaining download slots free for clients.
 pub(crate) const MAX_FILLS_FOR_REPLICAS: usize = 128;
 
 /// Runs one download to its end and reports the result to its readers.
@@ -99,7 +101,8 @@ impl Drop for InFlight {
 enum FillError {
     PassThrough(PassThroughReason),
     Stop(StopReason),
-    /// Every source has failed. Each waiting request gets the error of its own upstream.
+    /// Every node and upstream that was tried has failed. This carries no error, because the waiting requests may pull
+    /// from different upstreams. Each request gets the error that its own upstream returned.
     Exhausted,
     Failed(TransferError),
 }
@@ -107,11 +110,11 @@ enum FillError {
 /// This node's role in a download, which determines where it gets the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillRole {
-    /// This node must keep the blob, and copies it from the given node. That node has sent an `Attach` message to
-    /// announce the blob.
+    /// The given node has told this node, with an `Attach` message, to keep a copy of the blob. This node reads the
+    /// bytes from it.
     Attached(NodeId),
-    /// This node should have a copy of the blob but lacks it. It copies the blob from the given nodes, which have all
-    /// of it. An upstream is contacted only if a client starts waiting for this download.
+    /// This node restores a copy that it is supposed to have, from the given nodes. They have the complete blob. No
+    /// upstream is contacted, unless a client starts waiting for this download.
     Replica(Owners),
     /// This node gets the blob from the one node that fetches it for the whole region.
     Requester,
@@ -132,33 +135,34 @@ struct FillTask<'a> {
     core: &'a Arc<Core>,
     fill: &'a Arc<Fill>,
     role: FillRole,
-    /// Nodes that failed to serve the blob. They are skipped when choosing the node that fetches it for this region.
+    /// Nodes that failed to serve the blob. This task does not ask them again to fetch it on the region's behalf.
     avoid: Vec<NodeId>,
     /// Nodes that sent corrupt bytes.
     corrupt_peers: Vec<NodeId>,
     /// Nodes that have some or all of the blob, in the order in which to try them.
     holders: Vec<Holder>,
-    /// Nodes that were already asked for their complete copy. Copying from a node needs no lease (the right to ask the
-    /// upstream), but each node gets only one such try.
+    /// Nodes that this download has already tried to copy the complete blob from, while it did not hold the lease (the
+    /// right to ask the upstream). Each node is tried only once in this way.
     tried_without_lease: Vec<NodeId>,
-    /// Whether a node that was asked to fetch the blob has reported that the upstreams failed.
+    /// Whether this node asked another node to fetch the blob, and that node answered that the upstreams had failed.
     head_reported_failure: bool,
     /// Whether the other nodes have been searched for the blob a second time. That is the last step before the blob is
     /// reported as missing.
     lookup_repeated: bool,
-    /// When this node is restoring its own copy ([`FillRole::Replica`]): the nodes that have the blob and have not been
-    /// tried yet.
+    /// The nodes that have the blob and have not been tried yet. Only used with [`FillRole::Replica`], in which this
+    /// node copies a blob that it should have but lacks.
     replicas: Vec<NodeId>,
     lease: Option<Box<dyn LeaseGuard>>,
     /// The sources that have contributed bytes to the partial file.
     suppliers: Vec<Source>,
-    /// Whether to ignore other nodes' partial copies. Set after bytes from several sources failed the digest check.
+    /// Whether to copy only from nodes that have the complete blob. This is set after a file assembled from several
+    /// sources did not match the digest.
     complete_copies_only: bool,
     header_timer: Pin<Box<tokio::time::Sleep>>,
     header_timer_pending: bool,
     owners_notified: bool,
-    /// How often this download has asked another node to pass on the blob from an untrusted upstream. [`MAX_RELAYS`] is
-    /// the limit.
+    /// Number of attempts to get an untrusted upstream's bytes through another node, instead of directly. At most
+    /// [`MAX_RELAYS`].
     relays: usize,
 }
 
@@ -177,8 +181,8 @@ impl<'a> FillTask<'a> {
             FillRole::Replica(holders) => holders.as_slice().to_vec(),
             _ => Vec::new(),
         };
-        // This node must itself fetch a blob that has to come from one untrusted upstream. Asking another node to do so
-        // is only possible from version 6 of the state format.
+        // `bound_origin` is set if the blob must come from one particular untrusted upstream. Before cluster version 6,
+        // such a download cannot be delegated to another node, so this node does it itself.
         let must_fetch = fill.bound_origin.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
         Self {
             core,
@@ -215,8 +219,9 @@ impl<'a> FillTask<'a> {
         ended
     }
 
-    /// Reads from one source after another until the blob is complete. If `writer` is still `Some` afterwards, it is
-    /// usable, and the caller must close it.
+    /// Reads from one source after another until the blob is complete.
+    ///
+    /// This may open a writer and leave it in `writer`. The caller must close that writer, which is still usable.
     async fn fetch(
         &mut self,
         writer: &mut Option<PartialWriter>,
@@ -250,8 +255,8 @@ impl<'a> FillTask<'a> {
                     self.on_complete(&reader);
                     return Ok(());
                 }
-                // With several sources it is unknown which one sent corrupt bytes. Fetch the blob once more, from a
-                // single source.
+                // The bytes came from several sources, so it is unknown which source is to blame. Fetch the blob once
+                // more, this time from a single source.
                 Err(StorageError::Mismatch { .. }) if self.suppliers.len() > 1 && !refetched => {
                     (refetched, self.complete_copies_only) = (true, true);
                     self.suppliers.clear();
@@ -264,8 +269,10 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Tells the cluster that the download is complete. Where needed, this marks the download's lease as done, records
-    /// the blob's BLAKE3 hash, and asks other nodes to copy the blob.
+    /// Tells the cluster that the download is complete:
+    /// - If it holds the lease (the right to ask the upstream), marks the lease as done.
+    /// - If any bytes came from an upstream, records the blob's BLAKE3 hash for the other nodes.
+    /// - If this node fetched the blob for the cluster, asks the nodes that must keep it to copy it.
     fn on_complete(&mut self, reader: &BlobReader) {
         if let Some(origin) = &self.fill.bound_origin {
             self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_TTL);
@@ -293,8 +300,11 @@ impl<'a> FillTask<'a> {
         }
     }
 
-    /// Handles a digest mismatch by marking every source of the bytes as bad. Returns `Ok` if the download may try
-    /// again. It may not if any bytes came directly from an upstream, or if too many nodes have sent wrong bytes.
+    /// Handles a blob that does not match its digest. Marks all sources that contributed bytes as bad, and returns `Ok`
+    /// if the download may try again.
+    ///
+    /// # Errors
+    /// Fails if any of the bytes came directly from an upstream, or if too many nodes have sent wrong bytes.
     fn on_mismatch(&mut self, error: TransferError) -> Result<(), FillError> {
         tracing::warn!(digest = %self.fill.digest, suppliers = ?self.suppliers, "discarded a blob that does not match its digest");
         let mut of_origin = false;

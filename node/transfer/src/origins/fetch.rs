@@ -26,7 +26,8 @@ pub trait Fetch: Send + Sync + 'static {
     /// Returns whether the origin's claim to have a blob is believed without downloading the bytes.
     fn is_trusted(&self, origin: &Origin) -> bool;
 
-    /// Returns the origin's upstream host, or `None` if the origin cannot be resolved. `open` reports the reason.
+    /// Returns the upstream host from which `origin` is fetched, or `None` if it cannot be determined. In that case,
+    /// calling `open` returns an error with the reason.
     fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost>;
 }
 

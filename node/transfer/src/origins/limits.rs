@@ -1,6 +1,9 @@
-//! Per-upstream limits on two kinds of download. *Fills* write a blob into the store. *Pass-through* downloads stream
-//! it to a client without storing it, and so run at the client's speed. With these limits, a stalled upstream or slow
-//! clients only affect the users of that upstream.
+//! Limits the concurrent downloads from each upstream. A stalled upstream or its slow clients then cannot hold up the
+//! users of other upstreams.
+//!
+//! Two kinds of download are limited separately:
+//! - A *fill* writes a blob into the store.
+//! - A *pass-through* download streams a blob to a client without storing it, and so runs at the client's speed.
 
 use std::{
     collections::HashMap,
@@ -15,15 +18,15 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a download that streams straight to a client waits for a free slot. Slow clients lose their slots, but
-/// detecting one takes two [`SPEED_WINDOW`]s, so the wait is that long.
+/// How long a download waits for a free slot, if it streams straight to a client. A slot also becomes free when a slow
+/// client is cut off. Detecting a slow client takes two [`SPEED_WINDOW`]s, so this waits that long.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The slowest rate, in bytes per second, at which a client may read a blob that is streamed straight from the
-/// upstream. It is enforced only while other clients are waiting for a download slot.
+/// The minimum speed, in bytes per second, for a client whose blob is streamed straight from the upstream. Only a few
+/// such streams may run at once. So a slower client is cut off if other clients are waiting for their turn.
 const MIN_CLIENT_RATE: ByteLen = ByteLen::kib(64);
-/// A client's speed is measured over windows of this length. A window is long enough that a client does not seem slow
-/// when it pauses to unpack a layer. A client is never judged by its first window.
+/// The period over which a client's reading speed is averaged. It is long, so that a pause to unpack a layer does not
+/// make the client look slow. The first period of a download is ignored.
 const SPEED_WINDOW: Duration = Duration::from_secs(30);
 
 /// The upstream host that an origin resolves to.
@@ -82,11 +85,11 @@ impl Drop for FillSlot {
     }
 }
 
-/// Limits the *pass-through* downloads from each upstream: those that stream to a client without being stored. They may
-/// use only part of the upstream's concurrency limit, so downloads that are stored always have room.
+/// Limits how many *pass-through* downloads run per upstream. Such a download streams a blob to a client without
+/// storing it. The limit is lower than the upstream's total, which leaves room for downloads into the store.
 ///
-/// Anonymous callers may use only half of the pass-through slots. Otherwise they could hold all of them while waiting
-/// for the upstream.
+/// Anonymous callers get at most half of the pass-through slots. Otherwise they could occupy every slot with requests
+/// that are still waiting for the upstream.
 #[derive(Default)]
 pub(crate) struct PassThroughLimiter(Mutex<HashMap<String, Weak<HostSlots>>>);
 
@@ -110,8 +113,10 @@ impl HostSlots {
         Self { all: of(passes), anonymous: of(passes / 2) }
     }
 
-    /// Waits for a slot. Anonymous and background callers need a permit from both semaphores. They take `anonymous`
-    /// first, so that they do not block a slot in `all` while they wait.
+    /// Waits for a slot. Every caller needs a permit from the semaphore `all`.
+    ///
+    /// Anonymous and background callers also need one from `anonymous`, and get that one first. In the other order,
+    /// they would hold a permit from `all` while waiting, and keep other callers out.
     async fn acquire(self: Arc<Self>, class: Priority) -> Option<PassThroughSlot> {
         let anonymous = match class {
             Priority::Anonymous | Priority::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),

@@ -86,8 +86,8 @@ impl ResumedRead {
             }
         }
         self.is_last_source = true;
-        // No other node has the blob, so open it in the usual way. That downloads it from the upstream, unless the
-        // damaged local copy has been repaired by now.
+        // No other node has the blob, so fall back to `Transfer::open`. It reads the local copy if that has been
+        // repaired by now, and otherwise downloads the blob from the upstream.
         let transfer = Arc::new(Transfer { core: self.core.clone() });
         match transfer.open(&self.wanted).await? {
             Blob::Local(reader) => {
@@ -116,8 +116,8 @@ impl ResumedRead {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // Any priority would do, because no upstream is contacted. But older releases (cluster version below 6)
-            // cannot decode the lowest one.
+            // The priority has no effect, because this request never reaches an upstream. Avoid `Background`, which
+            // releases before cluster version 6 cannot decode.
             class: Priority::Authenticated,
             from,
             mode: WantMode::Copy,

@@ -13,8 +13,8 @@ use futures_core::Stream;
 
 use crate::{TransferError, origins::limits::ClientSpeedMonitor};
 
-/// Number of bytes at the end of a blob that are sent only after the digest has matched. After a mismatch, the client
-/// therefore gets a body that is clearly too short.
+/// Number of bytes at the end of a blob that are held back until the digest has matched. If it does not match, they are
+/// never sent, so the client cannot mistake the corrupt blob for a complete one.
 const HELD_BACK: ByteLen = ByteLen::mib(1);
 
 /// A callback for the end of the stream. It gets the blob's length, or the error.

@@ -1,7 +1,7 @@
 //! Counts how many nodes have a copy of each blob, for large numbers of blobs.
 //!
-//! This opens no blob files, unlike the `Have` request. Opening them would cost two disk reads per blob. It would also
-//! push the blobs that clients are pulling out of the cache of open files.
+//! The usual request for this, `Have`, is not used, because it opens each blob's files. That costs two disk reads per
+//! blob. It would also push the blobs that clients are pulling out of the cache of open files.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -44,11 +44,11 @@ impl Serve<Lengths> for Transfer {
 }
 
 impl Transfer {
-    /// Finds out which of `nodes` have each of `blobs`, and returns one list of nodes per blob. If a blob's length is
-    /// given, a file with another length does not count. `nodes` may include this node.
+    /// Returns, for each of `blobs`, which of `nodes` have it. `nodes` may include this node. If a blob's length is
+    /// given, only a copy of that length counts.
     ///
-    /// A node that does not answer within 5 s is removed from `nodes`, so the caller waits for it only once. Cancel
-    /// safe.
+    /// A node that does not answer within 5 s is removed from `nodes`, so that later calls do not wait for it again.
+    /// Cancel safe.
     pub async fn census(&self, nodes: &mut BTreeSet<NodeId>, blobs: &[(Digest, Option<ByteLen>)]) -> Vec<Vec<NodeId>> {
         let mut holders = vec![Vec::new(); blobs.len()];
         for (blobs, holders) in blobs.chunks(MAX_DIGESTS_PER_REQUEST).zip(holders.chunks_mut(MAX_DIGESTS_PER_REQUEST)) {

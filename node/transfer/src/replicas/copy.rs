@@ -20,10 +20,12 @@ use crate::{
 };
 
 impl Transfer {
-    /// Finds out which other nodes have each blob in full. The results are in the order of `digests`. Cancel safe.
+    /// Finds out which other nodes have a complete copy of each blob. The results are in the order of `digests`. Cancel
+    /// safe.
     ///
-    /// Only the likely nodes are asked: those chosen by the current or an earlier hash ring, and those listed in the
-    /// blob's record.
+    /// Asks only the nodes that are likely to have the blob:
+    /// - the nodes to which the hash ring assigns it, or used to assign it;
+    /// - the nodes that the replicated state lists as having it.
     pub async fn survey(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::ReadSet).await
     }
@@ -58,7 +60,7 @@ impl Transfer {
 
     /// Returns whether it is certain that no node has the blob: all have answered, and none has a copy. Cancel safe.
     pub async fn is_missing_everywhere(&self, digest: &Digest) -> bool {
-        // Try the normal lookup first, because it returns as soon as a node in this region has the blob.
+        // Try a quick search before asking every node. It ends as soon as it finds a copy in this region.
         if self.holds(digest).await.unwrap_or(true) || !self.core.cluster.holders(digest).await.is_empty() {
             return false;
         }
@@ -91,8 +93,8 @@ impl Transfer {
         Ok(self.core.blobs.is_complete(digest).await?)
     }
 
-    /// Returns whether a replica of `len` bytes fits on this node. Only blobs that other nodes keep may be evicted to
-    /// make room for it.
+    /// Returns whether a replica of `len` bytes fits on this node. Space taken by a stored blob counts as free only if
+    /// other nodes are responsible for keeping that blob.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -100,15 +102,15 @@ impl Transfer {
         Ok(self.core.blobs.has_room_for_copy(len).await?)
     }
 
-    /// Copies the blob from one of `holders`, tried in order, or waits for its running download. Returns when the blob
-    /// is complete on this node. Cancel safe.
+    /// Copies the blob to this node from one of `holders`, which are tried in order. If the blob is already being
+    /// downloaded, waits for that download instead. Cancel safe.
     ///
-    /// If only other regions have the blob, it is requested through the node that fetches it for this region. It then
-    /// travels between regions only once, however many nodes here need it.
+    /// If all holders are in other regions, one designated node fetches the blob for this whole region, and this node
+    /// copies from it. So the blob travels between regions only once.
     ///
     /// # Errors
-    /// [`TransferError::NotFound`] if no holder sent the blob. If there is no room, [`TransferError::is_disk_full`] is
-    /// true for the error.
+    /// - [`TransferError::NotFound`] if no holder sent the blob.
+    /// - An error for which [`TransferError::is_disk_full`] is true if there is no room.
     pub async fn replicate(&self, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> Result<(), TransferError> {
         let cluster = &self.core.cluster;
         if let Some(nearest) = holders.first()
@@ -116,8 +118,9 @@ impl Transfer {
         {
             cluster.add_hint(digest, *nearest);
             match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
-                // The request went through the node that fetches this blob for the whole region. That node looks only
-                // where the hash rings place the blob, so it may have missed `holders`. Ask them directly.
+                // Fall through, and ask `holders` directly. The attempt above asked one node to fetch the blob for the
+                // whole region. That node searches only the nodes that the hash rings assign the blob to, which may not
+                // include `holders`.
                 Err(TransferError::NotFound(_)) => {}
                 taken => return taken,
             }
@@ -125,11 +128,11 @@ impl Transfer {
         self.copy_from_holders(digest, len, holders, false, None).await
     }
 
-    /// Copies the blob directly from one of `holders`. Unlike [`Transfer::replicate`], it does so even if they are in
-    /// another region.
+    /// Copies the blob directly from one of `holders`. Unlike [`Transfer::replicate`], this may copy from another
+    /// region.
     ///
-    /// If `with_owners` is set, the blob is also passed on as it arrives, to the other nodes of this region that must
-    /// keep it. `rate_limit` is in bytes per second. It is lifted when a client waits for the blob.
+    /// - `with_owners`: also forward the arriving bytes to the other nodes in this region that must keep the blob.
+    /// - `rate_limit`: the maximum bytes per second. The limit is lifted when a client waits for the blob.
     pub(crate) async fn copy_from_holders(
         &self,
         digest: &Digest,
@@ -142,11 +145,11 @@ impl Transfer {
         self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
     }
 
-    /// Copies a blob from other nodes, even if the replicated state has no record of it. An example is a layer whose
-    /// push was lost in a disaster recovery.
+    /// Copies a blob from other nodes, even if the replicated state has no record of it. For example, a disaster
+    /// recovery can lose the record of a pushed layer while its file remains.
     ///
-    /// Returns the blob's length, or `None` if no reachable node has it. Also restarts the grace period that protects
-    /// the blob from garbage collection. Cancel safe.
+    /// Returns the blob's length, or `None` if no reachable node has it. Also marks the blob as just used, so that
+    /// garbage collection leaves it alone for a while. Cancel safe.
     ///
     /// # Errors
     /// As [`Transfer::replicate`].
@@ -180,8 +183,9 @@ impl Transfer {
             if let Some(mut flight) = core.fills.follow(digest)
                 && core.fill_of(digest).is_some_and(|fill| fill.bound_origin.is_some())
             {
-                // The running download accepts bytes only from one untrusted upstream, but this copy reads from other
-                // nodes. So it cannot join that download. The copy is not urgent, so wait for the download to end.
+                // The blob is already being downloaded, but that download accepts bytes only from one untrusted
+                // upstream. It cannot be shared, because this function wants the bytes from other nodes. Replication is
+                // not urgent, so wait for the download to end.
                 while flight.changed().await.is_ok() {}
                 continue;
             }
@@ -213,8 +217,8 @@ impl Transfer {
                 }
                 FillStage::Failed(Some(error)) => return Err(error),
                 FillStage::Failed(None) if joined.started => return Err(TransferError::NotFound(*digest)),
-                // The download that this request joined did not store the blob. Try again, because whoever started it
-                // may have used other sources.
+                // This request shared a download that someone else had started, and that download did not store the
+                // blob. Try again, because this request may know other nodes to copy from.
                 FillStage::Failed(None) | FillStage::Paused | FillStage::Deciding | FillStage::Streaming => {}
             }
         }

@@ -23,8 +23,10 @@ struct RegionCopy {
 }
 
 impl Transfer {
-    /// Copies these blobs until two nodes in each disaster recovery region have them, or one node if the region has
-    /// only one. Returns whether that succeeded. Cancel safe: running copies continue for a while.
+    /// Makes sure that each disaster recovery region has two copies of each blob, and returns whether that succeeded. A
+    /// region with only one node needs one copy.
+    ///
+    /// Cancel safe, but copying that has already started continues for a while.
     pub async fn sync_regions(&self, blobs: &[(Digest, ByteLen)]) -> bool {
         let cluster = &self.core.cluster;
         let nodes = cluster.nodes();
@@ -67,7 +69,8 @@ impl Transfer {
         let copies = nodes.map.copies(region, COPIES);
         let is_there = |node: &NodeId| nodes.map.region_of(*node) == Some(region.as_str());
         let (mut in_region, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
-        // Skip nodes that are suspected to be down. A skipped node that must keep the blob fetches it once it is back.
+        // Skip nodes that seem to be down. If such a node must keep the blob, it fetches the blob itself when it is
+        // back.
         for node in nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).iter() {
             if in_region.len() >= copies {
                 break;

@@ -12,17 +12,17 @@ use crate::{
     cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
 };
 
-/// Decides from the replicated state which blobs may be evicted. A blob may be evicted only if it could be fetched
-/// again:
-/// - A blob that is kept permanently qualifies if other regions store it and have verified their copies.
-/// - A cached blob qualifies if all of its repositories still have an upstream.
+/// Decides which blobs may be evicted from this node's disk. A blob that is still needed may be evicted only if it can
+/// be fetched again:
+/// - A permanent blob, such as a pushed one, needs verified copies in other regions.
+/// - A cached blob needs an upstream for every repository that contains it.
 ///
-/// A repository loses its upstream only when its cache rule is deleted, goes offline or filters the repository out. So
-/// the list of repositories without an upstream is recomputed only when the rules, documents or settings change.
+/// A repository loses its upstream when its cache rule is deleted, goes offline or filters the repository out. The list
+/// of such repositories is cached until the cluster's configuration changes.
 pub struct EvictionPolicy {
     view: Published<View>,
-    /// The node whose disk this policy applies to. Its copies of blobs that the hash ring assigns to other nodes are
-    /// evicted first.
+    /// This node's id. It is used to find the blobs that the hash ring assigns only to other nodes. Those are evicted
+    /// first.
     node: Option<NodeId>,
     without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
     handovers: Arc<Handovers>,
@@ -55,24 +55,27 @@ impl EvictionPolicy {
         Self { view, node: None, without_upstream: Mutex::default(), handovers: Arc::default(), caught_up: None }
     }
 
-    /// Sets the node whose disk this policy applies to. Blobs that the hash ring assigns to other nodes are evicted
-    /// first, and nothing is evicted until the node has joined the cluster.
+    /// Sets the node whose disk this policy applies to. The policy then prefers to evict blobs that other nodes are
+    /// responsible for. It allows no eviction until the node has joined the cluster.
     #[must_use]
     pub fn for_node(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }
     }
 
-    /// Keeps blobs without a record from being evicted until `caught_up` is `true`. Such a blob may have been pushed
-    /// just before a restart, so that its record is in a log entry that this node has not applied yet.
+    /// Prevents the eviction of blobs that have no record in the state, until `caught_up` is `true`.
+    ///
+    /// After a restart, this node may not have applied the latest log entries yet. A blob that was just pushed would
+    /// then seem to have no record.
     #[must_use]
     pub fn with_caught_up(self, caught_up: Published<bool>) -> Self {
         Self { caught_up: Some(caught_up), ..self }
     }
 
-    /// Returns the queue of blobs that can be evicted only after other nodes have verified their own copies.
+    /// Returns the queue of blobs that are waiting to become evictable. Other nodes must first verify their own copies
+    /// of these blobs.
     ///
-    /// The caller must pass the queue to [`crate::Transfer::confirm_handovers`], which requests those checks. Otherwise
-    /// no pushed blob is ever evicted.
+    /// Pass the queue to [`crate::Transfer::confirm_handovers`], which asks them to do so. Without that call, no pushed
+    /// blob is ever evicted.
     pub fn handovers(&self) -> Arc<Handovers> {
         self.handovers.clone()
     }
@@ -135,8 +138,8 @@ impl Evictable for EvictionPolicy {
     fn evictable(&self, digests: &[Digest]) -> Vec<bool> {
         let is_current = self.caught_up.as_ref().is_none_or(|caught_up| *caught_up.load());
         let view = self.view.load();
-        // Evict nothing while the node is joining. If it is rejoining, it may still have blobs that no other node has.
-        // Its records are missing or outdated at first, so it cannot tell which blobs those are.
+        // Evict nothing while this node is joining the cluster. A node that joins again may hold the only copy of some
+        // blobs. It cannot tell which ones until it has received the current state.
         let has_joined = |node| view.cluster.get(node).is_some_and(|known| known.record.state != NodeState::Joining);
         if !self.node.is_none_or(has_joined) {
             return vec![false; digests.len()];

@@ -1,6 +1,7 @@
-//! Verifies other nodes' replicas before this node gives up its copy of a permanently kept blob. The blob's keepers
-//! (the nodes that must store it) read their copies and check them against the digest. A file with the right name and
-//! length is not proof enough.
+//! Makes sure that other nodes have intact copies of a permanently kept blob before this node deletes its own.
+//!
+//! The nodes that must store the blob read their copies and check them against the digest. Checking only the file's
+//! name and length would miss damage.
 
 use std::{
     collections::BTreeSet,
@@ -19,30 +20,32 @@ use crate::{Transfer, keepers};
 
 /// Maximum number of blobs that a node verifies at once for other nodes.
 const CONCURRENT_READS: usize = 2;
-/// When a stored blob is pushed again, its existing replicas are verified in the background. This is the maximum number
-/// of such blobs at a time.
+/// Maximum number of background checks for repeated pushes that run at once. Such a check verifies a blob's existing
+/// replicas after a client pushes the same blob again.
 const MAX_REPEATED_PUSHES: usize = 64;
-/// How long a successful verification of a replica is reused. After a rollout, many nodes want to evict the same blobs,
-/// and each asks for the replicas to be verified first. One verification then answers all of them.
+/// How long this node remembers that its copy of a blob passed verification. Before another node evicts a blob, it asks
+/// for this copy to be verified. Often many nodes evict the same blob at about the same time, and one read then answers
+/// them all.
 const VERIFICATION_TTL: Duration = Duration::from_secs(600);
 /// Maximum number of cached verifications, and also of blobs waiting for verification.
 const MAX_BLOBS: usize = 16_384;
-/// Number of blobs that are verified before eviction is tried again. It is small, because a verification expires, and
-/// the first one must still be valid when the batch ends.
+/// Number of blobs to verify before eviction is tried again. Verification results expire, so a large batch could
+/// outlast its own first results.
 const BATCH_SIZE: usize = 64;
-/// A local copy may be evicted once this many other nodes have verified theirs. Requiring all of them would be too
-/// strict: one node being down would stop eviction in other regions, and their disks would fill up.
-const COPIES_FOR_EVICTION: usize = 2;
-/// How long to wait before verifying queued blobs. The order of two steps matters:
-/// 1. Eviction queues a blob for verification, and then marks it as unevictable.
-/// 2. A successful verification clears that mark.
+/// Number of other nodes that must have verified their copy of a blob before this node may evict its own.
 ///
-/// Without the delay, the mark could be cleared before it is set.
+/// Not all copies need to be verified. Otherwise a single node that is down would stop eviction in other regions, and
+/// their disks would fill up.
+const COPIES_FOR_EVICTION: usize = 2;
+/// How long to wait before verifying queued blobs, so that eviction has time to mark them.
+///
+/// Eviction first queues a blob, and then marks it as "not evictable". A successful verification clears that mark. If
+/// the verification finished first, the mark would be set afterwards and would stay.
 const START_DELAY: Duration = Duration::from_millis(100);
 
 /// Asks another node to read its copy of a blob, and to report whether the copy exists and is intact.
 ///
-/// Older releases, which support only cluster versions below 7, do not know this request. Their copies never count as
+/// This request needs a release that supports cluster version 7. A copy on a node with an older release never counts as
 /// verified.
 pub(crate) struct Verify;
 
@@ -52,8 +55,10 @@ impl Protocol for Verify {
     /// Long enough for a large blob on a slow disk. If the node dies, the call fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
-    /// The blob, and the version (epoch) of the requester's hash ring. The receiver caches a successful check under
-    /// both. After a ring change, nodes delete their replicas permanently, so the blob must be checked afresh.
+    /// The blob to verify, and the version of the requester's hash ring.
+    ///
+    /// The receiver caches a successful check, but only for that ring version. After a ring change, other nodes rely on
+    /// the answer to delete their own copies, so the check must be fresh.
     type Request = (Digest, u64);
     type Response = bool;
 }
@@ -88,8 +93,9 @@ impl Serve<Verify> for Transfer {
     }
 }
 
-/// A queue of blobs that may be evicted once other nodes have verified their replicas. Eviction cannot wait for other
-/// nodes, so it only adds blobs here, and a background task requests the verification.
+/// A queue of blobs that this node wants to evict. Other nodes must first verify that their own copies are intact.
+///
+/// Eviction cannot wait for the network, so it only adds blobs to this queue. A background task asks the other nodes.
 pub struct Handovers {
     pending: Mutex<BTreeSet<Digest>>,
     work_available: Notify,
@@ -184,8 +190,11 @@ impl Transfer {
         join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// After a blob was pushed again, asks the nodes that must keep it to verify their copies in the background. Skips
-    /// the `verified` nodes, which the push has already checked.
+    /// Has the remaining copies of a blob verified in the background. Call this when an already stored blob is pushed
+    /// again.
+    ///
+    /// Asks the other nodes that must keep the blob. Nodes in `verified` are skipped, because the push has checked
+    /// their copies.
     pub(crate) fn verify_remaining(&self, digest: Digest, verified: &[NodeId]) {
         let mut keepers = self.other_keepers(&digest);
         keepers.retain(|node| !verified.contains(node));

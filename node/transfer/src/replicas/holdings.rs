@@ -16,8 +16,8 @@ const PAGE_SIZE: usize = 1_024;
 /// The number and size of this node's complete blobs. Each blob counts in exactly one category.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
-    /// Blobs that must be kept permanently, and so are never evicted. Blobs that only other regions must keep count as
-    /// cached instead.
+    /// Blobs that this node's region must keep permanently. They are never evicted. A blob that is permanent only in
+    /// other regions counts as cached here.
     pub pushed: BlobTotals,
     /// Cached blobs that the hash ring assigns to this node.
     pub replicas: BlobTotals,

@@ -47,9 +47,11 @@ struct StoreCopyRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// Whether the receiver also tells the other nodes that must keep the blob in its region to copy it. This applies
-    /// only if the blob comes from another region. Those nodes copy it while it is still arriving, so all finish
-    /// together.
+    /// Whether the receiver should spread the blob within its own region. Applies only to a blob that comes from
+    /// another region.
+    ///
+    /// The receiver then tells every other node that must keep the blob there to copy it. They start while the blob is
+    /// still arriving, so all copies finish together.
     with_owners: bool,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     rate_limit: Option<ByteLen>,
@@ -58,9 +60,9 @@ struct StoreCopyRequest {
 impl Protocol for StoreCopy {
     const KIND: Kind = Kind(0x0206);
     const CLASS: Class = Class::Control;
-    /// Long enough to copy a large blob at the rate that `replication.bandwidth` allows. A timeout would only send the
-    /// blob to the back of the queue for that bandwidth. The long deadline does not hide a dead node, because the call
-    /// then fails immediately.
+    /// Very long, because copying a large blob can take hours when `replication.bandwidth` limits the rate. Timing out
+    /// would not help: the retry would have to queue for bandwidth again. If the other node dies, the call fails at
+    /// once, without waiting for this deadline.
     const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
     const AFTER_SEEN: bool = false;
     type Request = StoreCopyRequest;
@@ -105,7 +107,8 @@ impl Transfer {
             }
         }
         let request = from(&[cluster.node]);
-        // A draining node may be removed at any moment together with its copy, so try for one extra copy.
+        // If this node is being drained, it may be removed at any moment, and its copy with it. Try for one extra copy
+        // then.
         let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
         for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(MAX_NODES_TRIED) {
             if self.request_copy(node, &request).await == StoreOutcome::Stored {
@@ -127,8 +130,8 @@ impl Transfer {
 
     /// Asks `node` to copy a blob from one of `holders`, which are tried in order. `node` may be this node.
     ///
-    /// If the blob comes from another region, more nodes in the region of `node` may need a copy. `node` tells them to
-    /// fetch one.
+    /// If the blob comes from another region, `node` also spreads it within its own region, to all nodes that must keep
+    /// it.
     ///
     /// If this future is dropped, a copy that has started continues for a while.
     pub async fn store_on(&self, node: NodeId, digest: &Digest, len: ByteLen, holders: &[NodeId]) -> StoreOutcome {
@@ -143,8 +146,8 @@ impl Transfer {
     /// Like [`Transfer::store_on`], but the copy is limited to `bytes_per_second`. The limit is lifted as soon as a
     /// client waits for the blob.
     ///
-    /// Only `node` copies the blob. If other nodes copied from it at the same time, they would be slowed down by a
-    /// limit that they do not know about. They could then not lift it for their own clients.
+    /// `node` does not pass the blob on to other nodes while it arrives. Those nodes would not know about the limit, so
+    /// they could not lift it when their own clients wait.
     pub async fn store_throttled_on(
         &self,
         node: NodeId,
@@ -196,8 +199,10 @@ impl Transfer {
         candidates.iter().find(|node| !cluster.is_suspect(*node)) == Some(cluster.node)
     }
 
-    /// Returns whether this node is currently the blob's region head, which fetches it for the region's other nodes.
-    /// The head is the first node in the region's ring order that is alive and accepts new downloads.
+    /// Returns whether this node is the one that currently fetches the blob for its whole region (the *region head*).
+    ///
+    /// The hash ring ranks the region's nodes for each blob. The head is the first of them that is alive and accepts
+    /// new downloads.
     pub fn is_region_head(&self, digest: &Digest) -> bool {
         self.core.cluster.region_head(digest, &[]).is_none()
     }

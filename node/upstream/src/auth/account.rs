@@ -25,7 +25,8 @@ impl Account {
 pub enum Credential {
     /// A user and a password, or a user and an access token.
     Password { username: String, secret: Secret },
-    /// AWS keys that sign requests for an Amazon ECR password. The secret key never leaves this node.
+    /// AWS keys for an Amazon ECR upstream. They are used to sign the request that obtains the registry password. The
+    /// secret key itself is never sent.
     Aws(Credentials),
 }
 

@@ -56,8 +56,10 @@ pub(crate) fn other_scope(headers: &HeaderMap, name: &Name) -> Option<String> {
     (!scope.is_empty() && scope.len() <= MAX_SCOPE_BYTES && scope != pull_scope(name)).then_some(scope)
 }
 
-/// Reduces a repository scope to `pull` and other read actions, such as the `metadata_read` that Azure needs for tags.
-/// `pull` is always requested, so that one token serves all requests for the repository.
+/// Removes the write actions from a token scope such as `repository:app:pull,push`. Actions that end in `read` stay,
+/// because Azure needs `metadata_read` to list tags.
+///
+/// The result always includes `pull`, so that one token serves all requests for the repository.
 fn read_only(scope: &str) -> String {
     let Some((resource, actions)) = scope.rsplit_once(':').filter(|_| scope.starts_with("repository")) else {
         return scope.to_owned();

@@ -27,8 +27,8 @@ use crate::{
 /// Maximum size of the reply. A password is a few KiB.
 const REPLY_LIMIT: ByteLen = ByteLen::kib(64);
 const HOST_SUFFIX: &str = ".amazonaws.com";
-/// The region to sign for if the upstream's host name contains none. That happens if the operator configured
-/// `ecr_endpoint` for a host outside AWS.
+/// The AWS region used in request signatures when the upstream's host name does not name one. This is the case for a
+/// host outside AWS with a configured `ecr_endpoint`.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The ECR API endpoint that issues a registry's passwords.
@@ -99,8 +99,8 @@ impl Session {
             method: Method::POST,
             url: &endpoint.url,
             origin: &endpoint.origin,
-            // Trust the endpoint as if the operator had named it. It comes either from the configuration or from the
-            // upstream's own host name.
+            // Treat the endpoint as chosen by the operator, so that it may have a private address. The operator either
+            // configured it directly, or configured the upstream host from which it is derived.
             named_by: NamedBy::Operator,
             headers: head.headers,
         };

@@ -14,11 +14,11 @@ const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
     ("docker.elastic.co", "docker-auth.elastic.co"),
 ];
 
-/// Checks that the token service `realm` may receive the credential for the upstream `host`. `base` is the upstream's
-/// address.
+/// Checks that the credential for the upstream `host` may be sent to the token service `realm`. `base` is the
+/// upstream's address.
 ///
-/// Returns who chose this token service: the operator or the upstream. That decides whether the service may have a
-/// private IP address.
+/// On success, returns whether the operator or the upstream chose this token service. The caller needs that to decide
+/// whether the service may have a private IP address.
 ///
 /// # Errors
 /// Returns the reason if the service may not receive the credential.
@@ -52,9 +52,11 @@ pub(crate) fn check_realm(
     Err(BlockReason::RealmUnlisted)
 }
 
-/// Returns whether the credential for the upstream `host`, reached at `base`, may be sent to the redirect target `to`.
-/// Only the upstream itself and well-known or configured token services may get it. Other ports of the upstream's host
-/// may not, because they often belong to a separate storage service.
+/// Returns whether an upstream's credential may be sent along with a redirect to `to`. `host` is the upstream's name,
+/// and `base` is where its requests normally go.
+///
+/// Only the upstream itself and well-known or configured token services may get the credential. Another port on the
+/// upstream's host is not trusted, because it often belongs to a separate storage service.
 pub(crate) fn gets_credential_after_redirect(host: &str, base: &Origin, to: &Origin, allow: &[String]) -> bool {
     let is_named = |name: &str| to.matches_authority(name);
     let is_known =

@@ -16,7 +16,8 @@ use crate::{
 /// Maximum number of requests to one host while authenticating. At worst four are needed: without a token, with a
 /// cached token, with a new token, and with a token for the scope that the host asks for.
 const MAX_ROUNDS: usize = 4;
-/// How long to wait before requesting `/v2/` again after it offered no way to sign in.
+/// A request to the upstream's `/v2/` endpoint normally reveals how to sign in. If it does not, wait this long before
+/// asking again.
 const PING_PAUSE: Duration = Duration::from_secs(60);
 
 /// A response, and the authorization that its request carried.
@@ -54,8 +55,11 @@ impl Session {
         self.send_to_hop(ask, hop, Some(learned), Some(granted)).await
     }
 
-    /// Sends a request to `hop`. If it is refused, authenticates again and retries, a limited number of times. A retry
-    /// happens only if the refused token was a cached one, or if the server's authentication challenge has changed.
+    /// Sends a request to one server, `hop`. If the server refuses it, signs in again and retries a limited number of
+    /// times.
+    ///
+    /// It retries only when that could help: the refused token came from the cache, or the server now asks for a
+    /// different way to sign in.
     pub(crate) async fn send_to_hop(
         &self,
         ask: &RegistryRequest,
@@ -69,8 +73,8 @@ impl Session {
             let answer =
                 self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
             if !is_refusal(answer.status, authorization.as_ref()) {
-                // Remember the token scope that the upstream asked for. Do so only now that the request was accepted,
-                // so that a scope that does not work is never stored.
+                // The upstream accepted the request, so remember the token scope for later requests. Doing that any
+                // earlier could store a scope that does not work.
                 if let Some(learned) = learned.filter(|learned| learned.scope.is_some() && hop.redirects == 0) {
                     self.learn(name, learned);
                 }
@@ -87,8 +91,9 @@ impl Session {
             // target or a proxy knows the repository under another name.
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
-                // A cached token was rejected, so get a new token in the same way as before. This applies even if the
-                // upstream now asks for Basic authentication, because Harbor does that when a token has expired.
+                // The upstream rejected a cached token, which may just have expired. Reuse the old challenge to get a
+                // fresh token. Do that even if the new challenge asks for Basic authentication: Harbor answers an
+                // expired token that way.
                 Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
                     old.clone()
                 }
@@ -117,8 +122,8 @@ impl Session {
         }
     }
 
-    /// Returns whether the request might succeed after signing in. This is for responses without a usable
-    /// `WWW-Authenticate` challenge, which do not clearly ask for a sign-in.
+    /// Guesses whether signing in could make the request succeed. Use this if the response has no usable
+    /// `WWW-Authenticate` header, which is how a registry normally asks for a sign-in.
     fn may_need_sign_in(&self, answer: &UpstreamResponse) -> bool {
         match answer.status.as_u16() {
             400 | 401 | 403 | 404 => true,
@@ -128,10 +133,11 @@ impl Session {
         }
     }
 
-    /// Tries to sign in, even though the upstream's response `answer` did not clearly ask for that.
+    /// Tries to sign in after a response (`answer`) that did not clearly ask for it. Returns `None` if signing in is
+    /// not possible.
     ///
-    /// Signing in needs an authentication challenge. If `answer` has none, this requests `/v2/` to get one, as docker
-    /// and skopeo do. Returns `None` if this account cannot sign in.
+    /// Signing in needs a `WWW-Authenticate` challenge. If `answer` has none, this requests `/v2/` to get one, as
+    /// docker and skopeo do.
     async fn sign_in_proactively(
         &self,
         ask: &RegistryRequest,
@@ -157,8 +163,9 @@ impl Session {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() => return Err(error),
-                // The upstream gives no token to anonymous clients. Signing in was only a guess, so ignore this error.
-                // The caller then treats `answer` as the upstream's final response.
+                // This node has no credential, and the upstream gives no anonymous token. That is not an error, because
+                // the upstream may not have required a token at all. The caller keeps the response that it already has
+                // (`answer`).
                 Err(_) => {}
             }
         }

@@ -1,4 +1,5 @@
-//! Answers a challenge: with the account's password, or with a token from the service that the challenge names.
+//! Signs in to an upstream that has sent a `WWW-Authenticate` challenge. Uses either the account's password, or a token
+//! from the token service named in the challenge.
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
@@ -74,8 +75,8 @@ impl Session {
         if own.https && !origin.https {
             return Err(blocked(BlockReason::RealmDowngrade));
         }
-        // The token will be sent to the host that sent the challenge. If that host is not trusted with the credential,
-        // request the token anonymously.
+        // A token obtained with the credential grants the same access, and it goes to the host that asked for it. So if
+        // that host is not trusted with the credential, request an anonymous token.
         let with_credential = self.has_credential() && challenger.gets_credential;
         let named_by = match realm::check_realm(
             &self.site.name,
@@ -86,8 +87,8 @@ impl Session {
         ) {
             Ok(named_by) => named_by,
             Err(reason) if with_credential => return Err(blocked(reason)),
-            // The token service is not trusted with credentials. That is fine here, because none is sent. Its address
-            // must still pass the same check as the target of a redirect.
+            // This token service must not get the credential, but an anonymous request is fine. Record who named the
+            // service, because that decides which network addresses it may have.
             Err(_) if self.shared.listed.contains(&origin) => NamedBy::Operator,
             Err(_) => NamedBy::Upstream { from_loopback },
         };

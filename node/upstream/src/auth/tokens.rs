@@ -133,8 +133,8 @@ impl TokenCache {
 
 #[derive(Deserialize)]
 struct TokenReply {
-    /// The token. The spelling `Token` is accepted too, because Go clients ignore the case of JSON keys, so services
-    /// can get away with it.
+    /// The token. A service may also spell the key `Token`. Most registry clients are written in Go and accept that,
+    /// because Go ignores the case of JSON keys.
     #[serde(alias = "Token")]
     token: Option<String>,
     access_token: Option<String>,
@@ -144,8 +144,8 @@ struct TokenReply {
 }
 
 impl Token {
-    /// Creates a token from an Amazon ECR password, a Basic credential valid for `seconds`. Returns `None` if it is not
-    /// a valid header value.
+    /// Creates a token that sends `credential` as HTTP Basic authentication and expires after `seconds`. This is used
+    /// for Amazon ECR passwords. Returns `None` if `credential` is not valid in an HTTP header.
     pub(crate) fn basic(credential: &str, seconds: f64) -> Option<Self> {
         Self::with_lifetime(format!("Basic {credential}"), seconds)
     }

@@ -10,12 +10,15 @@ use tokio::{
 
 use crate::{Priority, SharedPriority};
 
-/// Each node may have at least this many requests in flight to an upstream, however many nodes share its limit. An
-/// image's layers can then still be fetched in parallel.
+/// The smallest number of concurrent requests to an upstream that a node is allowed. The nodes divide the upstream's
+/// limit among themselves. In a large cluster, a node's share could otherwise be too small to fetch an image's layers
+/// in parallel.
 const MIN_SLOTS_PER_NODE: usize = 8;
 
-/// This node's share of an upstream's cluster-wide concurrency limit. When the share changes, a new
-/// `ConcurrencyLimiter` replaces the old one; requests in flight or already waiting stay with the old one.
+/// Limits this node to its share of the concurrent requests that the whole cluster may send to an upstream.
+///
+/// When the share changes, a new `ConcurrencyLimiter` is created. Requests that are already running or waiting keep
+/// using the old one.
 pub(crate) struct NodeShareLimiter {
     concurrency: usize,
     request_timeout: Duration,
@@ -144,8 +147,10 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Takes one slot from each pool that applies to `priority`, starting with the most specific pool. In that order, a
-    /// request that waits for its own pool does not hold a shared slot that other priorities could use.
+    /// Takes one slot from each pool that limits requests of this priority.
+    ///
+    /// The priority's own pool comes first, and the shared pools last. In the opposite order, a request could occupy a
+    /// shared slot while it waits for its own pool, and so block other priorities.
     async fn acquire_with_priority(&self, priority: Priority, kind: SlotKind) -> Option<ConcurrencyPermit> {
         let lanes: &[&Lane] = match priority {
             Priority::Background => &[&self.background, &self.low_priority, &self.total],

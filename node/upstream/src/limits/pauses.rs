@@ -24,8 +24,10 @@ const KINDS: [RequestKind; 3] = [RequestKind::Head, RequestKind::Manifest, Reque
 #[derive(Debug, Default)]
 pub(crate) struct Pauses(Mutex<PauseEnds>);
 
-/// When the pause of each kind of request ends. Pauses that other nodes reported are kept apart from this node's own,
-/// because only its own are passed on to other nodes.
+/// The end times of the current pauses, one per kind of request.
+///
+/// `own` holds the pauses that the upstream demanded from this node. `from_peers` holds those that other nodes
+/// reported. Only `own` is shared with other nodes.
 #[derive(Debug, Default)]
 struct PauseEnds {
     own: [Option<Instant>; 3],
@@ -54,15 +56,16 @@ impl Pauses {
         }
     }
 
-    /// Returns how long clients should still wait, or `None` if requests may be sent.
+    /// Returns `None` if this kind of request may be sent to the upstream. During a pause, returns how long clients
+    /// should wait before they retry.
     pub(crate) fn left(&self, kind: RequestKind) -> Option<Duration> {
         let ends = self.lock();
         let pause = remaining(ends.own[kind as usize].max(ends.from_peers[kind as usize]))?;
         Some(pause.max(remaining(ends.requested[kind as usize]).unwrap_or_default()))
     }
 
-    /// Returns how much longer this node must pause each kind of request because the upstream throttled it. Pauses that
-    /// other nodes reported are not included.
+    /// Returns the pauses that the upstream has imposed on this node directly. Each item is a kind of request and the
+    /// time left in its pause. Pauses reported by other nodes are left out.
     pub(crate) fn own(&self) -> impl Iterator<Item = (u8, Duration)> + use<> {
         let own = self.lock().own;
         KINDS.into_iter().filter_map(move |kind| Some((kind as u8, remaining(own[kind as usize])?)))

@@ -8,16 +8,16 @@ use tokio::sync::watch;
 pub enum Priority {
     /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
     Anonymous,
-    /// A check whether a cached tag has changed upstream, for any caller. These checks use at most half of the
-    /// upstream's concurrency slots. They do not count against the limit for `Anonymous`.
+    /// A check whether a cached tag has changed upstream, whoever the caller is. These checks use at most half of the
+    /// upstream's concurrency slots. That limit is counted separately from the one for `Anonymous`.
     Revalidation,
     /// A cache miss of a signed-in caller, or the node's own work.
     #[default]
     Authenticated,
     /// A prefetch that no client waits for. This is the lowest priority.
     ///
-    /// It is declared last anyway, because nodes send priorities by variant number, and those numbers must not change.
-    /// Nodes below cluster version 6 do not understand this variant.
+    /// Do not move it to the top of the list: nodes send a priority as its position in this enum, so the positions must
+    /// not change. Nodes below cluster version 6 do not understand this variant.
     Background,
 }
 

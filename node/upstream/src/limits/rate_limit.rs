@@ -11,12 +11,12 @@ use tokio::time::Instant;
 
 use crate::requests::headers;
 
-/// Sets the size of the rate limit's reserve: 10 means the last tenth. The reserve may only be used for signed-in
-/// callers and for checking cached tags.
+/// The last tenth of an upstream's rate limit is held in reserve; this is the divisor. Only requests of signed-in
+/// callers and checks of cached tags may use the reserve.
 const RESERVE_DIVISOR: u64 = 10;
 
-/// The longest time for which an upstream's rate limit headers are trusted. After that, they no longer hold back any
-/// requests, so new responses can bring fresh values.
+/// How long the values from an upstream's rate limit headers are used at most. Without an expiry, a nearly exhausted
+/// limit could block requests forever, because only a new response can update the values.
 const MAX_REPORT_AGE: Duration = Duration::from_secs(15 * 60);
 
 #[derive(Debug, Default)]
@@ -35,7 +35,8 @@ impl RateLimitTracker {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records a response's rate limit headers, if it has both the limit and the remainder.
+    /// Records the rate limit that a response reports. Does nothing unless the headers give both the limit and the
+    /// number of requests left.
     pub(crate) fn update(&self, headers: &HeaderMap) {
         let Some((limit, window)) = headers::rate_limit(headers) else { return };
         let Some(remaining) = headers::rate_limit_remaining(headers) else { return };

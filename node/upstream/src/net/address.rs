@@ -44,7 +44,8 @@ fn kind_v4(address: Ipv4Addr) -> Option<AddressKind> {
         [10, ..] | [172, 16..=31, ..] | [192, 168, ..] => Some(AddressKind::Private),
         [100, 64..=127, ..] => Some(AddressKind::Shared),
         [224..=239, ..] => Some(AddressKind::Multicast),
-        // Protocol assignments, documentation, 6to4 relays, benchmarking, and the unassigned range with broadcast.
+        // Ranges reserved for IETF protocols, documentation, 6to4 relays, benchmarks and future use. The last range
+        // includes the broadcast address.
         [192, 0, 0 | 2, _]
         | [198, 51, 100, _]
         | [203, 0, 113, _]
@@ -66,7 +67,8 @@ fn kind_v6(address: Ipv6Addr) -> Option<AddressKind> {
         [0, 0, 0, 0, 0, 0xffff, high, low] | [0x64, 0xff9b, 0, 0, 0, 0, high, low] => kind_v4(embedded_v4(high, low)),
         // 6to4 (RFC 3056).
         [0x2002, high, low, ..] => kind_v4(embedded_v4(high, low)),
-        // Teredo (RFC 4380) embeds its server's address, and the client's with all bits inverted.
+        // A Teredo address (RFC 4380) contains two IPv4 addresses, so check both. The client's address is stored with
+        // all bits inverted, and the server's is stored unchanged.
         [0x2001, 0, server_high, server_low, _, _, high, low] => {
             kind_v4(embedded_v4(!high, !low)).or_else(|| kind_v4(embedded_v4(server_high, server_low)))
         }
@@ -79,7 +81,8 @@ fn kind_v6(address: Ipv6Addr) -> Option<AddressKind> {
         // ISATAP (RFC 5214) embeds an IPv4 address under any prefix.
         [_, _, _, _, 0 | 0x200, 0x5efe, high, low] => kind_v4(embedded_v4(high, low)),
         [0x2000..=0x3fff, ..] => None,
-        // No other block is assigned for unicast. This includes the IPv4-compatible, discard and local NAT64 ranges.
+        // All remaining addresses lie outside the global unicast range, so treat them as reserved. Examples are the
+        // IPv4-compatible, discard and local NAT64 ranges.
         _ => Some(AddressKind::Reserved),
     }
 }

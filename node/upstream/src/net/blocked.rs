@@ -6,8 +6,8 @@ pub enum BlockReason {
     /// A host named by an upstream resolves to a non-public address.
     #[error("{address} is {kind}, which upstream.allow_hosts or upstream.allow_networks must list")]
     Address { address: IpAddr, kind: AddressKind },
-    /// A configured host name resolves to a cloud metadata service. The operator chose the name, but whoever owns the
-    /// name decides where it points, so it is still blocked.
+    /// A configured host name resolves to a cloud metadata service. This is blocked even though the operator chose the
+    /// name, because someone else may control its DNS record.
     #[error("{address} is a metadata service, which a name must not lead to unless upstream.allow_networks lists it")]
     Metadata { address: IpAddr },
     #[error("it leads back to this node")]

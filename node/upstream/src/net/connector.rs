@@ -28,8 +28,8 @@ use crate::{
 
 /// Delay before the next address is tried in parallel (RFC 8305, "Connection Attempt Delay").
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// Time limit for the local DNS lookup that checks a destination before a proxy connects to it. It is short because in
-/// some networks only the proxy can resolve names, so the lookup never succeeds.
+/// Time limit for resolving a host name when a proxy makes the connection. This node resolves the name only to check
+/// that the address is allowed. The limit is short, because in some networks only the proxy can resolve names.
 const PROXIED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) enum Stream {
@@ -49,7 +49,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteEnd {
     Direct(SocketAddr),
-    /// A proxy. The value says who chose the host behind the proxy, which decided how strictly that host was checked.
+    /// The connection goes through a proxy. The value says who chose the destination host, because a host that the
+    /// operator chose is checked less strictly.
     Proxied(NamedBy),
 }
 
@@ -65,7 +66,8 @@ pub(crate) struct Connector {
 }
 
 impl RemoteEnd {
-    /// Returns whether the other end is on this machine. Only such a server may redirect to other loopback addresses.
+    /// Returns whether the server runs on this machine. Only such a server may redirect this node to a loopback
+    /// address.
     pub(crate) fn is_loopback(self) -> bool {
         matches!(self, Self::Direct(address) if address.ip().to_canonical().is_loopback())
     }
@@ -90,8 +92,10 @@ impl Connector {
         connected.await.unwrap_or_else(|_| Err(HttpError::ConnectTimeout { target: origin.to_string().into() }))
     }
 
-    /// Returns whether an existing connection may carry a request for `origin`. This needs a check because the
-    /// connection may have been opened for a more trusted request, under looser address rules.
+    /// Returns whether an existing connection may be reused for a request to `origin`.
+    ///
+    /// The allowed addresses depend on who chose the destination (`named_by`). For example, the operator may configure
+    /// a private address that an upstream may not redirect to. Reusing a connection must not bypass that rule.
     pub(crate) fn permits(&self, named_by: NamedBy, origin: &Origin, peer: RemoteEnd) -> bool {
         match peer {
             RemoteEnd::Direct(address) => self.destinations.check_address(named_by, origin, address).is_ok(),
@@ -137,9 +141,12 @@ impl Connector {
         Ok((stream, RemoteEnd::Proxied(named_by)))
     }
 
-    /// Checks a destination that is reached through a proxy. The proxy resolves the name itself and does not report the
-    /// result. So if an upstream or an API caller chose the host, it is also resolved here, and all its addresses must
-    /// be allowed. If that lookup fails, only the proxy's own rules apply.
+    /// Checks that a destination may be contacted through a proxy.
+    ///
+    /// The proxy does not report which address it connects to. So this node resolves the host name too, and requires
+    /// all its addresses to be allowed. Host names that the operator configured are not checked.
+    ///
+    /// If the name cannot be resolved here, the check passes and only the proxy's own rules apply.
     async fn check_proxied_destination(&self, origin: &Origin, named_by: NamedBy) -> Result<(), HttpError> {
         let addresses = match (origin.address(), named_by) {
             (Some(address), _) => vec![SocketAddr::new(address, origin.port)],
@@ -191,8 +198,8 @@ async fn handshake<S: Io>(origin: &Origin, tls: &Arc<ClientConfig>, stream: S) -
     TlsConnector::from(tls.clone()).connect(name, stream).await.map_err(failed)
 }
 
-/// Interleaves IPv4 and IPv6 addresses, starting with the resolver's first choice, so that a broken family costs only
-/// one attempt delay.
+/// Reorders the addresses so that IPv4 and IPv6 alternate, keeping the first address first. If one of the two does not
+/// work, the second connection attempt already uses the other.
 fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     let v6_first = addresses.first().is_some_and(SocketAddr::is_ipv6);
     let (first, second): (Vec<_>, Vec<_>) = addresses.into_iter().partition(|address| address.is_ipv6() == v6_first);
@@ -206,7 +213,9 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     }
 }
 
-/// Returns the first connection that succeeds. Attempts start at intervals, or at once when one fails.
+/// Tries `addresses` in order, and returns the first connection that succeeds.
+///
+/// Attempts can overlap. The next one starts after `ATTEMPT_DELAY`, or as soon as an earlier one fails.
 #[expect(clippy::disallowed_methods, reason = "this is the connector")]
 async fn dial(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let mut rest = addresses.into_iter();

@@ -1,5 +1,5 @@
-//! The rules for which addresses connections may go to. All such rules are here, and they apply to the resolved
-//! address.
+//! Decides which addresses this node may connect to. All such rules are in this module. They are checked against the IP
+//! address, after the host name has been resolved.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -14,14 +14,16 @@ use crate::{
     },
 };
 
-/// Who chose a host name. This decides which addresses it may resolve to: by default, only the operator's hosts may
-/// have private addresses.
+/// Who chose a host name that this node connects to. By default, a host may have a private IP address only if the
+/// operator chose it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NamedBy {
     /// The operator, in a cache rule or in the configuration.
     Operator,
-    /// An upstream, in a redirect or as the address of its token service. `from_loopback` means that the upstream runs
-    /// on this machine, as in tests and development. It may then name other ports on this machine.
+    /// The address came from an upstream, in a redirect or as the URL of its token service.
+    ///
+    /// `from_loopback` is set if that upstream runs on this machine, as in tests and development. Such an upstream may
+    /// direct the node to other loopback addresses.
     Upstream { from_loopback: bool },
     /// An API caller, in a webhook's URL. Callers are trusted less than the operator.
     Caller,
@@ -58,7 +60,8 @@ impl Destinations {
         if self.is_drill { Err(BlockReason::Drill) } else { Ok(()) }
     }
 
-    /// Checks that a connection for `origin` may go to `address`, one of its resolved addresses.
+    /// Checks whether this node may connect to `address`. The host name in `origin` resolved to that address, and
+    /// `named_by` says who chose the host name.
     pub(crate) fn check_address(
         &self,
         named_by: NamedBy,
@@ -86,8 +89,9 @@ impl Destinations {
         if is_local_redirect { Ok(()) } else { Err(BlockReason::Address { address: ip, kind }) }
     }
 
-    /// Returns whether `address` is one of this node's own listeners. A loop through a load balancer is detected by the
-    /// `flotilla-hop` header instead.
+    /// Returns whether `address` is one of this node's own listeners, so that a request to it would loop.
+    ///
+    /// This cannot detect a request that comes back through a load balancer. The `flotilla-hop` header detects that.
     fn is_own(&self, address: SocketAddr) -> bool {
         let ip = address.ip().to_canonical();
         self.own.iter().filter(|own| own.port() == address.port()).any(|own| match own.ip().to_canonical() {
@@ -100,7 +104,7 @@ impl Destinations {
 
 /// Returns whether `ip` belongs to this machine, by trying to bind it. This sends no packet.
 ///
-/// It is only called for a destination whose port is one that this node listens on.
+/// The check is rarely needed: it runs only if the destination's port is one of this node's own ports.
 fn is_local_address(ip: IpAddr) -> bool {
     ip.is_unspecified() || ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }

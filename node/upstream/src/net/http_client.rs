@@ -44,7 +44,7 @@ pub(crate) struct HttpClient {
     hop: Option<String>,
 }
 
-/// The TLS roots and metrics of the upstream (or of the webhooks) for which a request is sent.
+/// The TLS settings and metrics to use for a request. Each upstream has one profile, and the webhooks share another.
 #[derive(Clone)]
 pub(crate) struct ClientProfile {
     /// Identifies the set of trusted TLS roots. A pooled connection is only reused for requests with the same number.
@@ -69,7 +69,8 @@ pub(crate) struct UpstreamResponse {
 }
 
 impl HttpClient {
-    /// Creates the client. `tls` is used for proxies; each upstream has its own configuration.
+    /// Creates the client. `tls` is only for connections to proxies. Connections to an upstream use that upstream's own
+    /// TLS configuration.
     pub(crate) fn new(
         host: &Host,
         config: &UpstreamConfig,
@@ -109,8 +110,10 @@ impl HttpClient {
         HeaderValue::try_from(hops.join(", ")).ok()
     }
 
-    /// Sends a request. It is sent again, even with a body, if a reused connection turns out to be closed. Cancel safe:
-    /// cancelling closes the connection.
+    /// Sends a request. If it used a pooled connection that turns out to be closed, the request is sent again. That
+    /// also applies to requests with a body.
+    ///
+    /// Cancel safe: cancelling closes the connection.
     pub(crate) async fn send(
         &self,
         profile: &ClientProfile,
@@ -173,8 +176,8 @@ impl HttpClient {
             });
             match sent.await {
                 Ok(Ok(response)) => break (connection, response),
-                // The server closed the idle connection before it saw the request. Retry, because all requests here are
-                // safe to repeat.
+                // The server probably closed this pooled connection while it was idle. Retry on another connection. All
+                // requests of this client are safe to repeat.
                 Ok(Err(error)) if reused && !error.is_parse() => {}
                 Ok(Err(error)) => return Err(cut(&target, error)),
                 Err(_) => return Err(HttpError::HeadTimeout { target }),

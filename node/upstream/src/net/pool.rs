@@ -1,7 +1,7 @@
 //! The pool of idle HTTP/1.1 connections, and the task that drives each connection.
 //!
-//! Invariant: dropping a [`Connection`] and its response body closes the connection at once. hyper does this without
-//! waiting for the server to send anything.
+//! Invariant: a connection closes as soon as both its [`Connection`] and its response body are dropped. hyper closes it
+//! even if the server is sending nothing.
 
 use std::{
     collections::HashMap,
@@ -24,8 +24,8 @@ use crate::net::{
     origin::Origin,
 };
 
-/// How long an idle connection is kept. Shorter than the timeouts of registries and their CDNs (60 s and more), so that
-/// usually this side closes it.
+/// How long an idle connection is kept. Registries and their CDNs close idle connections after 60 s or more. Closing
+/// earlier avoids sending a request on a connection that the server is just closing.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum total number of idle connections.
 const MAX_IDLE: usize = 256;
@@ -35,8 +35,8 @@ const MAX_HEAD_BYTES: usize = 64 << 10;
 /// 32 concurrent downloads use little memory.
 const READ_BUFFER_BYTES: usize = 512 << 10;
 
-/// The key under which idle connections are pooled. It includes the upstream's number as well as the origin, because
-/// upstreams can trust different root certificates.
+/// The key under which idle connections are pooled. Two upstreams never share a connection, even to the same host,
+/// because they may trust different root certificates.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PoolKey {
     pub(crate) origin: Origin,

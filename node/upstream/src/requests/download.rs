@@ -28,8 +28,8 @@ use crate::{
     session::Session,
 };
 
-/// Maximum consecutive resumptions without progress. With backoff they take about 12 s, or minutes if the upstream asks
-/// for longer waits.
+/// How often in a row to try resuming a download without receiving a byte. The pauses between these attempts add up to
+/// about 12 s. They can add up to minutes if the upstream asks for longer waits.
 const MAX_ATTEMPTS: u32 = 8;
 /// The longest wait to accept from an upstream in the middle of a download. If it asks for more, the download fails.
 const MAX_WAIT: Duration = Duration::from_secs(60);
@@ -48,8 +48,8 @@ struct BlobResponse {
 /// The outcome of the first request for a blob.
 enum FirstResponse {
     Streaming(BlobResponse),
-    /// The headers left it unclear whether the body is the blob. The whole body was therefore read and checked against
-    /// the digest.
+    /// The whole body has already been read and checked against the digest. That was necessary because the headers did
+    /// not show whether the body is really the blob.
     Scanned(Scanned),
 }
 
@@ -60,23 +60,26 @@ struct ResumingDownload {
     total: u64,
     position: u64,
     response: Option<BlobResponse>,
-    /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Ranges and lengths then refer to the encoded
-    /// bytes, so a resumed download must start from the beginning.
+    /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
+    /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
     gzipped: bool,
-    /// Whether an earlier response was read completely and matched the digest. An HTML content type normally suggests a
-    /// web page instead of the blob. If this is set, that content type alone is no reason to reject a response.
+    /// Whether this blob was already downloaded once and matched its digest. If so, a response is accepted even with an
+    /// HTML content type, which would otherwise be taken for an error or login page.
     scanned: bool,
     /// Resumptions since the last byte was received.
     attempts: u32,
     failed: bool,
-    /// The clusters that the client's request has passed through. This list is sent upstream to detect loops. It
-    /// normally comes from the current task, but it is saved here because an unrelated task may read the body.
+    /// The clusters that the client's request has passed through. Every request to the upstream carries this list, so
+    /// that loops can be detected.
+    ///
+    /// The list is normally read from the current task. The download keeps its own copy, because another task may be
+    /// reading the body when it has to resume.
     trail: Trail,
     /// The concurrency permit. Released after the last byte or an error, even if the stream is kept.
     permit: Option<ConcurrencyPermit>,
 }
 
-/// Opens `digest` at byte `from`; the permit is held until the body ends.
+/// Starts downloading the blob `digest` at byte `from`. The download holds `permit` until its body ends.
 pub(crate) async fn open(
     session: &Arc<Session>,
     permit: ConcurrencyPermit,
@@ -141,9 +144,10 @@ pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> Re
 /// Sends one request for a blob and returns its final response, if that is 200 or 206.
 pub(crate) async fn send(session: &Session, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
     let answer = session.exchange(request).await?;
-    // After a redirect, a 4xx from the storage service means a problem with the signed URL, not with the account, so
-    // report it as a temporary failure. A 404 still means that the blob does not exist, because some registries
-    // redirect without checking that.
+    // Registries often redirect to a signed URL at a storage service. A 4xx from there means that the URL is bad, not
+    // the credential, so report it as a temporary failure.
+    //
+    // A 404 still means that the blob does not exist. Some registries redirect without checking whether they have it.
     if answer.redirected && matches!(answer.status.as_u16(), 400..=403 | 405..=409 | 411..=415 | 417..=428) {
         let error = session.unavailable(&answer);
         answer.body.discard().await;
@@ -185,8 +189,8 @@ impl BlobResponse {
         Ok(Self { body, skip: 0, total, decoding: None })
     }
 
-    /// Returns the next bytes, possibly none. Returns `None` at the end of the body, or if its gzip encoding is
-    /// corrupt.
+    /// Returns the next chunk of the body, which may be empty. Returns `None` at the end of the body. Corrupt gzip data
+    /// is treated as the end of the body too.
     async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {
         let Some((gunzip, input)) = &mut self.decoding else { return self.body.chunk().await };
         if input.is_empty() {
@@ -207,7 +211,8 @@ impl ResumingDownload {
         }
         let next = self.try_next().await;
         self.failed = next.is_err();
-        // Release the permit now, because a reader that knows the length may never poll for the end.
+        // Free the connection and the download slot as soon as the download has ended. Do not wait for another call: a
+        // reader that has received all the bytes may never make one.
         if self.failed || self.position == self.total {
             self.response = None;
             self.permit = None;
@@ -293,7 +298,8 @@ impl ResumingDownload {
             %error,
             "resuming a blob"
         );
-        // Add the jittered backoff to the requested wait, because retrying earlier than requested would fail.
+        // Wait as long as the upstream asked, because an earlier retry would fail. The random backoff comes on top, so
+        // it can never shorten that wait.
         sleep(requested_wait + self.session.backoff(self.attempts)).await;
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Sends one request to an upstream, applying the circuit breaker, authentication and redirects, and defines when it is
-//! retried.
+//! Sends one request to an upstream. Checks the circuit breaker, signs in and follows redirects. Also decides which
+//! failures are retried.
 
 use std::{
     sync::atomic::{AtomicBool, Ordering},
@@ -58,7 +58,8 @@ impl RegistryRequest {
         Self { method, path, name: None, accept: None, from: 0, first_byte_only: false, failed: AtomicBool::new(false) }
     }
 
-    /// Returns the request's rate limit category. Docker Hub counts manifest GETs, but not HEADs or blobs.
+    /// Returns the kind of request for rate limiting. The kinds are tracked separately, because an upstream may limit
+    /// only one of them. Docker Hub, for example, limits only manifest GETs.
     fn kind(&self) -> RequestKind {
         match self.method {
             Method::HEAD => RequestKind::Head,

@@ -13,8 +13,8 @@ impl Gunzip {
         Self(Box::new(MultiGzDecoder::new(Vec::new())))
     }
 
-    /// Consumes the start of `input`, which must not be empty, and returns what it decodes to: possibly nothing, and
-    /// at most some tens of KiB.
+    /// Decompresses some bytes from the start of `input`, and removes them from it. `input` must not be empty. The
+    /// output has at most a few tens of KiB, and may be empty.
     pub(crate) async fn step(&mut self, input: &mut Bytes) -> io::Result<Bytes> {
         tokio::task::coop::consume_budget().await;
         match self.0.write(input)? {

@@ -26,7 +26,8 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duratio
     Some(date.saturating_sub(Duration::from_millis(now.0)))
 }
 
-/// Returns the wait that a 429 response asks for, with `Retry-After` or else with the reset of its rate limit.
+/// Returns how long a 429 response asks the client to wait. Uses the `Retry-After` header if present, and otherwise
+/// `ratelimit-reset`.
 pub(crate) fn throttled_for(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     // Ignore a rate limit reset of more than one day. Some servers send a Unix timestamp there instead of a duration.
     retry_after(headers, now).or_else(|| rate_limit_reset(headers).filter(|reset| reset.as_secs() <= 86_400))

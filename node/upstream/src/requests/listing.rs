@@ -149,14 +149,16 @@ impl<'a> Pages<'a> {
         Ok(Some(bytes))
     }
 
-    /// Turns the link on the page at `current` into a path and query at this upstream. No other host is ever contacted.
+    /// Returns the path and query of the next page. `link` comes from the `Link` header of the page at `current`.
+    ///
+    /// The result always refers to this upstream, even if `link` names another host.
     fn resolve(&self, current: &str, link: &str) -> Result<String, UpstreamError> {
         let (base, origin) = self.upstream.session().base()?;
         let url = Url::parse(&format!("{}{current}", base.as_str().trim_end_matches('/')));
         let url = url.and_then(|url| url.join(link)).map_err(|_| self.malformed("its Link header is not a URL"))?;
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        // A registry behind a proxy or a redirect may use its own host and repository names in the link. Take only the
-        // query, which carries the position.
+        // Take only the link's query, which says where the next page starts. The host and repository in the link may be
+        // wrong for this node, if the registry is behind a proxy or a redirect.
         if url.path().ends_with(&self.endpoint) {
             return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
         }

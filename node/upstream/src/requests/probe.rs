@@ -18,8 +18,8 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
     let not_a_registry = |reason| UpstreamError::NotARegistry { host: fresh.site.name.clone(), reason };
     let mut answer = match answered {
         Ok(answer) => answer,
-        // Anonymous pulls may still work. Some token services issue anonymous tokens only for a specific repository,
-        // and this probe names none.
+        // The token service refused an anonymous token, but anonymous pulls may still work. Some services issue such
+        // tokens only for a specific repository, and this probe names none.
         Err(UpstreamError::Unauthorized { reason: AuthFailure::TokenService, .. }) if anonymous => {
             return Ok(Probe::Anonymous);
         }

@@ -15,8 +15,9 @@ use crate::{
     session::Session,
 };
 
-/// A body up to this size counts as small. A small text body is suspected of being an error or login page. A small blob
-/// is kept in memory after it has been verified.
+/// The size up to which a response body counts as small. This has two effects:
+/// - A small text body is verified before use, because it could be an error or login page instead of the blob.
+/// - A small body is kept in memory after it has been verified.
 const SMALL_BODY_LIMIT: ByteLen = ByteLen::mib(1);
 /// Time limit for reading and verifying one response body. Without it, a body of unknown length might never end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -30,11 +31,11 @@ pub(crate) struct Scanned {
     pub(crate) gzipped: bool,
 }
 
-/// Returns whether the body of a successful response must be read to confirm that it is the blob. `len` is the length
-/// that the response reports.
+/// Returns whether a successful response looks so suspicious that its body must be checked against `digest`. `len` is
+/// the length that the response reports.
 ///
-/// Some servers answer every path with 200 and an empty body or a short text. Suspicious headers are not enough to
-/// reject a response, though. Storage services also label real blobs as text, or as gzip-encoded.
+/// Some servers answer every path with 200 and an empty body or a short text. The headers alone cannot expose them,
+/// because storage services also label real blobs as text or as gzip-encoded.
 pub(crate) fn needs_scan(headers: &HeaderMap, len: Option<u64>, digest: &Digest) -> bool {
     let names_another = headers::content_digest(headers).is_some_and(|named| named != *digest);
     let may_be_page = (headers::is_text(headers) || names_another) && len.is_none_or(|len| len <= SMALL_BODY_LIMIT.0);

@@ -1,8 +1,11 @@
-//! Finds out whether an upstream has a blob, and its length, with the cheapest request that works: HEAD, then a GET of
-//! the first byte, then a GET of the entire blob.
+//! Finds out whether an upstream has a blob, and how long it is. The cheapest request is tried first: a HEAD, then a
+//! GET of the first byte, then a GET of the entire blob.
 //!
-//! Invariant: only a final 200 or 206 counts. A redirect does not, because registry.k8s.io redirects every blob
-//! request. A false positive would let a repository serve a blob that is stored only for another repository.
+//! Invariant: the upstream has the blob only if the final response is 200 or 206. A redirect proves nothing:
+//! registry.k8s.io redirects even requests for blobs that it lacks.
+//!
+//! This matters because all repositories share one blob store. After a wrong "yes", a repository could serve another
+//! repository's private blob.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -23,8 +26,8 @@ use crate::{
 pub(crate) enum BlobStat {
     /// The length, taken from the headers.
     FromHeaders(u64),
-    /// The result of reading and verifying the whole body. That is needed when the headers leave doubt that the body is
-    /// the blob.
+    /// The length, found by reading the whole body and checking its digest. This is done if the headers suggest that
+    /// the response might not be the blob, but for example an error page.
     Scanned(Scanned),
 }
 
@@ -39,8 +42,8 @@ impl BlobStat {
 pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
-        // If this HEAD fails, a GET follows, and the circuit breaker should count only that GET. Setting `failed` in
-        // advance makes it ignore the HEAD.
+        // Keep the circuit breaker from counting one failure twice, for this HEAD and again for the GET that follows
+        // it. The breaker ignores the failure of a request whose `failed` flag is already set.
         let head = RegistryRequest { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
         match send(session, &head).await {
             Ok(answer) => {
@@ -68,8 +71,8 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
     Ok(stat)
 }
 
-/// Finds the blob's length with one GET. Returns `None` if `request` asked for a byte range and that did not reveal the
-/// length. The caller then asks for the whole blob.
+/// Finds the blob's length with one GET. Returns `None` if `request` asks only for the first byte and the response does
+/// not reveal the length. The caller then requests the whole blob.
 async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> Result<Option<BlobStat>, UpstreamError> {
     let answer = match send(session, request).await {
         // The request for the first byte failed, so let the caller try again without a range. Some servers reject all

@@ -246,8 +246,8 @@ impl Handle for PutImage {
                 let text = "The calculated digest of the manifest does not match the one that was given";
                 AwsError::new(ErrorCode(DIGEST_MISMATCH), text).into()
             }
-            // If the manifest is a manifest list, what is missing are images instead of layers, and AWS has a separate
-            // error code for that.
+            // The manifest refers to content that the repository lacks. For a manifest list that content is images, not
+            // layers, so AWS uses a different error code.
             ServiceError::Refused(Refusal::Unlinked { .. })
                 if is_list(input.image_manifest_media_type.as_deref(), &bytes) =>
             {
@@ -277,8 +277,8 @@ impl Handle for PutImage {
 
 impl Handle for ListImageReferrers {
     const ACTION: Action = Action("ecr:ListImageReferrers");
-    /// Skips the usual permission check, because AWS has no permission for listing referrers. The handler checks the
-    /// permission to read images instead.
+    /// Skips the permission check for `ACTION`, because that action does not exist in AWS policies. Instead, `handle`
+    /// checks that the caller may pull images from the repository.
     const OPEN_TO: OpenTo = OpenTo::Signers;
 
     fn resource(input: &ListImageReferrersInput) -> Result<Resource, InvalidParameter> {
@@ -378,8 +378,8 @@ fn upload_failure(error: ServiceError, upload_id: &str, name: &Name, registry_id
     }
 }
 
-/// Converts an error, using the error code `code` if the upstream failed. The caller chooses the code, because AWS has
-/// different ones for images, layers and referrers.
+/// Converts a service error to an AWS error. A failure of the upstream gets the error code `code`. It is a parameter
+/// because AWS uses different codes for images, layers and referrers.
 fn upstream_failure(call: Call<'_>, error: &ServiceError, code: &'static str) -> Failure {
     let error = AwsError::from_service(error, &call.app.account_id());
     error.replace_code(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, ErrorCode(code)).into()

@@ -1,5 +1,7 @@
-//! Image scanning operations. The configuration is stored, but there is no scanner. An image that should have been
-//! scanned reports a failed scan, and any other image reports that no scan exists, so clients never wait for a result.
+//! Image scanning operations. The configuration is stored, but no scanner exists.
+//!
+//! A scan is never reported as pending, because clients would wait for it forever. If the configuration asks for an
+//! image to be scanned, its scan is reported as failed. For other images, the reply is that no scan exists.
 
 use flotilla_aws::{ErrorCode, arn::RepositoryArn, ecr::*};
 use flotilla_registry::{

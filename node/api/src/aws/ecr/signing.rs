@@ -1,5 +1,5 @@
-//! Image signing operations. The configuration is stored, but nothing is signed: an image that a rule covers reports a
-//! failed signing status.
+//! Image signing operations. Flotilla stores the signing rules, but does not sign images. If a rule asks for an image
+//! to be signed, that image's signing status is reported as failed.
 
 use flotilla_aws::ecr::*;
 use flotilla_registry::{

@@ -1,10 +1,10 @@
 //! Finds the client behind a proxy, from the headers `Forwarded` (RFC 7239), `X-Forwarded-For` and `X-Forwarded-Proto`.
 //!
-//! Any client can forge these headers. They are therefore read from right to left, stopping at the first hop that is
-//! not a trusted proxy.
+//! Each proxy appends an address on the right, but a client can forge the entries to the left. So the list is read from
+//! right to left, up to the first address that is not a trusted proxy.
 //!
-//! `X-Forwarded-Host` is ignored. Replies take this node's name from `public_url`, or from the Host header if that has
-//! an allowed name.
+//! `X-Forwarded-Host` is ignored. URLs in replies use `public_url` instead, or the Host header if it holds an allowed
+//! name.
 
 use std::net::{IpAddr, SocketAddr};
 

@@ -138,8 +138,8 @@ impl Scope<'_> {
     fn select(&self, index: &Value, items: &Value) -> Result<Value, TemplateError> {
         let written = items.as_array().map_or(0, Vec::len);
         let items = match self.value(items)? {
-            // Evaluation drops `AWS::NoValue` items, which shifts the indexes of later items. So accept the list only
-            // if it has not become shorter.
+            // Reject a list that became shorter during evaluation. It contained `AWS::NoValue` items, which were
+            // dropped, so the index could select the wrong item.
             Some(Value::Array(items)) if items.len() >= written && !items.contains(&Value::Null) => items,
             Some(unknown @ Value::String(_)) if !is_known(&unknown) => return Ok(unknown),
             _ => return Err(takes("Fn::Select", "an index and a list without null values")),

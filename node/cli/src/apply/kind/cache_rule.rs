@@ -72,8 +72,11 @@ impl ResourceHandler for CacheRules {
         })
     }
 
-    /// Deletes and recreates the rule, keeping its Flotilla-specific options, which templates cannot express. One call
-    /// creates the rule together with its options, so that the rule never exists without its allow and deny filters.
+    /// Deletes and recreates the rule. Flotilla-specific options are carried over from the old rule, because templates
+    /// cannot express them.
+    ///
+    /// The rule and its options are created in a single call. Otherwise the rule would briefly exist without its allow
+    /// and deny filters.
     fn replace<'a>(&'a self, session: &'a Session, id: &'a str, wanted: &'a Properties) -> Pending<'a, Attributes> {
         Box::pin(async move {
             let options = describe(session, Some(id.to_owned())).await?.into_iter().next().unwrap_or_default();

@@ -88,7 +88,7 @@ pub(super) fn inline(kind: HolderKind, holder: &str, given: &Properties) -> Desi
 /// Returns the users and roles in a policy's `Users` and `Roles` properties.
 ///
 /// # Errors
-/// Fails if their names are not known yet.
+/// Fails if a name depends on a resource that has not been created yet.
 pub(super) fn holders(wanted: &Properties) -> Result<Vec<(HolderKind, String)>, TemplateError> {
     let mut holders = Vec::new();
     for (property, kind) in [("Users", HolderKind::User), ("Roles", HolderKind::Role)] {
@@ -158,8 +158,8 @@ impl ResourceHandler for Policies {
         Some(&KIND)
     }
 
-    /// Returns the part of the id that names the user or role. The node stores all policies of a user or role in one
-    /// record, so they must be changed one at a time.
+    /// Returns the part of the id that names the user or role. Policies with the same result are changed one at a time,
+    /// because the server stores all policies of a user or role in one record.
     fn record_key<'a>(&self, id: &'a str) -> &'a str {
         let policy_id = PolicyId::parse(id);
         id.strip_suffix(policy_id.policy).unwrap_or(id)

@@ -137,7 +137,8 @@ impl ResourceHandler for Users {
         Box::pin(user::put_tags(session, change))
     }
 
-    /// Deletes the user, but never its access keys, which may still be in use. A user that has keys cannot be deleted.
+    /// Deletes the user. This fails if the user still has access keys. They are deliberately not deleted here, because
+    /// they may still be in use.
     fn delete<'a>(&'a self, session: &'a Session, id: &'a str, _: bool) -> Pending<'a, ()> {
         Box::pin(async move {
             session.call::<DeleteUser>(&DeleteUserInput { user_name: id.to_owned() }).await?;

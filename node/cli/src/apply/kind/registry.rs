@@ -71,8 +71,8 @@ trait Setting: Sync {
     /// Returns the registry's id and the setting's properties, or `None` if the setting does not exist.
     fn read<'a>(&'a self, session: &'a Session) -> Pending<'a, Option<(String, Properties)>>;
 
-    /// Returns whether the setting still has its default value. Only settings that always exist need to override this.
-    /// For the others, `read` returns `None` while they are unset.
+    /// Returns whether the setting still has its default value. Override this only for a setting that always exists.
+    /// Other settings show that they are unset by returning `None` from `read`.
     fn is_unset(&self, _: &Properties) -> bool {
         false
     }

@@ -64,8 +64,8 @@ impl ResourceHandler for Secrets {
         })
     }
 
-    /// Returns nothing, because no attribute of a secret is known in advance. Each one is the secret's ARN, which ends
-    /// with a suffix that the node chooses at creation.
+    /// Returns no attributes. A secret's attributes all contain its ARN, and the ARN cannot be predicted: the node adds
+    /// a suffix when it creates the secret.
     fn predict_attributes(&self, _: &DeployContext, _: &DesiredResource) -> Attributes {
         Attributes::new()
     }

@@ -26,8 +26,8 @@ const EARLIEST_PLAUSIBLE_TIME: Timestamp = Timestamp(1_793_491_200_000);
 
 /// Median fsync time above which the check warns. Every write waits for an fsync on a majority of the nodes.
 const FSYNC_WARNING_THRESHOLD: Duration = Duration::from_millis(20);
-/// Median fsync time above which the check fails. It equals the Raft heartbeat interval of the `lan` timing profile. A
-/// voter that takes longer than that is considered dead.
+/// Median fsync time above which the check fails. This is the Raft heartbeat interval with `raft.profile = "lan"`. A
+/// node that takes longer than that to answer is considered dead.
 const FSYNC_FAILURE_THRESHOLD: Duration = Duration::from_millis(200);
 const FSYNC_ROUNDS: usize = 16;
 /// Time limit for all fsync measurements together. If a disk is slow enough to reach this limit, a few measurements

@@ -78,8 +78,8 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<ProgressUpdate>, Cl
         return Ok(None);
     }
     let name = &node.node_name;
-    // Count repairs too, because some of the drain's moves are reported as repairs. Nodes do that for any blob of which
-    // they find only one copy. This happens when only two nodes remain after the drain.
+    // Count repairs as well as rebalancing, because a drain can cause both. A node reports a move as a repair if it
+    // finds only one copy of the blob. That happens during a drain that leaves only two nodes.
     let moving = || status.cluster.repair.iter().chain(&status.cluster.rebalance);
     let sum = |of: fn(&MoveProgress) -> u64| moving().map(of).fold(0, u64::saturating_add);
     let (bytes_left, bytes_moved) = (sum(|moving| moving.bytes_left), sum(|moving| moving.bytes_moved));

@@ -51,8 +51,8 @@ impl Replicas {
         }
     }
 
-    /// Returns the events for blobs whose damage or repair has not been reported yet. The events name the affected
-    /// images. Those names are also saved for the integrity report.
+    /// Builds an event for each damaged or repaired blob that has not been reported yet. Looks up which images contain
+    /// the blob, and names them both in the event and in this node's integrity report.
     async fn build_damage_events(&self) -> Vec<EventKind> {
         let changes: Vec<(Digest, CopyState)> = self.damage.state().unreported.iter().copied().collect();
         if changes.is_empty() {

@@ -10,11 +10,13 @@ pub(crate) struct ActivePrincipal {
     pub(crate) ends_at: Option<Timestamp>,
 }
 
-/// Checks that the principal of an access key is still active. Returns `None` if it was deleted or has expired.
+/// Checks that the principal of an access key is still active. Returns `None` if the principal was deleted or has
+/// expired.
 ///
-/// There is no need to catch up with the leader first, because a key never exists without its principal. So if this
-/// node knows the key but not the principal, the principal is really gone. A robot account is created and deleted
-/// together with its keys, and a user can only be deleted after its keys.
+/// A missing principal really was deleted, even if this node lags behind the leader. The reason is that a key never
+/// exists without its principal:
+/// - A robot account is created and deleted together with its keys.
+/// - A user can only be deleted after its keys.
 ///
 /// # Errors
 /// Fails if the state cannot be read.

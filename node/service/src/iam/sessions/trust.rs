@@ -76,13 +76,15 @@ pub(super) async fn check(
             if !allows(&trust, &request(account_id)) {
                 return Err(denied());
             }
-            // The trust policy allows the caller. As in AWS, that is enough if it names the caller directly: only an
-            // explicit Deny in the caller's own policies can then stop it. To test for this, evaluate the trust policy
-            // again with an empty account id, so that trust in a whole account does not match.
+            // The role's trust policy allows the caller. As in AWS, the caller's own policies normally have to allow
+            // the action too.
             //
-            // The caller's own policies must also allow the action in two cases:
-            // - The trust policy only trusts the caller's account as a whole.
-            // - The caller has a session policy, which it must not escape by assuming another role.
+            // There is one exception: the trust policy names the caller directly, not just the caller's account. Then
+            // only an explicit Deny in the caller's own policies stops it. To detect this case, evaluate the trust
+            // policy again with an empty account id, which matches no account.
+            //
+            // The exception never applies to a caller with a session policy. That caller could otherwise escape the
+            // session policy by assuming another role.
             if caller.session_policy.is_none() && allows(&trust, &request("")) {
                 let permit = access.allow_unchecked(caller, ASSUME_ROLE);
                 let simulation = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;

@@ -1,13 +1,13 @@
 //! Makes an untrusted upstream host prove that it has a blob. Hosts that the operator added are untrusted.
 //!
-//! The only accepted proof is a *delivery*: the host sends the blob. One delivery is enough for the whole cluster. A
-//! cluster-wide lease allows only one at a time for each host and digest.
+//! The only accepted proof is a *delivery*: the host sends the whole blob. One delivery is enough for the whole
+//! cluster. So a cluster-wide lock (a *lease*) allows only one at a time for each host and blob.
 //!
-//! If the blob is not stored yet, it is downloaded into the store, and other clients can read it as it arrives. Even
-//! clients of the host's other repositories may do so, because they only get bytes that this host has sent.
-//!
-//! If the blob is already stored from another source, the host's bytes are streamed to one client. The other clients
-//! wait until the cluster has recorded that the repository may serve the blob.
+//! There are two cases:
+//! - The blob is not stored yet. It is downloaded into the store, and other clients can read it as it arrives. They may
+//!   be pulling from any repository of the same host, because all bytes come from that host.
+//! - The blob is already stored, but came from another source. The host's bytes are streamed to one client. Other
+//!   clients wait until the cluster has recorded the proof.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,43 +23,46 @@ use tokio::time::{Instant, sleep};
 use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
-/// How long a request waits for another request's download of the same blob to start, so that it can share that
-/// download. Only one request at a time has the right to start it.
+/// Only one request at a time may start downloading a blob. Other requests wait this long for that download to start,
+/// so that they can share it.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
-/// How long to wait for the download to start before sending the response headers anyway. containerd gives up if it
-/// gets no headers within 30 s.
+/// How long to wait for the upstream to start sending the blob. After that, the client gets its response headers
+/// anyway, because containerd gives up if it gets none within 30 s.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Longest wait for another request to finish downloading the blob. After that, this request downloads the blob itself.
-/// It cannot wait longer, because load balancers cut off a response that is silent for a minute.
+/// Maximum time to wait for another request's download of the blob. After that, this request downloads the blob itself.
+///
+/// The client receives nothing during the wait. The limit must therefore stay below one minute, after which load
+/// balancers cut off a silent response.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
 /// The pause between two attempts to claim the right to download. It doubles each time, up to `max`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// The exclusive right to download one blob from one untrusted host. The download proves that the host really has the
-/// blob. The right is held until the blob is recorded as belonging to the repository, or until the download fails.
+/// The exclusive right to download one blob from one untrusted host. Such a host must send the blob to prove that it
+/// really has it.
+///
+/// The right ends when the download fails, or when the state records that the repository has the blob.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Reports that the replicated state now records the blob as part of the repository. The next node that wants to
-    /// download the blob is told so. It then waits for that record instead of downloading again.
+    /// Signals that the blob is now recorded as part of the repository. The next node that wants to download the blob
+    /// gets this signal, and looks for the record instead of downloading again.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.mark_done());
     }
 }
 
-/// No download is needed any more. Either the blob is now recorded for the repository, or the upstream host is now
-/// trusted to say whether it has the blob.
+/// The result of waiting for the right to download a blob from an untrusted upstream.
 enum WaitOutcome {
-    /// The upstream no longer has to send the blob to prove that it has it. While this request waited, either the
-    /// repository became allowed to serve the blob, or the upstream's word became sufficient.
+    /// The download is no longer needed. During the wait, either the blob was recorded for the repository, or the
+    /// upstream became trusted for this blob.
     NotNeeded,
-    /// The request can read the blob from the upstream repository `source`. If a download is already running, this is
-    /// its source. Otherwise it is the requested repository's own upstream.
-    ///
-    /// `delivery` is the right to start a download. If it is `None`, the request may only join the running one.
+    /// The request can now read the blob.
+    /// - `source` is the upstream repository to read from. It is the request's own, unless a running download already
+    ///   uses another one.
+    /// - `delivery` is the right to start a download. Without it, the request may only join the running download.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -68,10 +71,10 @@ enum WaitOutcome {
 }
 
 impl BlobProver {
-    /// Verifies that an untrusted upstream really has the blob, by downloading the blob from it. Joins a running
-    /// download if there is one. The result is shared by all requests on this node for the same repository.
+    /// Makes an untrusted upstream prove that it has the blob, by downloading the blob from it. If such a download is
+    /// already running, joins it. All requests on this node for the same blob and repository share the result.
     ///
-    /// Returns `None` if the verification is no longer needed.
+    /// Returns `None` if the proof became unnecessary while this call was waiting to start.
     pub(super) async fn prove_by_bytes(
         self: &Arc<Self>,
         target: &Target,
@@ -89,8 +92,8 @@ impl BlobProver {
         }))
     }
 
-    /// Makes an untrusted upstream host prove that it has the blob, by streaming the blob from that host to one client.
-    /// This is done even if the blob is already stored.
+    /// Streams the blob from an untrusted upstream to one client, as proof that the upstream has it. A stored copy is
+    /// no such proof, so it is not used.
     ///
     /// If the bytes match the digest, the blob is recorded as belonging to the repository. Returns `None` if another
     /// client's download has already provided the proof.
@@ -145,8 +148,11 @@ impl BlobProver {
         ByteStream::new(opened.try_flatten())
     }
 
-    /// Waits until no other request is downloading the blob from this host, and then downloads it if that is still
-    /// necessary. The bytes go into the store if possible, and otherwise only to this client.
+    /// Makes an untrusted upstream send the blob, to prove that it has it. The bytes go into the store if possible, and
+    /// otherwise only to this client.
+    ///
+    /// First waits for any other request that is downloading the blob from the same host. Returns `None` if no download
+    /// is needed after that.
     async fn deliver(
         self: Arc<Self>,
         caller: Caller,
@@ -184,11 +190,12 @@ impl BlobProver {
         Ok(Some(blob))
     }
 
-    /// Starts or joins a download of the blob into the store. Once the bytes match the digest, the blob is recorded for
-    /// the target's repository. Returns `None` if the blob is already stored here or is arriving from elsewhere.
+    /// Downloads the blob into the store, or joins its running download. Once the digest has matched, records that
+    /// `target`'s repository has the blob. Returns `None` if the blob is already stored here or is arriving from
+    /// elsewhere.
     ///
-    /// `origin` is the target's own upstream repository. The bytes come from `source`, which is `origin` or another
-    /// repository on the same host.
+    /// - `origin` is the upstream repository that `target` caches.
+    /// - `source` is the upstream repository to download from. It is `origin`, or another repository on the same host.
     async fn open_fill(
         self: &Arc<Self>,
         target: &Target,
@@ -205,8 +212,8 @@ impl BlobProver {
         let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
         let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &priority, &done).await {
-            // The download that failed came from `source`, a different repository on the same host. Do not report the
-            // error, because a download from `origin` may still work.
+            // This request tried to share a download from another repository of the same host, `source`. Ignore its
+            // failure, because the request's own repository, `origin`, may still work.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -216,8 +223,10 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits up to `max_wait` for the exclusive right to download the blob from the upstream of `origin`. If
-    /// `can_follow` is set, the wait also ends when another request has a download that this one can join.
+    /// Waits until this request may download the blob from the upstream of `origin`. Only one request at a time may do
+    /// so. Gives up after `max_wait`.
+    ///
+    /// If `can_follow` is set, this request may instead join another request's download.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -238,8 +247,8 @@ impl BlobProver {
             }
             match claim {
                 Ok(delivery) => {
-                    // This request now has the right to download. An earlier request may have given up that right but
-                    // left its download running. If so, use the same source as that download.
+                    // This request may now download the blob. An earlier request may have left a download of it
+                    // running. If so, choose the same upstream repository, so that the download can be shared.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(WaitOutcome::Ready { source, delivery: Some(Arc::new(delivery)) });
@@ -262,8 +271,9 @@ impl BlobProver {
     /// Claims the exclusive right to download the blob from `host`.
     ///
     /// # Errors
-    /// - `Some(node)` if that node holds the right.
-    /// - `None` if another request on this node holds it or is claiming it.
+    /// Fails if the right is taken. The error says by whom:
+    /// - `Some(node)`: a request on that node.
+    /// - `None`: another request on this node, which may still be claiming the right.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
         if !self.context.view.load().meta.has_strict_proofs() {
@@ -272,8 +282,9 @@ impl BlobProver {
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
         let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
-            // Another node has just downloaded the blob. Catch up with the log to see whether it recorded the blob for
-            // this repository. If that fails, the only cost is one more download.
+            // Another node held this right just before, so it has probably downloaded the blob already. Catch up with
+            // the leader, so that this node sees any record of that download. An error is ignored, because it costs
+            // only one extra download.
             let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })

@@ -19,8 +19,8 @@ use tokio::time::timeout;
 use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
-/// How long a failing pull waits for the record that the repository has the blob, in case another node is about to
-/// write it. This is long enough for a leader election.
+/// How long a pull waits before it fails, when the upstream is unavailable. Another node may have just fetched the
+/// blob, and be about to record that the repository has it. The wait is long enough for a leader election.
 const LINK_WAIT: Duration = Duration::from_secs(2);
 
 /// A guard that exists until a pulled blob is recorded for its repository. Shutdown waits for all such guards.
@@ -45,10 +45,11 @@ impl BlobProver {
     /// Returns the blob's length if the repository may serve it. That requires a *link*: the record that the repository
     /// has the blob.
     ///
-    /// There is one more condition for cache repositories while the cluster's state format is below version 6: an image
-    /// of the repository must reference the blob. At those versions a link can be wrong, because nodes accept a mere
-    /// redirect as proof that the upstream has a blob. The upgrade to version 6 deletes the links that fail this
-    /// condition (`state/apply/unproven_links.rs`).
+    /// Below cluster version 6, a link in a cache repository may be wrong. Nodes at those versions take a mere redirect
+    /// as proof that the upstream has a blob. Such a link is therefore trusted only if an image of the repository
+    /// refers to the blob.
+    ///
+    /// The upgrade to version 6 deletes the untrusted links (`state/apply/unproven_links.rs`).
     pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
         let view = self.context.view.load();
         let tables = view.tables();
@@ -64,8 +65,10 @@ impl BlobProver {
         Ok(named.contains(digest).then_some(link.size))
     }
 
-    /// Returns a callback that records that the repository has the blob. The callback must run only after the whole
-    /// blob has been streamed to a client and has matched its digest, which proves that the upstream has it.
+    /// Returns a callback that records the blob as part of the repository.
+    ///
+    /// Run the callback only after the whole blob has been streamed to a client and has matched its digest. Until then,
+    /// the upstream has not proven that it has the blob.
     pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
@@ -84,8 +87,8 @@ impl BlobProver {
     /// Spawns a task that records that the repository has the blob. The task does so as soon as the downloaded bytes
     /// match the digest. Other nodes need the record quickly, because the client's next request may go to any of them.
     ///
-    /// `proven` identifies the version of the cache rule that was used. Read it before asking the upstream, so that the
-    /// task notices if the rule changes in between.
+    /// `proven` holds the version of the cache rule. The task records nothing if the rule has changed since that
+    /// version. The caller must therefore obtain `proven` before it asks the upstream.
     pub(super) fn spawn_link(
         self: &Arc<Self>,
         target: &Target,
@@ -95,8 +98,9 @@ impl BlobProver {
         sealing: Option<FillCompletion>,
         delivery: Option<Arc<Delivery>>,
     ) {
-        // Read the repository's incarnation number now. It changes if the repository is deleted and created again, and
-        // the state machine then refuses this link.
+        // The repository may be deleted and created again before the task below records the blob. The new repository
+        // must not get the blob. So note the repository's incarnation number now; the record is refused if that number
+        // has changed.
         let incarnation = self.context.view.load().tables().repository(&target.repository);
         let Ok(incarnation) = incarnation else { return };
         let link = LinkBlob {
@@ -121,8 +125,8 @@ impl BlobProver {
             if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
-            // Remember that the upstream has the blob, so that it is not checked again. Its bytes matched the digest,
-            // which is proof even from an untrusted upstream.
+            // Remember that the upstream has the blob, so that later requests need not ask it again. This is safe even
+            // for an untrusted upstream, because the bytes have matched the digest.
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
             prover.record_link(link).await;
@@ -130,8 +134,8 @@ impl BlobProver {
         });
     }
 
-    /// Waits for a running download that will add the blob to the repository if its digest matches. The wait ends when
-    /// the digest has been checked. Returns `false` if there is no such download.
+    /// Waits for a running download of this blob for this repository, until its digest has been checked. If the digest
+    /// matches, the repository may then serve the blob. Returns `false` at once if there is no such download.
     pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
@@ -139,15 +143,15 @@ impl BlobProver {
         true
     }
 
-    /// Returns whether the repository has the blob although its upstream did not confirm it. This can happen if another
-    /// node has just pulled the blob.
+    /// Checks once more whether the repository has the blob, after the request to its upstream ended in `failure`.
+    /// Another node may have just pulled the blob, without this node knowing yet.
     ///
-    /// To find out, this node catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
+    /// This node first catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
     /// unavailable, it also waits briefly for another node to record the blob.
     ///
     /// # Errors
-    /// Fails if the upstream said "not found" and this node cannot catch up. The repository might then still have the
-    /// blob.
+    /// Fails if the upstream said "not found" and this node cannot catch up. The node then cannot be sure that the blob
+    /// is missing.
     pub(super) async fn is_linked_after_all(
         &self,
         target: &Target,
@@ -204,8 +208,8 @@ impl BlobProver {
         self.provisional.keep_provisional_link(link, Arc::new(on_refused))
     }
 
-    /// Handles the state machine's refusal to record a blob for a repository. Little is lost: the next pull asks the
-    /// upstream about the blob again, which takes one HEAD request.
+    /// Handles a refused attempt to record that `repository` has a blob. The refusal is only logged and counted,
+    /// because it costs little: the next pull repeats one HEAD request to the upstream.
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
         // The repository was deleted and created again. Forget the upstream's confirmation, which was for the old
         // repository.

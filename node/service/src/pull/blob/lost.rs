@@ -11,8 +11,10 @@ use tokio::time::{Instant, sleep};
 use super::BlobProver;
 use crate::settings::rules::content::allows_push;
 
-/// How long after a disaster recovery the other nodes of the surviving region are still expected to come back. They
-/// have to restart and rejoin under new ids, which usually takes about ten seconds.
+/// How long missing nodes are expected to come back after a disaster recovery.
+///
+/// In a recovery, one surviving node takes over the cluster. The other nodes of its region must then restart and rejoin
+/// under new ids, which usually takes about ten seconds.
 const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 /// Maximum time that a pull waits for nodes to rejoin after a disaster recovery. It must stay below 30 s, after which
 /// containerd stops waiting for response headers.
@@ -22,10 +24,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 impl BlobProver {
     /// Returns whether a pushed or replicated blob is certainly lost, because no node has a copy.
     ///
-    /// Clients must then be told that the repository lacks the blob. Otherwise a client that pushes the image again
-    /// would not upload it.
+    /// A lost blob must be reported to clients as missing. Otherwise a client that pushes the image again would skip
+    /// the blob's upload.
     ///
-    /// Always false for a cache repository that accepts no pushes, because its upstream can send the blob again.
+    /// In a repository that only caches an upstream, no blob counts as lost, because the upstream can send it again.
     pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         let view = self.context.view.load();
         let is_durable = view.tables().blob(digest)?.is_some_and(|record| record.is_durable());
@@ -36,8 +38,10 @@ impl BlobProver {
         Ok(Box::pin(self.context.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
     }
 
-    /// Waits for a node that has the blob to rejoin the cluster, and returns whether the blob became available. Waits
-    /// only shortly after a disaster recovery, while nodes of the recovered region are still expected back.
+    /// Waits for a node that has the blob to rejoin the cluster, and returns whether the blob became available.
+    ///
+    /// This only makes sense soon after a disaster recovery, while nodes of the surviving region are still rejoining.
+    /// At any other time, returns `false` at once.
     pub(super) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;

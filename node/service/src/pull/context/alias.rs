@@ -9,10 +9,11 @@ use flotilla_state::Tables;
 use super::PullContext;
 
 impl PullContext {
-    /// Returns the alias that may supply content while the upstream is unavailable. An alias is another name for the
-    /// same upstream repository, such as `hub/library/nginx` for `hub/nginx`.
+    /// Returns another local repository that caches the same upstream repository, such as `hub/library/nginx` for
+    /// `hub/nginx`. Its content can be served while the upstream is unavailable.
     ///
-    /// Returns `None` if the caller may not import. Such a caller would get nothing from a healthy upstream either.
+    /// Returns `None` if the caller is not allowed to fetch new images from the upstream. An outage must not give the
+    /// caller more than it would normally get.
     pub(in crate::pull) fn alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_offline = || target.filtered_by.as_ref().is_some_and(|rule| self.view.load().is_offline(rule));
         target.alias.as_ref().filter(|_| target.origin.is_some() || is_offline())
@@ -26,8 +27,10 @@ impl PullContext {
     }
 }
 
-/// Returns whether repository `own` may serve an image that is stored in its alias. The image must have come from the
-/// upstream, rather than from a push. It must also not be archived in either repository.
+/// Returns whether repository `own` may serve an image that is stored in `alias`. Both are names for the same upstream
+/// repository.
+///
+/// The image must have come from the upstream, not from a push. It must also not be archived in either repository.
 pub(in crate::pull) fn shares(
     tables: &Tables<'_>,
     own: &Name,

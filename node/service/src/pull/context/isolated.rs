@@ -27,8 +27,10 @@ impl PullContext {
         }
     }
 
-    /// Keeps `is_caught_up` up to date until the node stops. The flag is false after a start and while the node is cut
-    /// off from the leader. It becomes true once this node has applied all changes that the cluster has acknowledged.
+    /// Maintains the `is_caught_up` flag until the node stops.
+    ///
+    /// The flag is false at startup, and is cleared whenever the node is cut off from the leader. It is set once this
+    /// node has applied all changes that the cluster has acknowledged.
     pub(in crate::pull) async fn track_catch_up(&self) {
         let drain = self.host.tasks.drain();
         while !drain.is_begun() {

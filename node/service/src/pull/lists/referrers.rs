@@ -1,7 +1,8 @@
-//! Fetches the referrers that an upstream lists for an image, and caches them like a tag.
+//! Fetches an image's *referrers* from the upstream. These are artifacts that refer to the image, such as signatures.
+//! The list is cached and refreshed in the same way as a tag.
 //!
-//! The complete list is fetched and kept in memory. If the repository has the subject image, the list is also stored in
-//! the replicated state, so that every node can serve it in an outage and after a restart.
+//! The complete list is kept in memory. If the repository has the image itself, the list is also stored in the
+//! replicated state. Every node can then serve it during an upstream outage and after a restart.
 
 use std::{sync::Arc, time::Duration};
 
@@ -27,8 +28,9 @@ use crate::{
 /// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
-/// Maximum time that a list of referrers stays fresh if it is kept only in memory. Also the minimum time before an
-/// unchanged list is written to the replicated state again.
+/// A short period with two uses:
+/// - A list of referrers that is only in memory stays fresh for at most this long.
+/// - An unchanged list is written to the replicated state at most this often.
 const SHORT_TTL: Duration = Duration::from_secs(30);
 
 /// Maximum time that a client waits for a list to be written to or read from the replicated state.
@@ -130,8 +132,9 @@ impl ListFetcher {
         stored.map(List::from).into_iter().chain(self.lists.get(&key, rule_version)).max_by_key(|list| list.listed_at)
     }
 
-    /// Returns the best index of referrers that is available without the upstream. Returns `None` if nothing is known
-    /// about the subject's referrers.
+    /// Returns the list of manifests that refer to `subject`, as an OCI index, without asking the upstream. It prefers
+    /// the newest list that was cached from the upstream. Returns `None` if nothing is known about the subject's
+    /// referrers.
     fn fallback_referrers(&self, target: &Target, subject: &Digest) -> Result<Option<Bytes>, StoreError> {
         let (view, repository) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
@@ -154,8 +157,8 @@ impl ListFetcher {
 
     /// Writes an image's list of referrers from memory to the replicated state, if it is not there yet.
     ///
-    /// A list can be written only once the repository has the image. Some clients, such as admission controllers, ask
-    /// for the referrers before they pull the image. Until then, the list exists only in memory.
+    /// This is needed for clients that ask for the referrers before they pull the image, as admission controllers do.
+    /// The list cannot be written at that point, because the repository does not have the image yet.
     pub(in crate::pull) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
         if let Some(list) = self.lists.get(&key, self.context.rule_version(target))
@@ -165,8 +168,8 @@ impl ListFetcher {
         }
     }
 
-    /// Writes a list that was just fetched to the replicated state. Waits briefly for the write, so that the client
-    /// sees the same list if its next request goes to another node.
+    /// Saves a freshly fetched list of referrers in the replicated state. Waits briefly for the write, so that the
+    /// client sees the same list if its next request goes to another node.
     pub(super) async fn record_fetched_referrers(self: &Arc<Self>, target: &Target, subject: &Digest, list: &List) {
         let mut recording = self.spawn_recording(target, subject, list.clone());
         let _ = timeout(STATE_WAIT, recording.changed()).await;
@@ -244,9 +247,10 @@ impl From<ReferrerList> for List {
     }
 }
 
-/// Fetches all referrers of `subject` from the upstream. If the upstream lacks the referrers API, reads the fallback
-/// tag (`sha256-<hex>`) instead. Clients of this registry would not try that tag themselves, because this registry does
-/// support the API.
+/// Fetches all referrers of `subject` from the upstream.
+///
+/// An upstream without the referrers API keeps the list under the tag `sha256-<hex>`, so this falls back to that tag.
+/// Clients cannot be left to do that: they see that Flotilla supports the API, and never try the tag.
 pub(super) async fn fetch(
     upstream: &Upstream,
     name: &Name,

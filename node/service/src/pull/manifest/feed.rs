@@ -12,8 +12,8 @@ use crate::{
     pull::{CACHE_CAPACITY, Freshness, ServedManifest},
 };
 
-/// Maximum number of events queued for the prefetcher. Further events are dropped. The prefetcher's periodic scan of
-/// all images later finds any import that it missed.
+/// Maximum number of pull events queued for the prefetcher. Further events are dropped. A newly imported image is still
+/// prefetched later, because the prefetcher also scans all images periodically.
 const MAX_EVENTS: usize = 1_024;
 /// Minimum time between two reports of pulls of the same image.
 const REPORT_INTERVAL: Duration = Duration::from_secs(3600);

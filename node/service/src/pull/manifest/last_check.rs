@@ -15,16 +15,16 @@ use flotilla_runtime::ByteStream;
 use super::{ManifestResolver, validate::CheckResult};
 use crate::pull::{Freshness, Validation, context::CLOCK_SKEW};
 
-/// Asks another node which version of a tag the upstream last confirmed, and when.
+/// Asks another node when it last checked a tag against the upstream, and which version of the tag was confirmed.
 ///
-/// The receiver answers at once, even if it is in the middle of checking the tag. Waiting for that check could
-/// deadlock, because the requester holds the exclusive right to check the tag.
+/// The receiver answers at once, even if it is about to check the tag again. Waiting for that check could deadlock:
+/// only one node at a time may check a tag, and the requester currently holds that right.
 pub(super) struct LastCheck;
 
 impl Protocol for LastCheck {
     const KIND: Kind = Kind(0x0311);
     const CLASS: Class = Class::Control;
-    /// The deadline can be short: after a timeout, the requester just checks the tag itself, with one HEAD request to
+    /// Short, because a timeout costs little. The requester then checks the tag itself, which takes one HEAD request to
     /// the upstream.
     const DEADLINE: Duration = Duration::from_secs(1);
     const AFTER_SEEN: bool = false;
@@ -44,8 +44,8 @@ impl Serve<LastCheck> for ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// Tries to reuse another node's revalidation of the tag. Asks `node` when it last checked the tag against the
-    /// upstream. Returns the cached image if that check had not expired at `requested_at`. Cancel safe.
+    /// Avoids an upstream request if another node has checked the tag recently. Asks `node` when it last compared the
+    /// tag with the upstream. If that check was still fresh at `requested_at`, returns the cached image. Cancel safe.
     pub(super) async fn checked_by(
         &self,
         node: NodeId,

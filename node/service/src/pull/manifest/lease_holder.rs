@@ -1,10 +1,11 @@
-//! Ensures that only one node asks the upstream for a tag or manifest.
+//! Ensures that only one node at a time asks the upstream for a given tag or manifest.
 //!
 //! A node first claims the *lease*, which is the exclusive right to make that request. If another node holds the lease,
-//! this node asks the holder for the result. Before using the result, this node waits until its own state includes the
-//! holder's changes.
+//! this node asks the holder for the result. It then waits until its own copy of the replicated state has the changes
+//! that the holder made.
 //!
-//! The lease also keeps the updates of a tag in order (invariant 14 in `docs/invariants.md`).
+//! The lease also keeps an older answer from the upstream from overwriting a newer one (invariant 14 in
+//! `docs/invariants.md`).
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,17 +24,17 @@ use tokio::time::{sleep, timeout};
 use super::{ManifestResolver, last_check::LastCheck, validate::CheckResult};
 use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
-/// Maximum attempts to claim the lease (the exclusive right to ask the upstream) or to get its holder's answer. The
-/// attempts last long enough for a dead holder's lease to expire.
+/// How many times a node tries to get the lease (the exclusive right to ask the upstream), or the result from the node
+/// that holds it. Together, the attempts take long enough for the lease of a dead node to expire.
 ///
-/// After that, the node proceeds without the lease. That is safe, because an import moves a tag only if the tag has not
-/// changed since it was read.
+/// After the last attempt, the node asks the upstream without the lease. That is safe even if another node does the
+/// same: an import never overwrites a tag that has changed since the import read it.
 const MAX_LEASE_ATTEMPTS: usize = 12;
-/// The pause between attempts to claim the lease. An attempt fails if the node that holds it has no result yet, or has
-/// just finished.
+/// How long to pause before trying again to get the lease (the right to ask the upstream). A retry is needed when
+/// another node held the lease, but could not give this node its result.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// When another node has imported a manifest on this node's behalf, how long to wait for the import to appear in this
-/// node's state. If it takes longer, the other node's result is ignored.
+/// How long to wait for an image that another node has just imported to appear in this node's copy of the state. After
+/// that, this node ignores the other node's answer.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
@@ -70,8 +71,8 @@ pub(crate) enum HolderResponse {
 pub(crate) struct HolderResult {
     digest: Digest,
     media_type: MediaType,
-    /// Whether the manifest was stored in the replicated state. If so, the receiver can read it there once it has
-    /// applied the log up to `applied`. If not, the manifest is in the response body.
+    /// Whether the manifest is stored in the replicated state. If `true`, the receiving node reads it from there, after
+    /// applying the log up to `applied`. If `false`, the manifest is in the response body.
     kept: bool,
     applied: LogIndex,
     freshness: WireFreshness,
@@ -124,11 +125,13 @@ impl Protocol for QueryLeaseHolder {
     type Response = HolderResponse;
 }
 
-/// The outcome of trying to claim a lease, which is the exclusive right to ask the upstream. Either this node makes the
-/// request, or another node has supplied the result.
+/// Says who asks the upstream: this node (`Local`), or another node that has supplied its result (`Remote`). The nodes
+/// decide this with a lease, which is the exclusive right to make that request.
 pub(super) enum LeaseOutcome<T> {
-    /// This node asks the upstream itself. It holds the lease until the guard is dropped. The guard is `None` if this
-    /// node could get neither the lease nor the holder's result, and goes ahead anyway.
+    /// This node must ask the upstream itself. The guard holds the lease until it is dropped.
+    ///
+    /// `None` means that this node asks without a lease. That happens if it could get neither the lease nor a result
+    /// from the lease's holder.
     Local(Option<Box<dyn LeaseGuard>>),
     Remote(T),
 }
@@ -138,11 +141,10 @@ impl ManifestResolver {
         router.mount::<QueryLeaseHolder>(self).mount::<LastCheck>(self)
     }
 
-    /// Claims the lease on a tag, which is the exclusive right to ask the upstream about it.
+    /// Tries to claim the lease on a tag, which is the exclusive right to ask the upstream about it.
     ///
-    /// Returns another node's result instead in two cases:
-    /// - That node holds the lease now.
-    /// - That node held the lease last, its result is still fresh, and `forced` is not set.
+    /// If another node holds the lease, returns that node's result instead. The result of the previous holder is reused
+    /// too, as long as it is fresh. Set `forced` to ignore the previous holder's result.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -215,8 +217,8 @@ impl ManifestResolver {
         let mut health = self.health.clone();
         let answer = tokio::select! {
             answer = self.peers.call::<QueryLeaseHolder>(node, &request) => answer,
-            // Stop waiting if the other node seems to have died. Its lease on the request will expire, and another node
-            // can then take over.
+            // Stop waiting if the other node seems to have died. Its exclusive right to ask the upstream (its lease)
+            // will expire, and another node can then ask instead.
             Some(_) = health.wait_until(|health| health.is_suspect(node)) => return None,
         };
         let answer = match answer {
@@ -285,8 +287,8 @@ impl ManifestResolver {
     async fn local_result(self: &Arc<Self>, request: &HolderRequest) -> Result<CheckResult, Option<Failure>> {
         let HolderRequest { repository, reference, class } = request;
         let key = request.key();
-        // Report no result if this node is itself waiting for another node. During a lease release, two nodes can each
-        // be told that the other holds the lease. They would then wait for each other forever.
+        // Avoid a deadlock: report no result if this node is itself waiting for another node's result. While a lease is
+        // being released, two nodes can each be told that the other holds it. Both would then wait forever.
         if self.peer_queries.follow(&key).is_some() {
             return Err(None);
         }

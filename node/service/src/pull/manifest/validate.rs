@@ -34,8 +34,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
 const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long this node offers the result of a tag check to other nodes. Another node may learn that the check is
-/// running, and ask just after it has finished. This time covers that delay.
+/// How long this node keeps the result of a finished tag check for other nodes. A node that wants the result may ask
+/// for it just after the check has ended.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
@@ -51,15 +51,15 @@ pub(in crate::pull) struct CheckResult {
 
 /// The results of this node's recent checks of cached tags against their upstreams. They are kept in memory only.
 pub(super) struct TagChecks {
-    /// For each tag, the version of its record that last matched the upstream, and the time of that check. With this,
-    /// the node treats the tag as fresh even before the check is recorded in the replicated state.
+    /// The last successful check of each tag: the version of the tag's record, and the time. This lets the node skip
+    /// further checks even before the result is recorded in the replicated state.
     confirmed: TtlCache<(Name, Tag), (u64, Timestamp)>,
     /// Tags in backoff. A tag is not checked again until its entry expires.
     backing_off: TtlCache<(Name, Tag), ()>,
     /// The length of each tag's last backoff. The entry outlives the backoff, so that the next one can be longer.
     last_backoff: TtlCache<(Name, Tag), Duration>,
-    /// Cached tags that the upstream reported as missing. The value is the version of this node's tag record at that
-    /// time. An entry lasts until the tag is checked again.
+    /// Cached tags that the upstream no longer has. An entry lasts until the tag is checked again. The value is the
+    /// tag's version at the time of the check, so the entry stops applying if the tag changes.
     gone: TtlCache<(Name, Tag), u64>,
 }
 
@@ -154,9 +154,9 @@ impl ManifestResolver {
         forced: bool,
         shared_priority: &SharedPriority,
     ) -> Result<CheckResult, Failure> {
-        // Continue even without a quorum, although nothing can be recorded then. A cached tag keeps serving its cached
-        // image, even if the upstream has a newer one. For an uncached tag, the upstream's image is served without
-        // being recorded.
+        // Catch up with the leader. If that fails, serve the pull anyway, but record nothing:
+        // - A cached tag gets its cached image, even if the upstream has a newer one.
+        // - An uncached tag gets the upstream's image.
         let barrier = self.context.barrier().await;
         let mut may_retry = true;
         loop {
@@ -184,8 +184,8 @@ impl ManifestResolver {
             match checked {
                 Err(Failure::Refused(Refusal::Moved)) if may_retry => {
                     may_retry = false;
-                    // The import was refused because the state had changed. Catch up with the leader and try once more.
-                    // A failure to catch up can be ignored, because the import is then just refused again.
+                    // The import was based on outdated state. Catch up with the leader and try once more. If catching
+                    // up fails, the retry is simply refused too.
                     let _ = self.context.barrier().await;
                 }
                 Err(Failure::Refused(Refusal::Moved)) => return self.fall_back_to_cached(target, tag, Failure::Busy),
@@ -198,8 +198,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Serves the cached image after a failed check (invariant 4 in `docs/invariants.md`), and delays the next check.
-    /// Returns the failure if the tag is not cached.
+    /// Serves the cached image when its tag could not be checked against the upstream (invariant 4 in
+    /// `docs/invariants.md`). Also postpones the tag's next check. Returns `failure` if the tag is not cached.
     fn fall_back_to_cached(&self, target: &Target, tag: &Tag, failure: Failure) -> Result<CheckResult, Failure> {
         let view = self.context.view.load();
         let Some(stored) = view.tables().tag(&target.repository, tag)? else { return Err(failure) };
@@ -214,8 +214,9 @@ impl ManifestResolver {
                 self.checks.gone.put(key, stored.version, DELETED_TAG_BACKOFF.max(MAX_BACKOFF));
                 Validation::MissingUpstream
             }
-            // The failure is a loop of caches, detected from a header that the client sent. A client can forge that
-            // header. So do not delay the next check, or a client could keep the tag from ever being checked.
+            // Do not postpone the next check here. The request seems to have gone around a loop of caches, but the
+            // evidence is a header that the client sent. By forging that header, a client could otherwise keep the tag
+            // from ever being checked.
             loop_error if loop_error.is_loop() && !Trail::current().hops().is_empty() => {
                 Validation::UpstreamFailed(loop_error.explain())
             }
@@ -231,8 +232,8 @@ impl ManifestResolver {
         Ok(checked)
     }
 
-    /// Returns `outcome` if it is a success, and otherwise falls back to the cached image. `outcome` is another node's
-    /// result of checking `tag` against the upstream.
+    /// Takes the `outcome` of another node's check of `tag` against the upstream. A success is returned unchanged.
+    /// After a failure, this returns the cached image instead, if there is one.
     pub(super) fn or_cached(
         &self,
         target: &Target,
@@ -242,8 +243,8 @@ impl ManifestResolver {
         outcome.or_else(|failure| self.fall_back_to_cached(target, tag, failure))
     }
 
-    /// Returns whether the upstream confirmed the tag within the last [`RESULT_REUSE_WINDOW`]. Another node may ask for
-    /// the result of a check just after that check has ended. A result this recent is still good enough for it.
+    /// Returns whether the upstream confirmed the tag within the last [`RESULT_REUSE_WINDOW`]. If so, another node that
+    /// asks for a check can be given that result, instead of asking the upstream again.
     pub(super) fn is_just_checked(&self, view: &View, repository: &Name, tag: &Tag) -> bool {
         let confirmed = self.last_confirmation(view, repository, tag);
         confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < RESULT_REUSE_WINDOW)
@@ -300,8 +301,8 @@ impl ManifestResolver {
                 self.provisional.keep_provisional_image(target, Some(tag), read, &image);
                 Freshness::Passthrough
             }
-            // `Frozen` means that an immutable tag already exists, which cannot be the case on a first pull. If it
-            // happens anyway, the fetched manifest is still valid, so serve it.
+            // This is not expected: `Frozen` means that the tag already exists and is immutable, but this is the tag's
+            // first pull. The fetched manifest is valid either way, so serve it.
             ImportOutcome::Frozen => Freshness::Passthrough,
         };
         Ok(CheckResult { served: self.serve_fetched(image, freshness), validation: Validation::Moved, previous: None })
@@ -319,8 +320,8 @@ impl ManifestResolver {
         let name = &read.resolved.name;
         let upstream_digest = match upstream.head(name, &Reference::Tag(tag.clone())).await {
             Ok(head) => head.digest,
-            // Fall back to GET if the error may only affect HEAD requests. HEAD is tried first only because registries
-            // count GET requests against their rate limits.
+            // Some registries fail on HEAD but answer GET, so continue with a GET. HEAD is tried first because GET
+            // requests count against registries' rate limits.
             Err(error) if error.may_be_specific_to_head() => None,
             Err(error) => return Err(error.into()),
         };
@@ -360,8 +361,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Marks a tag as fresh. This takes effect immediately on this node. Other nodes learn of it when the batch of
-    /// revalidations is next written to the replicated state.
+    /// Records that the cached tag still matches the upstream. This node uses the result immediately. Other nodes see
+    /// it later, because such results are written to the replicated state in batches.
     fn confirm(&self, target: &Target, tag: &Tag, read: &ImportBasis, stored: &TagRecord) {
         let (view, now) = (self.context.view.load(), self.context.host.clock.now());
         let ttl = self.context.ttl(&view, &read.origin, &target.repository, tag);

@@ -9,8 +9,10 @@ use super::{Secrets, too_large};
 use crate::ServiceError;
 
 impl Secrets {
-    /// Adds a version whose id is the client's request token. Does nothing if that version already exists with the same
-    /// value. Returns whether a version was added.
+    /// Adds `value` to the secret as a new version, and returns whether it was added.
+    ///
+    /// `token`, the client's idempotency token, becomes the version's id. If a version with this id exists, nothing is
+    /// added. The call then fails if that version has a different value.
     pub(super) fn put(
         &self,
         secret: &mut Secret,

@@ -61,8 +61,9 @@ impl Attempt {
     }
 }
 
-/// Returns the job updated with the results in `fetched`, which are keyed by index in `warming.waiting`. `age` is the
-/// age of the job.
+/// Updates the job `warming` with the results of fetching some of its images, and returns it.
+///
+/// The keys of `fetched` are the images' positions in `warming.waiting`. `age` is how long the job has existed.
 pub(super) fn advance(
     mut warming: Warming,
     mut fetched: BTreeMap<usize, Result<WarmProgress, ServiceError>>,

@@ -21,8 +21,8 @@ impl Applier<'_, '_> {
         if stored < limit { Ok(()) } else { Err(Refusal::Limit { what: quota.description().into(), limit }.into()) }
     }
 
-    /// Updates a repository's count of pushed images. Must be called whenever an image becomes a pushed one, or a
-    /// pushed image is deleted.
+    /// Updates a repository's count of pushed images. Call it whenever a pushed image is added or deleted. Pushing an
+    /// image that was only cached counts as adding one.
     pub(in crate::apply) fn count_pushed(
         &mut self,
         name: &Name,

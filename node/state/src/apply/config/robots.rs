@@ -15,7 +15,8 @@ use crate::{
 
 const MAX_ROBOTS: usize = 1000;
 
-/// Maximum number of access keys per robot or user, as in AWS. Two allow a key to be replaced while it is still in use.
+/// Maximum number of access keys per robot or user, as in AWS. With two, a new key can be rolled out before the old one
+/// is deleted.
 const MAX_ROBOT_KEYS: usize = 2;
 
 /// Maximum keys of the root principal. The limit is higher than a user's, because the operator's own machines also use
@@ -43,8 +44,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Robot(Box::new(robot)))
     }
 
-    /// Creates or updates an access key. A new key has generation 1, and an update must carry the next generation, so
-    /// that a stale update cannot bring back a deleted or changed key.
+    /// Creates or updates an access key. The key's `generation` must be 1 for a new key, and one higher than the stored
+    /// value for an update. This prevents a delayed update from undoing a newer change or a deletion.
     pub(in crate::apply) fn change_access_key(&mut self, key: AccessKey) -> Result<Outcome, OpError> {
         let root = PrincipalArn::root(&self.tables().settings()?.account_id);
         let stored = self.tables().access_key(&key.id)?;

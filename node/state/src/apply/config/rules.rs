@@ -16,10 +16,11 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Creates a cache rule.
+    /// Creates a cache rule. Refused if the prefix already has a rule, with one exception: a user's rule replaces a
+    /// *default* rule.
     ///
-    /// `flotilla dev` creates *default* rules, and may try that again at every start. A default rule therefore never
-    /// replaces an existing rule. A user's rule does replace a default rule with the same prefix.
+    /// Default rules are the ones that `flotilla dev` creates. They never replace another rule, because `flotilla dev`
+    /// may try to create them again at every start.
     pub(in crate::apply) fn create_rule(
         &mut self,
         rule: CacheRule,

@@ -25,8 +25,8 @@ impl Applier<'_, '_> {
                 Err(Refusal::Moved.into())
             }
             Some(existing) => {
-                // An update must not change the one host to which the secret may be sent. The first cache rule that
-                // uses the secret sets that host for good.
+                // Keep `pinned_host`, the only upstream host to which the secret may be sent. It is set when a cache
+                // rule first uses the secret, and must never change afterwards.
                 let pinned_host = existing.pinned_host.clone();
                 let (created_at, changed_at) = (existing.created_at, self.meta.time);
                 if existing.current() != secret.current() || existing.is_deleted() != secret.is_deleted() {
@@ -55,8 +55,10 @@ impl Applier<'_, '_> {
         Ok(Outcome::Secret(Box::new(secret)))
     }
 
-    /// Pins a secret to `host`, the upstream of a rule that uses it, so that it can never be sent to another upstream.
-    /// Refused if the secret is missing, deleted, or already pinned to another host.
+    /// Ties a secret to the upstream `host`, so that the secret can never be sent to another upstream. This happens
+    /// when a cache rule uses the secret.
+    ///
+    /// Refused if the secret is missing, deleted, or already tied to another host.
     pub(in crate::apply) fn pin_secret(&mut self, id: &str, host: &str) -> Result<(), OpError> {
         let Some(secret) = self.tables().secret_by_id(id)? else { return Err(Refusal::NoSecret(id.to_owned()).into()) };
         if secret.is_deleted() {

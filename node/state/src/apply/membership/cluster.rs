@@ -13,8 +13,8 @@ const IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
 
 /// The account settings that can be stored, each with its allowed values.
 const ACCOUNT_SETTINGS: [(&str, [&str; 2]); 5] = [
-    // Whether a first pull through a rule needs the caller's permission to import (`CALLER`), or only the rule
-    // (`RULE`).
+    // Who may pull an image that is not cached yet. With `CALLER`, the caller needs permission to import it. With
+    // `RULE`, it is enough that a cache rule covers it.
     (IMPORT_PERMISSION, ["CALLER", "RULE"]),
     (Settings::OFFLINE, ["ENABLED", "DISABLED"]),
     ("BASIC_SCAN_TYPE_VERSION", ["AWS_NATIVE", "CLAIR"]),
@@ -60,8 +60,10 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
             return Err(Refusal::NodeGone(node.id).into());
         }
-        // `change_node` stores the record and also updates the hash ring. The cluster's first node needs no update,
-        // because the initial ring consists of that node anyway. Cluster versions below 3 store no rings.
+        // Normally a change to a node must also update the hash ring, which `change_node` does. There are two
+        // exceptions:
+        // - The cluster's first node needs no update, because the initial ring already consists of it.
+        // - Cluster versions below 3 store no rings.
         let is_founding = stored.is_none() && self.tables().nodes()?.is_empty();
         if self.has_rings() && !is_founding {
             let member = self.tables().member(node.id)?;
@@ -75,8 +77,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Returns whether a change to a node also updates the hash ring. This starts at cluster version 3, because older
-    /// releases do not update the ring.
+    /// Returns whether changes to nodes must also update the stored hash ring. Releases before cluster version 3 do not
+    /// do that, and all nodes must apply a change in the same way.
     fn has_rings(&self) -> bool {
         self.meta.cluster_version >= 3
     }

@@ -16,8 +16,8 @@ use crate::{
 /// Maximum number of nodes, not counting removed and lost ones. It is well above the largest tested cluster.
 const MAX_NODES: usize = 128;
 
-/// Maximum number of removed or lost nodes that are remembered. Forgetting one is safe: to return without a join token,
-/// a node needs its public key on record, and that key is forgotten too.
+/// Maximum number of removed or lost nodes that are remembered. Forgetting a node does not help it to get back in: like
+/// any unknown node, it then needs a join token.
 const MAX_GONE_NODES: usize = 1_024;
 
 const MAX_AUTHORITIES: usize = 16;
@@ -146,10 +146,10 @@ impl Applier<'_, '_> {
         self.admit(record, member)
     }
 
-    /// Lets node `old` return under a new id, with the same key pair. It keeps its weight and its disaster recovery
-    /// flag.
+    /// Lets node `old` rejoin the cluster under a new id. It must have the same key pair as before, and keeps its
+    /// weight and its disaster recovery flag.
     ///
-    /// A node that was declared lost may return this way. A node in the state `Removed` may not.
+    /// This is allowed for a node that was declared lost, but refused for one that was removed.
     pub(in crate::apply) fn rejoin(
         &mut self,
         old: NodeId,
@@ -161,8 +161,8 @@ impl Applier<'_, '_> {
         if pin != Some(member.spki) {
             return Err(Refusal::OtherKeyPair(old).into());
         }
-        // If the key already belongs to a new node id, this rejoin has succeeded before and its reply may have been
-        // lost. Give the same answer again.
+        // If this key pair already has a new node id, the request is a retry of a rejoin that succeeded. Repeat the
+        // answer, because the first one may have been lost.
         if let Some(node) = self.find_by_key_pair(&member.spki)?.filter(|node| node.id() != old) {
             return Ok(Outcome::Joined(Box::new(node)));
         }

@@ -15,7 +15,8 @@ use crate::{
     format::{KEY_VOTERS, MEMBERS, NODES, VOTERS, node_key},
 };
 
-/// Maximum number of voters. A cluster has 1, 3 or 5, plus headroom while they change.
+/// Maximum number of Raft voters. A cluster normally has 1, 3 or 5. The limit is higher to leave room while voters are
+/// being replaced.
 const MAX_VOTERS: usize = 7;
 
 /// Maximum number of peer addresses of a node, and of its HTTP addresses.

@@ -13,13 +13,13 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Makes the promoted node the only active node and the only voter. All other nodes are marked as lost. They may
-    /// rejoin later under new ids, with their old keys.
+    /// Lets one surviving node take over the cluster after a disaster. It becomes the only active node and the only
+    /// voter. Its previous state and weight do not matter, because no other node could take its place.
     ///
-    /// The promotion is refused unless it starts the next cluster epoch. So there is only one promotion per epoch
-    /// (invariant 15 in `docs/invariants.md`).
+    /// All other nodes are marked as lost. They may rejoin later under new ids, with their old keys.
     ///
-    /// The promoted node is accepted whatever its state and weight, because no other node could take its place.
+    /// Each takeover raises the cluster epoch by one, and is refused if it names any other epoch. So two takeovers can
+    /// never have the same epoch (invariant 15 in `docs/invariants.md`).
     pub(in crate::apply) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, OpError> {
         let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
         if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {

@@ -1,12 +1,13 @@
 //! Maintains the hash rings, which assign blobs to nodes. See `docs/protocols.md#the-ring`.
 //!
-//! Each change creates a new ring. It gets the next number, called its *epoch*, and is stored as one row. A ring is
-//! *settled* once every node has the blobs that the ring assigns to it. Rings older than the last settled one are
-//! deleted.
+//! Each change of the nodes creates a new version of the ring. The version gets the next number, called its *epoch*,
+//! and is stored as one row. A version is *settled* once every node has the blobs that it assigns to them. All older
+//! versions are then deleted.
 //!
 //! Invariant: the newest row lists the nodes that currently own a part of the ring.
 //!
-//! There are no rows until the ring first changes, because cluster version 2 does not store rings.
+//! A cluster starts without any row, for compatibility with cluster version 2, which stores no rings. The first rows
+//! are written when the ring first changes.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
@@ -18,19 +19,21 @@ use crate::{
     format::{MEMBERS, RINGS, node_key, number_key},
 };
 
-/// Maximum number of hash ring changes for which blobs may still be moving between nodes. Each such change adds nodes
-/// that a reader may have to ask for a blob.
+/// Maximum number of hash ring changes that may be unfinished at once. A change is unfinished while its blobs are still
+/// moving between nodes. Until then, a reader must look for a blob on both its old and its new nodes.
 pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 
-/// The effect of a node change on the ring, computed before anything is written.
+/// How a change to a node will change the hash ring. It is computed first and written later. Holds `None` if the ring
+/// stays the same.
 #[must_use]
 pub(in crate::apply) struct RingChange(Option<NextRing>);
 
 struct NextRing {
-    /// The cluster's first ring and its epoch. Set only for the first change of the ring, which must store that ring
-    /// too.
+    /// The ring before this change, with its epoch. Set only the first time that the ring changes. No ring is stored
+    /// before then, so the old one must be written along with the new one.
     base: Option<(u64, Vec<RingNode>)>,
-    /// The epoch of the stored ring that the new ring replaces. Set only if there are too many rings to add another.
+    /// Normally `None`: the new ring is stored in addition to the earlier ones. If too many rings are stored already,
+    /// it replaces the newest one instead. This is then the version (epoch) of the replaced ring.
     merged: Option<u64>,
     nodes: Vec<RingNode>,
 }
@@ -38,11 +41,11 @@ struct NextRing {
 impl Applier<'_, '_> {
     /// Computes the hash ring that results from a change to a node.
     ///
-    /// Earlier rings are kept until their blobs have moved. If there are too many of them, the change is refused.
+    /// Each earlier ring is kept until its blobs have moved. The change is refused if too many rings are being kept.
     ///
-    /// The removal or loss of a node is accepted even then, because its blobs must go to other nodes. In that case the
-    /// new ring replaces the newest one. Reads still work, because the remaining nodes that hold a blob are among the
-    /// first that the new ring points to.
+    /// The removal or loss of a node is exempt from that limit, because its blobs need new owners. At the limit, the
+    /// new ring replaces the newest one instead of being added. Reads still find the blobs: taking a node off a ring
+    /// only moves a blob's other owners further to the front.
     pub(in crate::apply) fn plan_ring_change(&self, changed: &ClusterNode) -> Result<RingChange, OpError> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -107,8 +110,8 @@ impl Applier<'_, '_> {
         self.put(RINGS, number_key(self.meta.ring_epoch), &nodes)
     }
 
-    /// Finds the newest ring whose blobs have all reached their owners, and deletes the older rings, which are no
-    /// longer needed to find a blob.
+    /// Deletes the versions of the hash ring that are no longer needed. Old versions help to find blobs that have not
+    /// moved yet. Once every node has copied the blobs that one version assigns to it, all earlier versions can go.
     fn settle_rings(&mut self) -> Result<(), StoreError> {
         let nodes = self.tables().cluster_nodes()?;
         let sharing = nodes.values().filter(|node| node.record.state == NodeState::Active && node.weight() > 0);

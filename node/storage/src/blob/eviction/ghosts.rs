@@ -1,6 +1,8 @@
-//! Remembers blobs that were requested recently but are not stored, because they were evicted or did not fit. This is
-//! the LRU's *ghost list*. If such a blob is requested again, it is evidently in demand, so even blobs that were used
-//! several times may be evicted to make room for it.
+//! The LRU's *ghost list*: blobs that were requested recently but are not stored, because they were evicted or did not
+//! fit.
+//!
+//! A new request for such a blob shows that it is in demand. The store may then evict even frequently used blobs to
+//! make room for it.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -10,16 +12,19 @@ use flotilla_oci::Digest;
 /// terabytes, and takes less than 1 MiB.
 const CAPACITY: usize = 16_384;
 
-/// Remembers recently requested blobs that are not stored, so that a repeated request can be recognised. Each entry has
-/// the time of the blob's first request. For an evicted blob, it has the time of the last use instead.
+/// Remembers blobs that were requested recently but are not stored, so that a repeated request can be recognised.
 ///
-/// The key is the first eight bytes of the hash. A collision is harmless: a blob's first request is then treated as its
-/// second.
+/// Each entry holds a time. For an evicted blob, that is its last use. For any other blob, it is the first request.
+///
+/// The key is only the first eight bytes of the digest. A collision is harmless: at worst, a first request is mistaken
+/// for a repeated one.
 #[derive(Default)]
 pub(in crate::blob) struct GhostList {
     requested_s: HashMap<u64, u32>,
-    /// The keys in insertion order, for dropping the oldest entry when the list is full. Removing an entry leaves its
-    /// key here. That is harmless: at worst another entry is dropped early.
+    /// The keys of `requested_s`, oldest first. When the list is full, the oldest is dropped.
+    ///
+    /// A key stays here even after its entry is removed from `requested_s`. At worst, such a leftover key causes an
+    /// entry to be dropped early.
     order: VecDeque<u64>,
 }
 
@@ -34,8 +39,10 @@ impl GhostList {
         self.requested_s.get(&key(digest)).copied()
     }
 
-    /// Adds a blob with the time of its request. A blob that is already listed keeps its earlier time, because the
-    /// delay until a request counts as a second use is measured from the first request.
+    /// Records that a blob was requested at `requested_s`.
+    ///
+    /// If the blob is already listed, its earlier time is kept. A request counts as a second use only if enough time
+    /// has passed since the first one, so the first time is the one that matters.
     pub(in crate::blob) fn add(&mut self, digest: &Digest, requested_s: u32) {
         let key = key(digest);
         if self.requested_s.contains_key(&key) {

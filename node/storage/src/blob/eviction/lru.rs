@@ -1,18 +1,19 @@
-//! A segmented LRU index of the complete blobs, which decides the order of eviction.
+//! Decides the order in which complete blobs are evicted, using a segmented LRU index.
 //!
-//! A new blob is on *probation*, and becomes *protected* on its second use. Downloading a blob is a use, and so is
-//! opening a reader. But reads within `window_s` seconds of a use do not count again, because a burst does not show
-//! that a blob will be needed later. So the range requests of one pull count once, as does a fleet that pulls one image
-//! at the same time.
+//! The blobs are in two groups. A new blob is on *probation*. On its second use it becomes *protected*. Protected blobs
+//! may take up to [`PROTECTED_PERCENT`] of the stored bytes. Beyond that, the least recently used ones return to
+//! probation, so that there is always room for new content.
 //!
-//! Invariant: a blob requested for the first time never displaces a protected blob. A repeated request can, which is
-//! why `ghosts` remembers recently requested blobs that are not stored.
+//! Downloading a blob counts as a use, and so does opening a reader. After a use, further reads are ignored for
+//! `window_s` seconds, because a burst does not show that a blob will be needed later. For example, many machines
+//! pulling one image at the same time count as one use.
 //!
-//! Protected blobs may take [`PROTECTED_PERCENT`] of the stored bytes. Beyond that, the least recently used ones return
-//! to probation, so that there is always room for new content.
+//! Invariant: a protected blob is never evicted for a blob that is requested for the first time. It may be evicted for
+//! a blob that was requested before. To recognise those, `ghosts` remembers recent requests for blobs that are not
+//! stored.
 //!
 //! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
-//! blob. It stores times in whole seconds, but keeps the exact order of use within each of the two groups.
+//! blob. It stores times in whole seconds, but keeps the exact order of use within each group.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -20,10 +21,11 @@ use flotilla_oci::{Algorithm, Digest};
 
 use super::ghosts::GhostList;
 
-/// Maximum share of the stored bytes that stays in the protected list (blobs used more than once). It is enforced when
-/// room is needed.
+/// Maximum share of the stored bytes that gets extra protection from eviction. Blobs get that protection by being used
+/// more than once. The limit is applied only when room is needed.
 const PROTECTED_PERCENT: u64 = 80;
-/// Blobs completed or used within this many seconds are not evicted: a waiting client is about to open them.
+/// A blob is not evicted for this many seconds after it was completed or used. A client that was waiting for it may be
+/// about to open it.
 pub(in crate::blob) const MIN_EVICTION_AGE_S: u32 = 5;
 /// Maximum number of entries that one search for blobs to evict examines per list. It keeps the search short when many
 /// blobs are being read or are too recent to evict.
@@ -35,8 +37,8 @@ const NONE: u32 = u32::MAX;
 pub(in crate::blob) enum LruClass {
     Probation,
     Protected,
-    /// The blob is not evicted, because there would be no way to fetch it again. Whether that is still so is checked
-    /// later.
+    /// Eviction skips the blob, because it could not be fetched again. That can change, so such blobs are rechecked
+    /// from time to time.
     Unevictable,
 }
 
@@ -132,11 +134,12 @@ impl SegmentedLru {
         }
     }
 
-    /// Adds blobs from the startup scan, which must be sorted from least to most recently used. They are placed at the
-    /// old end of their lists, because every existing entry was used more recently.
+    /// Adds blobs that the startup scan found. `found` must be sorted from least to most recently used. These blobs
+    /// rank as older than all existing entries, because those were used more recently.
     pub(in crate::blob) fn load(&mut self, found: &[ScannedBlob]) {
         for (digest, len, used_twice, used_s) in found.iter().rev() {
-            // Skip a blob that was removed, and possibly stored again, after the scan saw it.
+            // Skip a blob that was removed after the scan saw it, because the scan's data is outdated. If the blob has
+            // been stored again since, it already has an entry.
             if self.removed_during_scan.as_ref().is_some_and(|removed_during_scan| removed_during_scan.contains(digest))
             {
                 continue;
@@ -152,19 +155,19 @@ impl SegmentedLru {
         self.removed_during_scan = None;
     }
 
-    /// Adds a newly completed blob. `used_twice` means that it had already been requested on an earlier occasion, and
-    /// puts it directly into the protected list.
+    /// Adds a newly completed blob. Set `used_twice` if the blob was also requested on an earlier occasion. It then
+    /// goes straight into the protected list, which is evicted last.
     pub(in crate::blob) fn insert_completed(&mut self, digest: &Digest, len: u64, used_twice: bool, now_s: u32) {
         self.ghosts.remove(digest);
         self.remove(digest);
         self.insert(digest, len, used_twice, now_s);
     }
 
-    /// Records that the blob was read. Returns `None` if the blob is unknown, or if the read came too soon after the
-    /// last use to count.
-    ///
-    /// Otherwise returns whether the caller should save this use to disk. That is so for the blob's second use, and for
-    /// any use that comes at least a minute after the previous one.
+    /// Records that the blob was read. Returns:
+    /// - `Some(true)` if the caller should also save this use to disk. That applies to the blob's second use, and to
+    ///   any use a minute or more after the previous one.
+    /// - `Some(false)` for any other use.
+    /// - `None` if the read was ignored, because the blob is unknown or was last used less than `window_s` ago.
     pub(in crate::blob) fn record_use(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
         let at = self.find(digest)?;
         let slot = &mut self.slots[at as usize];
@@ -180,7 +183,8 @@ impl SegmentedLru {
         Some(first || since_s >= 60)
     }
 
-    /// Returns when the blob was last used, in seconds. Reads that follow soon after a use do not update this time.
+    /// Returns when the blob was last used, in seconds. Several reads in quick succession count as one use, at the time
+    /// of the first read.
     pub(in crate::blob) fn used_s(&self, digest: &Digest) -> Option<u32> {
         self.find(digest).map(|at| self.slots[at as usize].used_s)
     }
@@ -217,13 +221,14 @@ impl SegmentedLru {
         self.lists[LruClass::Protected as usize].bytes
     }
 
-    /// Returns whether a request for a blob that is not stored counts as the blob's second use. It does if an earlier
-    /// request was at least `window_s` seconds ago. Requests that are closer together count as one use.
+    /// Returns whether a request for a blob that is not stored counts as the blob's second use. That requires an
+    /// earlier request at least `window_s` seconds ago. A quick series of requests counts as a single use.
     pub(in crate::blob) fn is_repeat_request(&self, digest: &Digest, now_s: u32) -> bool {
         self.ghosts.requested_s(digest).is_some_and(|requested_s| now_s.saturating_sub(requested_s) >= self.window_s)
     }
 
-    /// Remembers a request for a blob that did not fit, so that a later request is recognised as a repeat.
+    /// Remembers that a blob was requested but not stored for lack of space. If it is requested again later, it counts
+    /// as used twice.
     pub(in crate::blob) fn record_rejected(&mut self, digest: &Digest, now_s: u32) {
         self.ghosts.add(digest, now_s);
     }
@@ -255,7 +260,8 @@ impl SegmentedLru {
         }
     }
 
-    /// Returns all unevictable blobs to their original lists, as the first candidates for eviction.
+    /// Lets eviction consider the blobs that were marked as unevictable again. Each goes back to its original list,
+    /// where it is among the first to be evicted.
     pub(in crate::blob) fn reconsider_unevictable(&mut self) {
         loop {
             let at = self.lists[LruClass::Unevictable as usize].newest;
@@ -266,12 +272,11 @@ impl SegmentedLru {
         }
     }
 
-    /// Chooses at most `limit` blobs to evict. Returns them in eviction order, and whether they are enough to meet
-    /// `need`.
+    /// Chooses at most `limit` blobs to evict to make room for a new blob. Returns them in eviction order, and whether
+    /// they free enough to meet `need`.
     ///
-    /// Blobs on the probation list (used once) come first. Blobs on the protected list (used repeatedly) are chosen
-    /// only if `is_repeat_request` is set, which means that the new blob was requested before too. Blobs that are in
-    /// `pinned` or were just used are skipped.
+    /// Blobs that were used once come first. Blobs that were used repeatedly are chosen only if the new blob has been
+    /// requested before too (`is_repeat_request`). Blobs in `pinned` and blobs that were just used are never chosen.
     ///
     /// `stored_bytes` is the total size of all complete blobs.
     pub(in crate::blob) fn victims(
@@ -306,8 +311,8 @@ impl SegmentedLru {
         (victims, need.is_met_by(bytes, blobs))
     }
 
-    /// Moves blobs from the protected list back to the probation list, which is evicted first. Starts with the least
-    /// recently used, and stops when the protected blobs take at most [`PROTECTED_PERCENT`] of `stored_bytes`.
+    /// Shrinks the protected list to at most [`PROTECTED_PERCENT`] of `stored_bytes`. Its least recently used blobs
+    /// move to the probation list. Eviction takes blobs from the probation list first.
     pub(in crate::blob) fn demote(&mut self, stored_bytes: u64) {
         let limit = stored_bytes / 100 * PROTECTED_PERCENT;
         while self.protected_bytes() > limit {
@@ -326,10 +331,10 @@ impl SegmentedLru {
         }
     }
 
-    /// Allocates a slot for a blob. Returns the slot's number and the LRU list to which the caller must attach the
-    /// slot.
+    /// Adds a blob to the index, but not yet to an LRU list. Returns the number of its new slot, and the list to which
+    /// the caller must attach that slot.
     ///
-    /// Returns `None` if the index already has the blob's key, which is the first eight bytes of its hash.
+    /// Returns `None` if the blob is already in the index. Only the first eight bytes of the hash are compared.
     fn add(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) -> Option<(u32, LruClass)> {
         let short = hash_prefix(digest);
         if self.index.contains_key(&short) {

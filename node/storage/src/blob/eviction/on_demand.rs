@@ -1,11 +1,13 @@
-//! Makes room for a new blob that does not fit. Partial blobs without a writer are deleted first, then cached blobs in
-//! LRU order. Background eviction (the parent module) makes this rare.
+//! Makes room for a new blob that does not fit. This is rarely needed, because the parent module evicts in the
+//! background.
+//!
+//! Abandoned partial downloads are deleted first. Cached blobs come next, starting with the least recently used.
 //!
 //! Invariants:
-//! - A blob that could not be fetched again ([`Evictable`]), or is being read or written, is never evicted.
+//! - A blob is evicted only if it can be fetched again. [`Evictable`] decides that.
+//! - A blob is never evicted while it is being read or written.
 //! - Nothing is evicted unless enough space can be freed.
-//! - A crash leaves no half-deleted blob. At worst a blob's file of piece hashes remains, and the next start removes
-//!   it.
+//! - A crash leaves no half-deleted blob. At worst, the blob's file of hashes remains until the next start.
 //!
 //! Folders are not synced. If a power loss undoes an eviction, the blob is simply cached again.
 
@@ -19,13 +21,13 @@ use tokio::time::Instant;
 use super::lru::{LruClass, Shortfall, Victim};
 use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Space, store::Inner};
 
-/// Maximum number of blobs that are evicted, or checked for eviction, to make room for one new blob. If that is not
-/// enough, the new blob is streamed to the client without being stored, and the next download continues evicting.
+/// Limits the work of making room for one new blob: at most this many blobs are examined or evicted. If that frees too
+/// little, the new blob is streamed to the client without being stored. The next download then evicts more.
 const MAX_VICTIMS: usize = 4_096;
 /// Number of digests passed to [`Evictable`] per call.
 pub(in crate::blob) const EVICTABLE_BATCH_SIZE: usize = 256;
-/// Copies of blobs that other nodes must keep (edge copies) are evicted first. The search for them looks at this many
-/// of the least recently used blobs.
+/// How many of the least recently used blobs are searched for edge copies. An edge copy is a local copy of a blob that
+/// other nodes are responsible for keeping. Such copies are evicted first.
 const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
 /// Maximum rounds of choosing and evicting blobs. One may not be enough, because a chosen blob may gain a reader, or
 /// free less space than its length.
@@ -37,17 +39,20 @@ const LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Decides which blobs may be evicted. A blob qualifies only if it could be fetched again. The methods are called in
 /// the blocking pool.
 pub trait Evictable: Send + Sync + 'static {
-    /// Returns, for each digest in order, whether the blob may be evicted. A missing answer counts as `false`.
+    /// Returns, for each digest in order, whether the blob may be evicted. If the result is shorter than `digests`, the
+    /// remaining blobs are kept.
     fn evictable(&self, digests: &[Digest]) -> Vec<bool>;
 
-    /// Returns, for each digest in order, whether this node's copy is only an extra one, because keeping the blob is
-    /// the job of other nodes. Such *edge copies* are evicted first. Always returns `None` if there are no other nodes.
+    /// Returns, for each digest in order, whether this node's copy is an *edge copy*. That is a spare copy of a blob
+    /// that other nodes are responsible for. Edge copies are evicted first.
+    ///
+    /// Returns `None` if the cluster has no other nodes.
     fn edge_copies(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
 
-    /// Returns whether checks are still running that may soon make more blobs evictable. When a check does so, the
-    /// implementation calls [`BlobStore::reconsider_unevictable`].
+    /// Returns whether more blobs may soon become evictable, because the implementation is still checking them in the
+    /// background. The implementation calls [`BlobStore::reconsider_unevictable`] when it finds such blobs.
     fn is_deciding(&self) -> bool {
         false
     }
@@ -66,8 +71,8 @@ impl Evictable for AlwaysEvictable {
 pub(in crate::blob) struct MakeRoomOutcome<'a> {
     /// The file system's usage after any eviction.
     pub(in crate::blob) usage: DiskUsage,
-    /// Whether the blob was refused only because it is new. Making room would mean evicting blobs that were used
-    /// repeatedly, which a new blob may not do.
+    /// Whether the blob got no room only because this is the first request for it. On a repeated request it would fit,
+    /// because it could then also displace blobs that were used more than once.
     pub(in crate::blob) refused: bool,
     /// The eviction lock. The caller holds it until it has reserved the freed space, so that another download does not
     /// count on the same space.
@@ -114,8 +119,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Evicts blobs until a new blob of `len` bytes fits. No blob is evicted for it if it would still not fit
-    /// afterwards.
+    /// Evicts blobs until a new blob of `len` bytes fits. If eviction cannot free enough space, no blob is sacrificed
+    /// for the new one.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
@@ -162,8 +167,8 @@ impl Inner {
         Ok(MakeRoomOutcome { usage, refused: false, _eviction_lock: eviction_lock })
     }
 
-    /// Evicts until usage is within `max_bytes`, even blobs that were used repeatedly. Usage can exceed the limit after
-    /// the limit was lowered, or after a power loss undid evictions.
+    /// Evicts blobs until the store is within `max_bytes`. Even frequently used blobs may be evicted. The store can be
+    /// too large because the limit was lowered, or because a power loss brought evicted blobs back.
     fn shrink(&self) {
         let (over, stored_bytes) = {
             let space = self.space();
@@ -185,10 +190,11 @@ impl Inner {
         self.host.disk.usage(dir).map_err(io_error("measure", dir))
     }
 
-    /// Chooses enough blobs to evict to meet `search.need`. It prefers blobs that other nodes are responsible for
-    /// keeping. Returns `None` if too few blobs can be evicted.
+    /// Chooses blobs whose eviction would meet `search.need`. Prefers blobs that other nodes are responsible for
+    /// keeping.
     ///
-    /// The search stops early at [`MAX_VICTIMS`] blobs. It then returns those, even though they do not meet the need.
+    /// Returns `None` if evicting every eligible blob would not be enough. One search chooses a limited number of blobs
+    /// ([`MAX_VICTIMS`]). If it reaches that limit, it returns what it has, and the caller may have to search again.
     fn search(&self, search: &VictimSearch) -> Option<Vec<Victim>> {
         if search.need.is_zero() {
             return Some(Vec::new());
@@ -207,8 +213,10 @@ impl Inner {
         Some(victims)
     }
 
-    /// Chooses edge copies to evict, which are copies of blobs that other nodes are responsible for. Looks only at the
-    /// least recently used blobs, and stops once the chosen ones cover `search.need`.
+    /// Chooses *edge copies* to evict. An edge copy is a local copy of a blob that other nodes are responsible for
+    /// keeping.
+    ///
+    /// Only the least recently used blobs are examined. The search stops once enough are chosen to meet `search.need`.
     fn search_edge_copies(&self, search: &VictimSearch, pinned: &HashSet<Digest>) -> Vec<Victim> {
         if self.evictable.edge_copies(&[]).is_none() {
             return Vec::new();
@@ -331,12 +339,12 @@ impl Inner {
         Ok(usage)
     }
 
-    /// Deletes a partial blob if it has no writer and, if `before` is given, was last written before then. Returns
-    /// whether it was deleted.
+    /// Deletes a partial blob that has no writer, and returns whether it did. If `before` is given, deletes the blob
+    /// only if its last write was before that time.
     fn remove_partial(&self, digest: &Digest, before: Option<Timestamp>) -> Result<bool, StorageError> {
         let _stripe = self.lock_stripe(digest);
         let (disk, paths) = (&*self.host.disk, self.layout.partial(digest));
-        // A disk without timestamps reports 0, which must not count as old.
+        // The range starts at 1, because a modification time of 0 means "unknown" rather than "very old".
         let is_old =
             |before: Timestamp| disk.stat(&paths.data).is_ok_and(|found| (1..before.0).contains(&found.modified.0));
         if before.is_some_and(|before| !is_old(before)) {
@@ -351,8 +359,10 @@ impl Inner {
         Ok(true)
     }
 
-    /// Evicts a blob, unless it has a reader or writer or has left `class`, the LRU list from which it was chosen.
-    /// Returns the bytes freed, or `None` if the blob was not evicted.
+    /// Evicts a blob that was chosen from the LRU list `class`, and returns the bytes freed.
+    ///
+    /// Returns `None` if the blob stays. That happens if it is being read or written, is no longer in that list, or
+    /// cannot be deleted.
     pub(in crate::blob) fn evict(&self, digest: &Digest, class: LruClass) -> Option<u64> {
         let _stripe = self.lock_stripe(digest);
         // The blob may have been used, removed or quarantined since it was chosen.

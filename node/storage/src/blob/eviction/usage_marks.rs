@@ -1,12 +1,13 @@
-//! Remembers across restarts whether a blob was used more than once, because such blobs are evicted later. This is
-//! stored in the modification time of the blob's data file:
+//! Remembers across restarts which blobs were used more than once. Such blobs are evicted later than others.
 //!
-//! - A blob that was used once keeps the time of its download.
-//! - A blob that was used again gets a *mark*. Its time is set to the minute of its last use, plus exactly
-//!   [`USED_TWICE_OFFSET_MS`].
+//! This is stored as a *mark* in the modification time of the blob's data file:
 //!
-//! A power loss may lose a mark. Copying the files without their times loses all marks. A blob that loses its mark is
-//! only evicted sooner.
+//! - A blob that was used once has no mark. Its file keeps the time of the download.
+//! - A blob that was used again gets the time of its last use, rounded down to a full minute, plus
+//!   [`USED_TWICE_OFFSET_MS`]. That exact offset is the mark.
+//!
+//! A power loss may lose a mark. Copying the files without their times loses all marks. The only effect is that those
+//! blobs are evicted sooner.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -17,16 +18,17 @@ use flotilla_runtime::Stat;
 use crate::blob::{open_blob::OpenBlob, store::Inner};
 
 const MINUTE_MS: u64 = 60_000;
-/// Marks a blob as used more than once: its file's modification time is set to exactly this long after a full minute.
+/// The mark on disk for a blob that was used more than once. Such a blob's file gets a modification time exactly this
+/// far past a full minute, for example 12:34:02.000.
 ///
 /// If the file system stores only whole seconds, one file in sixty gets such a time by chance. That is harmless, as the
 /// blob just stays cached longer.
 const USED_TWICE_OFFSET_MS: u64 = 2_000;
-/// Maximum number of blobs that are waiting to be marked on disk as used twice. If the queue is full, a blob is not
-/// marked. The only effect is that it counts as used once after a restart.
+/// Maximum number of blobs waiting for their file to be marked as "used more than once". Further blobs get no mark.
+/// That does little harm: after a restart, they just count as used only once.
 const MAX_PENDING_MARKS: usize = 4_096;
-/// The time, in seconds, at which the LRU clock starts when the store is opened. It is large, so that the time of a use
-/// before the last restart is not negative.
+/// The value of the LRU clock, in seconds, when the store is opened. The clock is unsigned, so it starts high to leave
+/// room for uses that happened before this start.
 const START_S: u32 = 1 << 30;
 
 #[derive(Default)]
@@ -72,8 +74,8 @@ impl Inner {
         }
     }
 
-    /// Records that a complete blob was opened for reading. Several reads in quick succession count as one use. Only
-    /// the first of them takes a lock.
+    /// Records that a complete blob was opened for reading, so that it is evicted later. Several reads in quick
+    /// succession count as one use. The repeated reads are cheap, because they take no lock.
     pub(in crate::blob) fn record_use(self: &Arc<Self>, blob: &Arc<OpenBlob>) {
         let now_s = self.lru_now_s();
         let counted_s = blob.used_s.load(Ordering::Relaxed);

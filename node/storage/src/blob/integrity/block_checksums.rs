@@ -8,8 +8,10 @@ use crc32fast::Hasher;
 use super::pieces::PIECE_BYTES;
 use crate::blob::read::buffers::SMALL_BYTES;
 
-/// Number of bytes that one checksum covers. It equals a reader's smallest chunk. Verifying a chunk means reading its
-/// whole block, so a larger block would be read from disk several times.
+/// Number of bytes that one checksum covers.
+///
+/// It equals the smallest amount that a reader reads at once. A block can only be verified as a whole, so with larger
+/// blocks, small reads would load the same block from disk several times.
 const BLOCK_BYTES: u64 = SMALL_BYTES;
 
 /// The known CRC-32 checksums of one blob's blocks, grouped by the 1 MiB piece that contains them.
@@ -22,8 +24,8 @@ pub(in crate::blob) struct PieceSums {
     sums: Vec<u32>,
     /// Number of bytes that `sums` covers, from the start of the piece.
     len: u64,
-    /// When the piece was last verified against its BLAKE3 hash or the blob's digest, in seconds since the store was
-    /// opened. 0 while the blob is being written.
+    /// When the piece was last fully verified, in seconds since the store was opened. Full verification uses the
+    /// piece's BLAKE3 hash or the blob's digest. The value is 0 while the blob is being written.
     hashed_s: u32,
 }
 

@@ -1,5 +1,7 @@
-//! Handles damage on the disk. A damaged blob is quarantined, a missing blob is dropped from the index, and both are
-//! reported for repair. A lost outboard (the file of piece hashes) is rebuilt.
+//! Handles damage to the files on disk:
+//! - A damaged blob is moved to the quarantine folder and reported for repair.
+//! - A missing blob is removed from the index and reported for repair.
+//! - A lost file of piece hashes (the outboard) is rebuilt from its blob.
 
 use std::{io::ErrorKind, path::Path, sync::Arc};
 
@@ -44,10 +46,10 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Rebuilds the file of piece hashes (the outboard) from a complete blob's data, and returns the hashes. If the
-    /// data does not match the digest, quarantines the blob and returns `None`.
+    /// Recreates a blob's *outboard*, the file with the hash of each 1 MiB piece, and returns those hashes.
     ///
-    /// The caller must hold the lock for this digest (its stripe lock).
+    /// If the blob's data does not match its digest, quarantines the blob and returns `None`. The caller must hold the
+    /// lock from `lock_stripe` for this blob.
     pub(in crate::blob) fn rebuild_outboard(
         &self,
         digest: &Digest,
@@ -90,7 +92,8 @@ impl Inner {
             Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
             _ => return,
         };
-        // Existing readers keep their open file, and fail only when they reach a damaged byte.
+        // Stop new readers from using the open file. Existing readers keep it, and fail only when they reach a damaged
+        // byte.
         self.table().remove(digest);
         // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
         let _ = self.move_to_quarantine(digest, len, cause);
@@ -128,8 +131,8 @@ impl Inner {
     /// Quarantines an open, complete blob that failed verification. Repeated calls for the same blob do nothing.
     pub(in crate::blob) fn quarantine(&self, blob: &Arc<OpenBlob>, cause: &str) {
         let _stripe = self.lock_stripe(&blob.digest);
-        // Move the file only if `blob` was still the current entry in the table of open blobs. Otherwise a new, intact
-        // copy may have replaced the file.
+        // Avoid quarantining a good copy: the file may have been replaced since `blob` was opened. So move the file
+        // only if the table of open blobs still lists `blob`.
         let current = self.table().remove_if_current(blob);
         if blob.fail(StorageError::Quarantined { digest: blob.digest }) && current {
             // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
@@ -149,11 +152,12 @@ impl Inner {
             .map(|done| done.is_some())
     }
 
-    /// Moves a damaged blob's file to the quarantine folder, and reports the damage. If the quarantine is full, deletes
-    /// the file instead. The caller must hold the blob's stripe lock.
+    /// Moves a damaged blob's file to the quarantine folder for inspection, and reports the damage. If that folder is
+    /// full, deletes the file instead. The caller must hold the lock for this digest (`lock_stripe`).
     ///
     /// # Errors
-    /// Fails if the file cannot be moved or deleted. The store then remembers in memory that the blob is damaged.
+    /// Fails if the file cannot be moved or deleted. The store still treats the blob as absent, because it remembers
+    /// the damage in memory.
     pub(in crate::blob) fn move_to_quarantine(
         &self,
         digest: &Digest,

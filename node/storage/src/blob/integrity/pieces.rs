@@ -55,8 +55,8 @@ impl PieceHasher {
     /// Creates a hasher for a blob of `len` bytes, starting with the piece that begins at `offset`.
     pub(in crate::blob) fn new(offset: u64, len: u64) -> Self {
         let mut hasher = Hasher::new();
-        // At the end of the blob there is nothing left to hash, so skip setting the offset. BLAKE3 might reject it as
-        // unaligned.
+        // Set the offset only if there are bytes left to hash. BLAKE3 requires an aligned offset, and the end of the
+        // blob may not be aligned.
         if offset < len {
             hasher.set_input_offset(offset);
         }
@@ -148,7 +148,7 @@ pub(in crate::blob) fn matches(hashes: &[Hash], offset: u64, len: u64, piece: &[
 #[derive(Clone, Debug)]
 pub struct BlobChunk {
     bytes: Bytes,
-    /// The hash of each 1 MiB piece of the whole blob. Set only if the piece that contains `bytes` was fully verified.
+    /// The hashes of all 1 MiB pieces of the blob. Set only if `bytes` comes from a piece that has matched its hash.
     hashes: Option<Arc<[Hash]>>,
 }
 
@@ -181,9 +181,11 @@ impl From<BlobChunk> for Bytes {
     }
 }
 
-/// Verifies a stream of bytes from another node against a blob's piece hashes. Each piece is buffered until all of it
-/// has been verified. If the stream starts in the middle of a piece, that piece passes unverified, and only the final
-/// digest check covers it.
+/// Verifies a blob that another node is sending, using the hash of each 1 MiB piece. The bytes of a piece are held back
+/// until the whole piece has arrived and matched its hash.
+///
+/// If the stream starts in the middle of a piece, that first piece cannot be verified here. Only the final check of the
+/// blob's digest covers it.
 pub struct PieceVerifier {
     hashes: Arc<[Hash]>,
     hasher: Option<PieceHasher>,
@@ -198,8 +200,8 @@ pub struct PieceVerifier {
 pub struct PieceMismatch;
 
 impl PieceVerifier {
-    /// Creates a verifier for a stream that starts at offset `from` of a blob of `len` bytes. Returns `None` if the
-    /// number of hashes does not fit that length.
+    /// Creates a verifier for a blob of `len` bytes, whose stream starts at offset `from`. Returns `None` unless
+    /// `hashes` has exactly one hash for each piece of the blob.
     pub fn new(len: ByteLen, from: u64, hashes: Vec<Hash>) -> Option<Self> {
         let len = len.0;
         (hashes.len() as u64 == count(len)).then(|| {

@@ -1,8 +1,9 @@
-//! Manages the memory of the chunks that readers return.
+//! Manages the memory of the chunks that blob readers return.
 //!
-//! Piece-sized buffers are pooled, because allocating a fresh mebibyte costs 256 page faults, which is slower than
-//! reading it. Large chunks are also charged to a shared budget, because a stalled client can hold its chunk
-//! indefinitely.
+//! Buffers of 1 MiB are reused. A new one would cause 256 page faults, which takes longer than reading the data.
+//!
+//! The total size of large chunks is limited by a budget that all readers share. Otherwise stalled clients, which never
+//! release their chunks, could use up the memory.
 
 use std::{
     ops::Range,
@@ -19,13 +20,14 @@ use crate::blob::integrity::pieces::PIECE_BYTES;
 /// Chunks up to this size do not count against the shared memory budget. Every reader can therefore continue with small
 /// chunks when the budget is used up.
 pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
-/// Memory budget for all large chunks that clients hold or that were read ahead. It covers about sixty clients at full
-/// speed. With more clients the network is the bottleneck, so they lose little by getting small chunks.
+/// Maximum total size of the large chunks that all readers have in memory. It is enough for about sixty clients at full
+/// speed. Further clients get small chunks. That costs them little, because the network is the bottleneck by then.
 const BUDGET_BYTES: usize = 128 << 20;
-/// Budget for the most recent bytes of all partial blobs, which are cached for readers that follow the writer.
+/// Total memory for caching the last bytes written to each partial blob. Clients that read a blob while it is being
+/// downloaded get those bytes without a disk read.
 const TAILS_BYTES: usize = 32 << 20;
-/// Maximum number of idle buffers in the pool. A QUIC reader has about this many in flight, and returns them all at
-/// once.
+/// Maximum number of idle buffers in the pool. A transfer to another node uses about this many at a time, and may
+/// return them all at once.
 const IDLE_BUFFERS: usize = 24;
 /// Reads longer than this use a pooled buffer. Shorter reads allocate a buffer of their own length.
 const POOLED_FROM_BYTES: usize = 256 << 10;
@@ -73,7 +75,8 @@ impl Drop for Reservation {
     }
 }
 
-/// Counts one reader's live chunks: those that its connection has not consumed yet, and the one that was read ahead.
+/// Counts the chunks that one reader currently has in memory. This includes the chunks that are waiting to be sent, and
+/// the chunk that was read ahead.
 #[derive(Default)]
 pub(in crate::blob) struct ChunkCounter(Arc<AtomicUsize>);
 
@@ -88,7 +91,8 @@ impl ChunkCounter {
     }
 }
 
-/// Lives as long as one chunk. Dropping it lowers the reader's chunk count and releases the chunk's reservation.
+/// Accounts for one chunk while a client holds it. The guard is dropped together with the chunk. It then lowers the
+/// reader's count of live chunks, and returns the chunk's memory to the shared budget.
 pub(in crate::blob) struct ChunkGuard {
     live_chunks: Arc<AtomicUsize>,
     _reservation: Option<Reservation>,
@@ -101,7 +105,7 @@ impl Drop for ChunkGuard {
 }
 
 impl ChunkGuard {
-    /// Ties this guard to `bytes`. They then count as one of the reader's live chunks until they are dropped.
+    /// Returns `bytes` with this guard attached. The chunk then counts as in use until the returned bytes are dropped.
     pub(in crate::blob) fn attach_to(self, bytes: Bytes) -> Bytes {
         struct GuardedBytes(Bytes, #[expect(dead_code, reason = "only held to be dropped with the bytes")] ChunkGuard);
         impl AsRef<[u8]> for GuardedBytes {
@@ -113,7 +117,8 @@ impl ChunkGuard {
     }
 }
 
-/// A read buffer. A pooled buffer returns to the pool when it, or the last `Bytes` that refers to it, is dropped.
+/// A read buffer. If it came from the pool, it returns there when dropped. If it was converted to `Bytes`, it returns
+/// when the last clone of those is dropped.
 pub(in crate::blob) struct Buffer {
     bytes: Vec<u8>,
     part: Range<usize>,
@@ -130,7 +135,8 @@ impl BufferPool {
         self.0.chunks.reserve(bytes)
     }
 
-    /// Reserves budget for caching `len` recently written bytes of a partial blob.
+    /// Reserves memory for caching the last `len` bytes written to a partial blob. Returns `None` if the memory for
+    /// such caching is used up.
     pub(in crate::blob) fn reserve_tail(&self, len: usize) -> Option<Reservation> {
         self.0.tails.reserve(len)
     }
@@ -155,7 +161,8 @@ impl Buffer {
         &mut self.bytes[self.part.clone()]
     }
 
-    /// Converts the range `part` of this buffer into `Bytes`. `guard` is dropped with the last clone of the result.
+    /// Converts the range `part` of this buffer into `Bytes`. The result keeps `guard` alive until the result and all
+    /// its clones are dropped.
     pub(in crate::blob) fn into_bytes(mut self, part: Range<usize>, guard: ChunkGuard) -> Bytes {
         if self.is_pooled() && part.len() <= POOLED_FROM_BYTES {
             // Copy a short range, so that it does not keep a piece-sized buffer alive.

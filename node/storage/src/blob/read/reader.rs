@@ -24,22 +24,26 @@ use crate::blob::{
 /// Maximum chunk size when reading a partial blob. Smaller chunks are forwarded sooner, and use less memory when many
 /// downloads run at once.
 const GROWING_CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum size of a read that is tried on the async thread. Up to this size, reading from the page cache is cheaper
-/// than a thread switch.
+/// Reads up to this size are first tried directly on the async thread. If the bytes are in the page cache, that is
+/// cheaper than switching to a blocking thread.
 const INLINE_BYTES: u64 = 64 << 10;
 
 /// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The blob cannot be removed
 /// while the reader exists.
 ///
-/// The chunk size depends on the consumer. A fast consumer drops each chunk before it asks for the next. It gets large
-/// chunks, and the reader reads one chunk ahead. A slower consumer gets small chunks without read-ahead. While the
-/// shared memory budget is used up, all consumers get small chunks without read-ahead.
+/// The reader adapts to the speed of its caller:
+/// - A caller that drops each chunk before it asks for the next counts as fast. It gets large chunks, and one chunk is
+///   read ahead.
+/// - Any other caller gets small chunks, without read-ahead.
+///
+/// All readers share a memory budget. While it is used up, fast callers are treated like slow ones.
 pub struct BlobReader {
     inner: Arc<Inner>,
     pin: Pin,
     /// Offset of the next byte to return.
     next: u64,
-    /// Offset of the next byte to read from the file: `next`, or the end of the read-ahead chunk.
+    /// Offset at which the next file read starts. It equals `next`, unless a chunk is being read ahead. Then it is the
+    /// end of that chunk.
     read_offset: u64,
     end: u64,
     ahead: Option<PendingRead>,
@@ -47,10 +51,12 @@ pub struct BlobReader {
     live_chunks: ChunkCounter,
     /// Whether a chunk has been returned yet.
     has_returned_chunk: bool,
-    /// Whether this reader found damage in a blob that is still being written, and is waiting for the writer to finish.
+    /// Whether this reader has found damage in a blob that is still being written, and is waiting for the writer to
+    /// finish.
     ///
-    /// The caller will continue from another node's copy. For that it needs the hashes of all pieces, which exist only
-    /// once the blob is complete. The reader then repeats the failed read, which quarantines the blob.
+    /// It waits because the caller needs the hashes of all pieces in order to continue from another node's copy. Those
+    /// hashes exist only once the blob is complete. After the wait, the reader tries the damaged piece again, and that
+    /// failure quarantines the blob.
     awaits_completion: bool,
 }
 
@@ -141,14 +147,15 @@ impl BlobReader {
         Box::pin(self.inner.host.blocking.run(read))
     }
 
-    /// Resolves to `true` as soon as the digest has matched, which is before the blob is durable. Resolves to `false`
-    /// if the digest did not match or the writer gave up.
+    /// Waits until the blob's content has been checked against its digest, and returns whether it matched. Also returns
+    /// `false` if the writer gave up. This does not wait for the blob to be synced to disk.
     pub fn matched(&self) -> BoxFuture<'static, bool> {
         let blob = self.blob().clone();
         Box::pin(async move {
             let mut phase = blob.phase.subscribe();
-            // The blob becomes fully readable only when its digest has matched, so wait for that. An empty blob is
-            // fully readable from the start, so `max(1)` makes it wait until the phase is no longer `Growing`.
+            // Wait until the whole blob is readable, which happens only after its digest has matched. That test does
+            // not work for an empty blob, which has no bytes to hold back. `max(1)` makes an empty blob wait until it
+            // leaves the `Growing` phase.
             let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable } if *readable < blob.len.max(1));
             phase.wait_for(|phase| !grows(phase)).await.is_ok_and(|phase| !matches!(*phase, Phase::Failed(_)))
         })
@@ -256,8 +263,8 @@ impl BlobReader {
         Poll::Ready(())
     }
 
-    /// Starts reading the next chunk early if the consumer is keeping up. It is keeping up if it has dropped all
-    /// earlier chunks.
+    /// Starts reading the next chunk before it is requested. Does so only for a fast consumer: one that has already
+    /// dropped every chunk before the current one.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let keeps_up = std::mem::replace(&mut self.has_returned_chunk, true) && self.live_chunks.count() == 1;
         if keeps_up
@@ -325,8 +332,11 @@ fn small_end(from: u64) -> u64 {
     (from / SMALL_BYTES + 1) * SMALL_BYTES
 }
 
-/// Returns the CRC-32 checksums that verify the range `from..upto` of a complete blob. Returns `None` if they are
-/// unknown or too old. The caller must then use the slower BLAKE3 check.
+/// Returns the CRC-32 checksums for the range `from..upto` of a complete blob. They allow a fast check of the bytes
+/// read.
+///
+/// Returns `None` if there are no checksums, or if the range is due for a full check. The caller must then check the
+/// slower BLAKE3 hashes.
 fn expected(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64) -> Option<ExpectedBlocks> {
     let hashed_since_s = inner.now_s().saturating_sub(inner.verify_interval_s()).saturating_add(1);
     blob.sums().expected(from, upto, hashed_since_s)
@@ -337,8 +347,8 @@ fn slice_buffer(buffer: Buffer, start: u64, from: u64, upto: u64, guard: ChunkGu
     buffer.into_bytes((from - start) as usize..(upto - start) as usize, guard)
 }
 
-/// Reads on the current thread if the range is short, is in the page cache, and matches its checksums. Otherwise
-/// returns `guard` unused.
+/// Tries to read `from..upto` on the current thread. This succeeds if the range is short, is in the page cache, and
+/// matches its checksums. Otherwise it hands `guard` back, so that the caller can use it for a normal read.
 fn read_inline(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64, guard: ChunkGuard) -> Result<Bytes, ChunkGuard> {
     let expected = (upto - from <= INLINE_BYTES).then(|| expected(inner, blob, from, upto));
     let Some(expected) = expected.flatten() else { return Err(guard) };

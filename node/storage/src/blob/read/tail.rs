@@ -11,8 +11,8 @@ use bytes::Bytes;
 
 use super::buffers::{BufferPool, Reservation, SMALL_BYTES};
 
-/// Maximum cached bytes per blob. The writer's queue has the same size, so a reader that keeps up with the writer finds
-/// all its bytes in the cache.
+/// Maximum number of recently written bytes that are cached per blob. It equals the size of the writer's queue, so a
+/// reader that keeps up with the writer finds all its bytes in the cache.
 const MAX_TAIL_BYTES: usize = 2 << 20;
 
 #[derive(Default)]
@@ -48,8 +48,9 @@ impl Tail {
         }
     }
 
-    /// Returns the range `from..upto` if a single cached chunk contains it. A reader that is further behind is better
-    /// served by one large disk read than by many small chunks.
+    /// Returns the bytes `from..upto` if they lie within one cached chunk.
+    ///
+    /// Chunks are not combined. For a range that spans several of them, one large disk read is more efficient.
     pub(in crate::blob) fn get(&self, from: u64, upto: u64) -> Option<Bytes> {
         let chunks = self.lock();
         let has_all = |part: &&CachedChunk| part.from <= from && upto <= part.from + part.bytes.len() as u64;

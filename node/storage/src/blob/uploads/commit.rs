@@ -50,8 +50,8 @@ pub(super) async fn commit(
     let mut pending = UploadCommit { inner: inner.clone(), from, workers, digest, hashes: Vec::new(), reservation };
     let blocking = inner.host.blocking;
     pending = blocking.run(move || pending.check().map(|()| pending)).await?;
-    // The commit discards the upload if the blob is already stored. So verify any stored copy first. A damaged copy is
-    // then quarantined, and the upload replaces it.
+    // If the blob is already stored, verify that copy first. The commit below keeps an existing copy and discards the
+    // upload. Verifying removes a damaged copy, so that the upload can take its place.
     BlobStore(inner.clone()).verify(&digest).await?;
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
@@ -100,7 +100,8 @@ impl UploadCommit {
                 drop(stripe);
                 layout::remove(disk, &self.from.pieces)?;
                 return match error {
-                    // Another writer has just completed the blob. The retry will find it.
+                    // Another writer has just stored the same blob. Report `Busy`, so that the client retries and finds
+                    // the stored blob.
                     StorageError::AlreadyComplete { .. } => Err(UploadError::Busy),
                     error => Err(error.into()),
                 };

@@ -31,8 +31,10 @@ impl UploadReservation {
 }
 
 impl Inner {
-    /// Reserves disk space for an upload, so that it has at least `wanted` bytes in total. Reserves more in advance if
-    /// the disk has room. `received` is the number of bytes that have arrived so far.
+    /// Grows an upload's disk space reservation to at least `wanted` bytes. If the disk has room, reserves extra space
+    /// for later writes.
+    ///
+    /// `received` is the number of bytes that the client has sent so far.
     pub(super) fn reserve_for_upload(
         &self,
         room: &Mutex<UploadReservation>,
@@ -60,7 +62,8 @@ impl Inner {
     }
 
     fn try_reserve(&self, len: u64) -> Result<bool, UploadError> {
-        // Pushed data has no other copy yet, so it may displace even cached blobs that were used repeatedly.
+        // Passing `true` allows even frequently used cached blobs to be evicted. An upload matters more than they do,
+        // because it has no other copy yet.
         let room = self.make_room(None, len, true)?;
         let mut space = self.space();
         space.free_bytes = room.usage.free_bytes;

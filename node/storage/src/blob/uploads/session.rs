@@ -112,10 +112,10 @@ impl Upload {
         self.state.accepted_bytes == 0
     }
 
-    /// Appends bytes, waiting only until they fit into the bounded queues.
+    /// Appends bytes to the upload. Returns as soon as they are queued, which may be before they are written to disk.
     ///
     /// # Errors
-    /// [`UploadError::Full`] or a disk error. The upload is then deleted.
+    /// Fails on a disk error, or with [`UploadError::Full`] if there is no room. The upload is then deleted.
     pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), UploadError> {
         self.reserve(bytes.len() as u64).await?;
         while !bytes.is_empty() {
@@ -206,7 +206,8 @@ impl Upload {
         error
     }
 
-    /// Waits until all queued bytes are written and hashed, and returns a copy of the workers' state.
+    /// Waits until all queued bytes are written and hashed. Returns a copy of the two workers, which hold the file
+    /// position and the hash so far. The upload can continue afterwards.
     async fn flush(&mut self) -> Result<UploadWorkers, UploadError> {
         let Some(old) = &self.state.queues else { return Err(UploadError::Unknown) };
         match old.finish().await {

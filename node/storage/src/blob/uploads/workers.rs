@@ -33,8 +33,10 @@ pub(super) struct UploadWorkers {
     hash: HashWorker,
 }
 
-/// The worker that writes the file and computes the BLAKE3 hash of each piece. One worker does both, because together
-/// they take no longer than the other worker's SHA-256.
+/// The worker that writes an upload's file and computes the BLAKE3 hash of each piece.
+///
+/// A second worker computes the SHA-256 in parallel. That takes at least as long as both jobs here, so splitting them
+/// further would gain nothing.
 #[derive(Clone)]
 pub(super) struct UploadDiskWorker {
     host: Host,
@@ -46,8 +48,8 @@ pub(super) struct UploadDiskWorker {
     synced: u64,
     hashes: Vec<Hash>,
     pub(super) sums: BlockSums,
-    /// The hasher of the current piece of the blob. BLAKE3 finalises a piece differently if it is the blob's only one.
-    /// So a full piece stays open until more bytes arrive or the upload ends.
+    /// The hasher of the current piece of the blob. Even a full piece is not finalised until more bytes arrive or the
+    /// upload ends. The reason is that BLAKE3 must know whether the piece is the blob's only one.
     piece: Hasher,
     piece_bytes: u64,
 }
@@ -103,7 +105,8 @@ impl UploadQueues {
         self.hash.push(part);
     }
 
-    /// Waits until all queued bytes are written and hashed, then takes the workers out.
+    /// Waits until all queued bytes are written and hashed. Then removes the disk worker and the hash worker from their
+    /// queues, and returns them.
     ///
     /// # Errors
     /// Returns the error of a failed worker.
@@ -180,8 +183,8 @@ impl UploadDiskWorker {
         self.sums.append(self.offset, bytes);
         while !bytes.is_empty() {
             if self.piece_bytes == PIECE_BYTES {
-                // BLAKE3 finalises a piece as the root only if it is the whole blob. More bytes follow, so this one is
-                // not.
+                // BLAKE3 needs `finalize` if the piece is the entire blob, and `finalize_non_root` otherwise. More
+                // bytes follow here, so the blob has several pieces.
                 self.hashes.push(self.piece.finalize_non_root());
                 self.piece = Hasher::new();
                 self.piece.set_input_offset(self.offset);

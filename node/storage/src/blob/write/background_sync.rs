@@ -11,8 +11,11 @@ use std::sync::{
 
 use crate::blob::StorageError;
 
-/// Bytes written between two background syncs. It is kept small because the layers of an image often finish together,
-/// possibly on two nodes that share a disk. Their final syncs then have to write what is left of all these files.
+/// Number of bytes written between two background syncs. This limits how much the final sync of a file has left to
+/// write.
+///
+/// It is small because several final syncs often compete for one disk. The layers of an image tend to finish together,
+/// and two nodes may share a disk.
 pub(in crate::blob) const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 #[derive(Default)]

@@ -49,8 +49,8 @@ impl Inner {
                 space.reserved_bytes = space.reserved_bytes.saturating_sub(len);
                 space.unwritten_bytes = space.unwritten_bytes.saturating_sub(len);
                 match earlier_partial {
-                    // Register the earlier partial file again as having no writer, so that it can be resumed or evicted
-                    // later.
+                    // The partial file is from an earlier download. Put it back on the list of idle files, so that it
+                    // can still be resumed or evicted.
                     Some(existing_bytes) => drop(space.idle_partials.insert(digest, existing_bytes)),
                     None => {
                         drop(space);
@@ -96,7 +96,8 @@ impl Inner {
         let data = disk.create(&paths.data).map_err(io_error("create", &paths.data))?;
         let journal = disk.create(&paths.pieces).map_err(io_error("create", &paths.pieces))?;
         let folder = self.layout.partials();
-        // Sync the directory entries, so that data synced in the background can be resumed after a power loss.
+        // Sync the folder, so that the new files survive a power loss. Otherwise an interrupted download could not be
+        // resumed, even if its data had been synced.
         disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
         Ok((data, journal, Vec::new()))
     }

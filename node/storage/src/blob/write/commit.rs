@@ -24,8 +24,7 @@ impl PartialWriter {
             return Err(StorageError::Incomplete { digest, have: ByteLen(disk.offset()), len });
         }
         let is_valid = match self.root {
-            // If the blob's BLAKE3 hash (`root`) is known, check that instead of the digest. `self.hash` is then
-            // unused.
+            // The blob's expected BLAKE3 hash is known, so verify that. Its digest does not have to be computed.
             Some(root) => pieces::root(&disk.hashes) == root,
             None => self.hash.finish().await?.matches(&digest),
         };
@@ -68,8 +67,10 @@ impl WriteGuard {
 }
 
 impl Inner {
-    /// Renames a blob's data file and its file of piece hashes into place, and syncs their folder. Both files must
-    /// already be synced, and the caller must hold the blob's stripe lock.
+    /// Moves a finished blob to its final path. Renames its data file and its file of piece hashes, and syncs their
+    /// folder.
+    ///
+    /// Both files must already be synced. The caller must hold the lock for this digest (`lock_stripe`).
     ///
     /// # Errors
     /// Fails on a disk error, after removing any file that was already renamed.

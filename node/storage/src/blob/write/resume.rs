@@ -1,5 +1,7 @@
-//! Resumes a partial file left by an earlier writer. Its pieces are hashed again, and kept only as far as they match
-//! the hashes that the writer saved in the *journal* file.
+//! Resumes writing a blob from the partial file that an earlier writer left behind.
+//!
+//! That writer saved a hash of each 1 MiB piece in a second file, the *journal*. The pieces are hashed again, and
+//! everything from the first mismatch on is discarded.
 
 use flotilla_oci::Digest;
 use flotilla_runtime::{Disk, File, read_file};
@@ -24,7 +26,7 @@ pub(in crate::blob) struct Prefix {
     pub(in crate::blob) sums: BlockSums,
 }
 
-/// Maximum size of a file of piece hashes that is read. It corresponds to a blob of 16 TiB.
+/// Size limit for reading the file that lists the hashes of a blob's pieces. It is enough for a blob of 16 TiB.
 const JOURNAL_LIMIT_BYTES: u64 = 512 << 20;
 
 /// Reads from `offset` until `into` is full or the file ends, and returns the number of bytes read.

@@ -18,9 +18,11 @@ use crate::blob::{StorageError, integrity::pieces::BlobChunk};
 /// This also limits the writer's memory, because its write queue and its hash queue share the same buffers. So 32
 /// concurrent downloads take 64 MiB.
 const MAX_QUEUED_BYTES: usize = 2 << 20;
-/// Maximum number of chunks in a queue. Even a tiny chunk may keep a large network buffer alive.
+/// Maximum number of chunks in a queue. Limiting the bytes is not enough, because a tiny chunk may keep a large network
+/// buffer allocated.
 const MAX_QUEUED_CHUNKS: usize = 256;
-/// Maximum length of one queued chunk. Callers split longer input, which could otherwise exceed the bound of the queue.
+/// Maximum length of one queued chunk. Callers split longer input, because one huge chunk could exceed the queue's size
+/// limit by itself.
 pub(in crate::blob) const MAX_CHUNK_BYTES: usize = 256 << 10;
 
 pub(in crate::blob) trait Worker: Send + 'static {
@@ -38,7 +40,7 @@ pub(in crate::blob) struct WorkQueue<W> {
 
 struct Shared<W> {
     state: Mutex<State<W>>,
-    /// Wakes the writer. No other task waits on this, so the writer cannot miss a notification.
+    /// Wakes the task that feeds the queue. That task is the only waiter, so no other task can take its notification.
     progress: Notify,
     panic_error: StorageError,
 }
@@ -162,7 +164,8 @@ impl<W: Worker> WorkQueue<W> {
             state.queue.clear();
             state.worker.take()
         };
-        // Drop the worker outside the lock, because its destructor may do more than free memory.
+        // Drop the worker only after releasing the lock. Its destructor may take other locks, for example to release
+        // reserved disk space.
         drop(idle);
     }
 }

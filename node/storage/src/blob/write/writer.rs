@@ -23,28 +23,32 @@ use crate::blob::{
     store::Inner,
 };
 
-/// The single writer of a partial blob. Dropping it fails the blob's readers, but keeps the bytes on disk so that the
-/// next writer can resume.
+/// Writes a blob that is not complete yet. A blob has at most one writer at a time.
+///
+/// If the writer is dropped early, the blob's readers get an error. The written bytes stay on disk, so that the next
+/// writer can resume.
 pub struct PartialWriter {
     pub(in crate::blob) write_guard: Arc<WriteGuard>,
     pub(in crate::blob) disk: WorkQueue<DiskWorker>,
     pub(in crate::blob) hash: WorkQueue<HashWorker>,
     /// Bytes accepted so far, including those resumed from an earlier writer.
     accepted_bytes: u64,
-    /// The expected BLAKE3 hash of the blob. If set, the blob is verified against this instead of its digest.
+    /// The expected BLAKE3 hash of the blob. If set, the writer checks this hash and does not compute the blob's
+    /// digest.
     pub(in crate::blob) root: Option<Hash>,
     pub(in crate::blob) finished: bool,
 }
 
-/// Exclusive access to a partial blob's files, shared by the writer and its workers. When the last of them drops it,
-/// the reserved space is released and another writer may start.
+/// The exclusive right to write a partial blob's files. The blob's writer shares it with its background workers.
+///
+/// When all of them have dropped it, the reserved disk space is released and another writer may start.
 pub(in crate::blob) struct WriteGuard {
     pub(in crate::blob) inner: Arc<Inner>,
     pub(in crate::blob) blob: Arc<OpenBlob>,
     pub(in crate::blob) paths: Paths,
     pub(in crate::blob) journal: Arc<dyn File>,
-    /// Whether the blob had already been requested on an earlier occasion. If so, it counts as used twice, and is
-    /// evicted later than new blobs.
+    /// Whether the blob was also requested at some earlier time. If so, it is likely to be needed again, and is evicted
+    /// later than blobs that were requested only once.
     pub(in crate::blob) is_repeat_request: bool,
     background_sync: BackgroundSync,
     pub(in crate::blob) progress: Mutex<WriteProgress>,
@@ -167,8 +171,8 @@ impl DiskWorker {
             }
             return Ok(is_last.then_some(hash));
         }
-        // These bytes must be hashed, but the hasher may be behind. It skipped earlier bytes of this piece if they came
-        // with a verified hash. Read those back from the file and hash them first.
+        // Bring the hasher up to date before hashing these bytes. It may have skipped the start of this piece, because
+        // that part arrived with a verified hash. Read the skipped bytes back from the file.
         let unhashed = usize::try_from(self.offset - self.hasher.offset()).unwrap_or(usize::MAX);
         if unhashed > 0 {
             let mut before = vec![0; unhashed];
@@ -306,8 +310,8 @@ impl PartialWriter {
     }
 
     pub fn reader(&self) -> BlobReader {
-        // `Pin::new` normally needs the lock on the table of open blobs, so that the blob is not removed meanwhile.
-        // Here the write guard already keeps the blob in that table.
+        // It is safe to call `Pin::new` without locking the table of open blobs. That lock only prevents the blob's
+        // removal from the table, and the write guard already prevents that.
         BlobReader::new(self.write_guard.inner.clone(), Pin::new(&self.write_guard.blob))
     }
 

@@ -17,7 +17,8 @@ use crate::{
 };
 
 impl FillTask<'_> {
-    /// Returns the next source for the bytes from `resume_at` on. `has_writer` says whether the partial file is open.
+    /// Chooses the node or upstream from which to download the rest of the blob, starting at offset `resume_at`.
+    /// `has_writer` says whether this download has already opened its file on disk.
     pub(super) async fn next_source(
         &mut self,
         has_writer: bool,
@@ -30,11 +31,12 @@ impl FillTask<'_> {
             fill.set_lease_status(FillLeaseStatus::Follower);
             peer(node, mode)
         };
-        // Fetch the blob on this node, instead of through another node, in two cases:
-        // - Another node relies on this download.
-        // - This download already has some bytes from an untrusted upstream. Other nodes are not allowed to copy
+        // Fetch the blob on this node, rather than through another node, in two cases.
         //
-        // those bytes, so they would have to start from the beginning.
+        // First, another node relies on this download.
+        //
+        // Second, this download already has some bytes from an untrusted upstream. Another node may not copy those
+        // bytes, so it would have to start from the beginning.
         if fill.taken_over() || (fill.bound_origin.is_some() && resume_at > 0) {
             self.role = FillRole::Fetcher;
         }
@@ -49,13 +51,16 @@ impl FillTask<'_> {
             FillRole::Requester | FillRole::Fetcher => {}
         }
         if self.role == FillRole::Requester {
-            // Do not give up just because all upstreams have failed recently: another node may still have the blob.
-            // First ask the node that fetches this blob for the region, and give up only if it fails too.
+            // Give up only if both of these hold:
+            // - The node that fetches this blob for the region has reported a failure.
+            // - All upstreams have failed recently.
+            //
+            // Failed upstreams alone are not enough, because another node may still have the blob.
             if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
                 return Err(FillError::Exhausted);
             }
-            // Go straight to a node that is known to have the complete blob. Asking the region's downloading node would
-            // be slower, because it would first search for a copy.
+            // Take a shortcut if a node in this region is known to have the complete blob. The usual route is to ask
+            // the node that fetches this blob for the region, but that node would first have to search for a copy.
             if fill.bound_origin.is_none()
                 && let Some(holder) =
                     core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
@@ -76,7 +81,8 @@ impl FillTask<'_> {
             if !self.corrupt_peers.contains(&holder) {
                 return peer(holder, WantMode::Copy);
             }
-            // The lease holder has sent corrupt bytes before. Wait and try for the lease again.
+            // Another node has the right to fetch the blob (the lease). Do not copy from it, because it has sent
+            // corrupt bytes before. Wait, and then try again to get the lease.
             tokio::time::sleep(LEASE_RETRY_DELAY).await;
         }
         loop {
@@ -86,12 +92,12 @@ impl FillTask<'_> {
                     return peer(holder.node, WantMode::Copy);
                 }
             }
-            // If another node had the lease before this one, it has already fetched the blob. It may have been too busy
-            // to say so. Ask again, to avoid a second download from the upstream.
+            // Try the previous lease holder before the upstream, to avoid downloading the blob twice. That node has
+            // finished fetching the blob. The search for copies may have missed it because it was too busy to answer.
             let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
             let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.corrupt_peers.contains(node));
-            // With `bound_origin`, an untrusted upstream must prove that it has the blob by sending it. So ask the
-            // previous lease holder only for bytes that it got from that upstream.
+            // If `bound_origin` is set, only bytes from that untrusted upstream are acceptable, because they prove that
+            // it has the blob. `relay` asks the previous lease holder for such bytes only.
             if let Some(node) = last.filter(|node| fill.bound_origin.is_some() && !self.avoid.contains(node))
                 && let Some(step) = self.relay(node)
             {
@@ -121,11 +127,13 @@ impl FillTask<'_> {
         Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
     }
 
-    /// Returns `node` as the next source, for a download that must come from one untrusted upstream. The node may pass
-    /// on only bytes that it got from that upstream.
+    /// Returns `node` as the next source, and restricts it to bytes that it got from this download's upstream. This is
+    /// for a download that must prove that an untrusted upstream has the blob.
     ///
-    /// Returns `None` if not all nodes support this yet, if it was tried too often, or if `node` has sent corrupt
-    /// bytes.
+    /// Returns `None` in any of these cases:
+    /// - Some nodes of the cluster are too old for such a request.
+    /// - This download has already made too many such attempts.
+    /// - `node` has sent corrupt bytes.
     fn relay(&mut self, node: NodeId) -> Option<NextSource> {
         let is_supported = self.core.cluster.view.load().meta.has_strict_proofs();
         self.relays += 1;
@@ -133,15 +141,17 @@ impl FillTask<'_> {
         is_allowed.then_some(NextSource { source: Source::Peer(node), mode: WantMode::FromOrigin })
     }
 
-    /// Claims the lease (the right to ask the upstream) and, at the same time, searches for nodes that have the blob.
-    /// Returns the node to copy from if one has the complete blob or holds the lease. Returns `None` if this node got
-    /// the lease.
+    /// Decides whether this node downloads the blob from the upstream, or copies it from another node.
+    ///
+    /// It claims the lease, which is the right to ask the upstream. At the same time it searches for existing copies.
+    /// Returns the node to copy from: one that has the complete blob, or that holds the lease. Returns `None` if this
+    /// node got the lease.
     async fn claim_or_find_holder(
         &mut self,
         has_writer: bool,
         mut stopped: Pin<&mut impl Future<Output = StopReason>>,
     ) -> Result<Option<NodeId>, FillError> {
-        // Release the previous lease before claiming a new one. A lease that has expired is never used again.
+        // Release any earlier lease first. An expired lease is never reused, so a new one must be claimed.
         self.lease = None;
         self.fill.set_lease_status(FillLeaseStatus::Undecided);
         let core = self.core.clone();
@@ -197,8 +207,8 @@ impl FillTask<'_> {
         self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
         match claimed {
             Some(Ok(lease)) => {
-                // Try the node that held the lease before. It may have finished its download just after it told this
-                // node that it lacks the complete blob.
+                // Try the previous lease holder first, even though the search found no complete copy there. It may have
+                // finished its download just after it answered.
                 let last =
                     lease.last_holder().filter(|node| *node != core.cluster.node && !self.corrupt_peers.contains(node));
                 if let Some(node) = last.filter(|_| !only)

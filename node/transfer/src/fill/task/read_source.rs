@@ -40,8 +40,8 @@ impl FillTask<'_> {
         let opened = {
             let core = self.core.clone();
             let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-            // A prefetch asks the other node at a low priority, which cannot be raised afterwards. So if a client
-            // starts waiting for this blob, send a new request with the client's priority.
+            // A request to another node keeps the priority with which it was sent, and a prefetch has a low one. So if
+            // a client starts waiting for a prefetched blob, the loop below starts over with the client's priority.
             let is_prefetch = fill.class() == Priority::Background && matches!(source, Source::Peer(_));
             let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
             loop {
@@ -68,8 +68,8 @@ impl FillTask<'_> {
             Err(failure) => {
                 self.source_failed(step, failure);
                 if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
-                    // Pause before retrying. The other node may have won the right to fetch the blob, but not have
-                    // started yet.
+                    // Pause before retrying. The other node may hold the exclusive right to fetch this blob from the
+                    // upstream, and may just not have started its download yet.
                     tokio::time::sleep(LEASE_RETRY_DELAY).await;
                 }
                 return Ok(ReadOutcome::Incomplete);
@@ -85,7 +85,8 @@ impl FillTask<'_> {
             return Ok(ReadOutcome::Incomplete);
         }
         let len = supply.len();
-        // The origin has confirmed that it has the blob. Record that even if there is no room to store it.
+        // By starting to send the blob, the upstream has confirmed that it has it. Record that now, because the code
+        // below returns early if there is no room to store the blob.
         if let Source::Origin(origin) = source {
             self.fill.mark_confirmed(origin);
         }
@@ -99,8 +100,8 @@ impl FillTask<'_> {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download)
                         }
-                        // The bytes must come from the upstream `only`, to prove that it has the blob. The other node
-                        // is relaying them from there, so treat them as a direct download.
+                        // This download must come from the upstream repository `only`. The other node is relaying the
+                        // bytes from there, so record them as coming from `only`.
                         (_, SourceDownload::Peer(remote), Some(only)) => {
                             self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
                         }
@@ -116,7 +117,8 @@ impl FillTask<'_> {
             self.notify_owners(len);
         }
         if partial.resume_at() != from {
-            // An earlier download left a partial file. Request only the rest from the same source.
+            // Part or all of the blob is already on disk from an earlier download. Drop this response, and ask the same
+            // source for just the missing bytes, if any.
             return Ok(if partial.resume_at() == partial.len().0 {
                 ReadOutcome::Finished
             } else {
@@ -126,8 +128,9 @@ impl FillTask<'_> {
         if !self.suppliers.contains(source) {
             self.suppliers.push(source.clone());
         }
-        // If this node does not have to keep the blob, verify it only against its recorded BLAKE3 hash (`root`). A node
-        // that must keep the blob computes the blob's digest, because other nodes trust its copy.
+        // Skip computing the digest if this node's copy is only an extra one. Checking the recorded BLAKE3 hash
+        // (`root`) is enough then. A node that must keep the blob does compute the digest, because other nodes trust
+        // its copy.
         if let Some(root) = supply.root()
             && !self.core.cluster.is_owner(&self.fill.digest)
         {
@@ -231,9 +234,9 @@ impl FillTask<'_> {
                 let Source::Peer(node) = step.source else { return };
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
-                    // The node that was relaying the upstream's bytes is unreachable. Do not count this attempt towards
-                    // `MAX_RELAYS`, because giving up would cut off clients that are already reading. If the node is
-                    // dead, its lease expires soon and a retry can succeed.
+                    // The node that was forwarding the upstream's bytes is unreachable. Clients are already reading,
+                    // and giving up would cut them off. So do not count this attempt towards `MAX_RELAYS`. A retry can
+                    // succeed soon, because a dead node loses its exclusive right to download the blob.
                     if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
                     {
                         self.relays = self.relays.saturating_sub(1);

@@ -58,8 +58,8 @@ impl Handle for BatchGetImage {
         let mut left_bytes = MAX_REPLY_BYTES;
         for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
             let id = match parse(&requested) {
-                // The reply is full, so skip all remaining images without fetching them. Skip even small manifests that
-                // might fit, so that none is returned in place of an earlier, larger one.
+                // An earlier manifest did not fit into the reply, so skip all remaining images without fetching them.
+                // Smaller manifests might still fit, but they should not overtake an image that was requested first.
                 Ok(_) if left_bytes == 0 => {
                     output.failures.push(failed(requested, REPLY_FULL));
                     continue;

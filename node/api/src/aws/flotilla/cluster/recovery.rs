@@ -103,9 +103,11 @@ impl Handle for PutRecoverySettings {
     }
 }
 
-/// Rejects the call unless it arrived on the node's Unix socket, which proves access to the machine. Disaster recovery
-/// operations require this. During a network partition, this node's policies may be outdated, so they cannot be trusted
-/// to authorize such a call.
+/// Rejects the call unless it arrived on the node's Unix socket, which proves that the caller has access to the
+/// machine.
+///
+/// Disaster recovery operations need this proof because access policies are not enough for them. During a network
+/// partition, this node's copy of the policies may be outdated.
 pub(in crate::aws::flotilla) fn require_socket(call: Call<'_>) -> Result<(), Failure> {
     if call.context.listener_kind == ListenerKind::Socket {
         return Ok(());

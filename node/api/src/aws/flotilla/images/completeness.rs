@@ -17,8 +17,8 @@ impl Handle for CheckImages {
         repository_resource(&input.repository_name)
     }
 
-    /// Checks that the caller has `ecr:DescribeImages`; the caller does not need `ACTION`. The reason is that `flotilla
-    /// image list` calls this operation, and must work for anyone who may list the repository's images.
+    /// Anyone who may list the repository's images may call this operation, because `flotilla image list` uses it. So
+    /// the permission that is checked here is `ecr:DescribeImages`. `ACTION` above is not required.
     async fn handle(call: Call<'_>, input: CheckImagesInput) -> Result<CheckImagesOutput, Failure> {
         let name = repository("repositoryName", &input.repository_name)?;
         let on = Resource::Repository(name.clone());
