@@ -49,5 +49,6 @@ pub fn manifests(servers: &Servers, effort: Effort, method: &'static str, table:
     }
     row.check_relative(FLOTILLA, REGISTRY, Bound::MinRatio(10.0));
     row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(0.3));
+    row.check_relative(FLOTILLA, RELEASE, Bound::MinRatio(0.97));
     table.add(row);
 }

@@ -44,7 +44,7 @@ fn broken_citation<'a>(line: &'a str, pages: &Pages) -> Option<&'a str> {
     let words = line.split(|c: char| !c.is_alphanumeric() && !"./#-_:".contains(c));
     words.map(|word| word.trim_end_matches(['.', ':'])).filter(|word| !word.contains("://")).find(|word| {
         let (path, anchor) = word.split_once('#').map_or((*word, None), |(path, anchor)| (path, Some(anchor)));
-        let path = path.trim_start_matches("../");
+        let path = path.trim_start_matches(['.', '/']);
         let is_there = |(page, anchors): (&PathBuf, &BTreeSet<String>)| {
             page.ends_with(path) && anchor.is_none_or(|anchor| anchors.contains(anchor))
         };

@@ -278,7 +278,7 @@ async fn invalid_resources_are_reported_before_any_change() {
             "Resources: {R: {Type: AWS::ECR::Repository, Properties: {ImageTagMutability: SOMETIMES}}}",
             "imageTagMutability",
         ),
-        ("Resources: {R: {Type: AWS::ECR::PullThroughCacheRule}}", "'EcrRepositoryPrefix' must be given"),
+        ("Resources: {R: {Type: AWS::ECR::PullThroughCacheRule}}", "'EcrRepositoryPrefix' must be set"),
         (
             "Resources: {R: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}, S: {Type: AWS::ECR::Repository, Properties: {RepositoryName: ab}}}",
             "'R' and 'S' describe the same resource",

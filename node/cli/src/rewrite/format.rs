@@ -4,8 +4,7 @@ use std::path::Path;
 
 use super::dockerfile::is_dockerfile;
 
-/// Extensions of files that are not Dockerfiles despite their name, such as `Dockerfile.md`, `dockerfile.go` or
-/// `Dockerfile.bak`.
+/// Extensions of files that are not Dockerfiles despite their name, such as `dockerfile.go` or `Dockerfile.bak`.
 const OTHER_EXTENSIONS: &str = "dockerignore md rst html json go rs py rb js ts sh vim bak orig rej";
 /// Words that mark a `{{ … }}` as an action of a Helm template.
 const HELM_WORDS: [&str; 8] =

@@ -46,7 +46,7 @@ async fn a_body_whose_source_fails_ends_with_an_error() {
     let answer = one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Fail { after: 24 << 20 }).await.unwrap();
     let mut body = answer.body;
     let error = hash(&mut body).await.unwrap_err();
-    assert!(error.to_string().contains("cut"));
+    assert!(error.to_string().contains("interrupted"), "{error}");
     let error =
         one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Hash, generated_body(LARGE, Some(1 << 20), ())).await;
     let error = error.err().unwrap();

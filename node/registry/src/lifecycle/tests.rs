@@ -221,7 +221,10 @@ fn invalid_policies_are_refused_with_the_messages_of_aws() {
         (one(&keep(any, 1), r#""type":"expire","targetStorageClass":"archive""#), conflict),
         (two(&keep(any, 1), &keep(&prefixes(r#""a""#), 1)), "rule 2: a rule with tagStatus 'any' must have"),
         (two(&keep(&prefixes(r#""a","b""#), 1), &keep(&prefixes(r#""b","a""#), 2)), "rule 2: another rule is for"),
-        (two(&keep(r#""tagStatus":"untagged""#, 1), &keep(r#""tagStatus":"untagged""#, 2)), "rule 2: there may be one"),
+        (
+            two(&keep(r#""tagStatus":"untagged""#, 1), &keep(r#""tagStatus":"untagged""#, 2)),
+            "rule 2: there may be only one",
+        ),
         (
             two(&keep(&prefixes(r#""a""#), 1), &keep(any, 1)).replace(r#"Priority":2"#, r#"Priority":1"#),
             "another rule has the same rulePriority",

@@ -48,7 +48,7 @@ async fn what_cloudformation_refuses_is_refused() {
         ("Conditions: {C: !Equals [!Ref S, a]}", "a", "the resource 'S' in a condition"),
         ("Conditions: {C: !Equals [!If [C, a, b], a]}", "a", "depends on itself"),
         ("Rules: {R: {Assertions: [{Assert: !EachMemberIn [[a, c], [a, b]], AssertDescription: no c}]}}", "a", "no c"),
-        ("Outputs: {O: {Value: !Ref Typo}}", "a", "'Typo' is no parameter"),
+        ("Outputs: {O: {Value: !Ref Typo}}", "a", "'Typo' is neither a parameter"),
         ("Outputs: {A: {Value: a, Export: {Name: x}}, B: {Value: b, Export: {Name: x}}}", "a", "exported twice"),
         ("Outputs: {'Fn::ForEach::A': [X, [a], {}]}", "a", "Fn::ForEach::A is not supported"),
         ("", "!ToJsonString {a: b}", "AWS::LanguageExtensions"),
