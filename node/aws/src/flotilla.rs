@@ -113,7 +113,8 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct CheckImageReferenceInput {
-    /// The image name as a client would pull it. Any host, tag and digest are ignored.
+    /// The image name as a client would pull it. Any tag and digest are ignored. If the name starts with the host of
+    /// another registry, that host is the default for `ns`.
     pub name: String,
     /// The registry that the image comes from, if the client uses this cluster as a mirror. containerd sends the same
     /// value as `?ns=`.

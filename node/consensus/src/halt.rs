@@ -13,8 +13,10 @@ pub enum ConsensusHealth {
     Stopped(String),
 }
 
-/// Remembers the first error that halted consensus on this node, such as a storage error. It is kept so that the
-/// operator can see the full message.
+/// Remembers the first error that halted consensus on this node.
+///
+/// openraft stops on any storage error, but keeps that error only as text. This type keeps the full message for the
+/// operator.
 #[derive(Clone, Default)]
 pub(crate) struct Halt(Arc<HaltInner>);
 

@@ -149,8 +149,8 @@ pub struct StorageConfig {
     /// Seconds after which a read checks a piece of a blob against its BLAKE3 hash again. In between, reads only check
     /// a cheaper checksum.
     pub verify_interval_seconds: u64,
-    /// Seconds after which another pull of a blob counts as a second use. This matters for eviction: a blob that was
-    /// used twice is never evicted to make room for a blob that was used once.
+    /// Seconds after which another pull of a blob counts as a second use. Pulls within this time count as one use. A
+    /// second use protects the blob from being evicted to make room for blobs that are pulled only once.
     pub reuse_after_seconds: u64,
     /// Usage, in percent of the capacity, above which cached blobs are evicted in the background. 100 disables
     /// background eviction.

@@ -7,8 +7,10 @@ use flotilla_base::NodeId;
 
 use crate::{Owners, RingKey, RingNode, ring::Ring};
 
-/// Number of extra nodes to ask when reading a key. They follow the key's owners on the hash ring. If the ring has
-/// changed, one of them may be a former owner that still has the data.
+/// Number of extra nodes to ask when reading a key. They follow the key's owners on the hash ring.
+///
+/// Asking only the owners is not enough. An owner may be gone, and the node that replaces it may not have the data yet.
+/// One of the extra nodes may be a former owner that still has it.
 const EXTRA_READ_CANDIDATES: usize = 2;
 
 /// Number of nodes that vote on a lease, which is the exclusive right to ask an upstream for a blob or tag. With three,

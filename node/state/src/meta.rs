@@ -26,7 +26,8 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Whether tag deletions are counted.
+    /// Whether tag deletions are counted. Counting starts at cluster version 4, because older programs do not count
+    /// them.
     pub fn counts_deletions(&self) -> bool {
         self.cluster_version >= 4
     }
@@ -45,7 +46,8 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether the referrers that an upstream lists are stored.
+    /// Whether the referrers that an upstream lists are stored. This needs cluster version 6, because older programs
+    /// cannot store them.
     pub fn stores_referrer_lists(&self) -> bool {
         self.cluster_version >= 6
     }

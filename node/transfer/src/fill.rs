@@ -46,8 +46,10 @@ pub(crate) struct Fill {
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Whether a client or another node has started to wait for this download. The download is then urgent: this node
-    /// fetches the blob itself and ignores `rate_limit`.
+    /// Whether this node must now fetch the blob itself, and ignore `rate_limit`.
+    ///
+    /// This is set when a request needs this node to do the fetching, for example on behalf of another node. It is also
+    /// set when someone starts to wait for a rate-limited download.
     taken_over: watch::Sender<bool>,
     lease_status: watch::Sender<FillLeaseStatus>,
     /// Other nodes that already have the first part of this blob, each with the length of that part. A node reports its

@@ -36,7 +36,7 @@ use crate::{
 };
 
 /// Maximum number of repositories per account whose authentication challenge is remembered. Challenges are kept per
-/// repository because some registries, such as nvcr.io, send a different one for each.
+/// repository because some registries, such as nvcr.io, do not use the same one for all repositories.
 const MAX_CHALLENGES: usize = 1024;
 
 /// Time limit for reading a response body into memory. It is enough for 4 MiB on a link as slow as 70 kB/s.

@@ -89,7 +89,8 @@ impl Cluster {
         Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
-    /// Removes a node permanently. A reachable node must be drained first, unless it is `compromised`.
+    /// Removes a node permanently. A reachable node must be drained first. A `compromised` node is exempt, because it
+    /// has to be locked out at once.
     ///
     /// # Errors
     /// - `NoNode` if the node is unknown.

@@ -136,8 +136,8 @@ impl HostPolicy {
 
     /// Returns the scheme, host and port for URLs that point back to this node.
     ///
-    /// The setting `public_url` is used only for requests on the main listener. A client that connected to the separate
-    /// mirror port must get URLs with that address, so that it stays on that port.
+    /// The setting `public_url` is the registry's address, so it is not used for mirror requests. A mirror's client
+    /// must keep using the port or host name that selects the mirror.
     pub(crate) fn origin(
         &self,
         host: Option<&Authority>,

@@ -17,8 +17,8 @@ operation!(
 operation!(
     /// Evicts cached blobs on one node. One call works for a few seconds at most.
     ///
-    /// Blobs that other nodes also keep are evicted first. The least recently used blobs come next. Pushed blobs are
-    /// never evicted.
+    /// Blobs that other nodes also keep are evicted first. The least recently used blobs come next. The next pull of an
+    /// evicted blob fetches it again. Pushed blobs are never evicted.
     Flotilla::EvictCache(EvictCacheInput) -> EvictCacheOutput, check = check_evict
 );
 operation!(

@@ -8,7 +8,7 @@ use crate::{
     validate::{self, Checked, InvalidParameter},
 };
 
-/// Maximum number of resources in a stack. This is ten times CloudFormation's limit for a template.
+/// Maximum length of a stack name, the same as in CloudFormation.
 pub const STACK_NAME_MAX: usize = 128;
 /// Maximum number of resources in a stack. It is ten times CloudFormation's limit, so any valid template fits.
 const RESOURCES_MAX: usize = 5_000;

@@ -68,8 +68,9 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
     if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
-    // Returns whether a file was written by this command with `--fail-closed`. Only such a file has a `capabilities`
-    // line that is not indented, that is, outside the `[host]` tables.
+    // Returns whether this command wrote the file for `--fail-closed` or `--ecr-hosts`, so that pulls never fall back
+    // to the upstream. Only such a file has a `capabilities` line that is not indented, that is, outside the `[host]`
+    // tables.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());

@@ -52,7 +52,8 @@ protocol!(
     Install = 0x0103, Bulk, Duration::from_secs(6 * 60 * 60), SnapshotHeader => RaftVote, after_seen false
 );
 protocol!(
-    /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe.
+    /// Forwards operations to the leader. Each operation has a unique id, so sending it again is always safe. If no
+    /// answer arrives, `LeaderClient` may send the operations again even before this request times out.
     ///
     /// This request uses the `Control` connection. On the Raft connection, it could delay heartbeat responses over a
     /// slow link.

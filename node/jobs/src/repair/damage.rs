@@ -21,7 +21,7 @@ const MAX_OPEN: usize = 16_384;
 /// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
 /// Maximum number of changes, such as "blob damaged" or "blob repaired", that wait to be published as events. While the
-/// queue is full, further changes get no event.
+/// queue is full, further changes get no event, and the images that contain their blobs are not looked up.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]

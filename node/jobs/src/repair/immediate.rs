@@ -182,9 +182,11 @@ impl Replicas {
     }
 
     /// Returns the blob's details if this node should copy it immediately. That is so in two cases:
-    /// - This node's copy is damaged.
-    /// - The blob must be kept permanently, and the hash ring assigns it to this node. A cached blob needs no such
-    ///   copy, because it is sent to its nodes when it is downloaded.
+    /// - This node's copy is damaged. It is replaced even if the hash ring does not assign the blob to this node.
+    /// - The hash ring assigns the blob to this node, and this region must keep it permanently or is a disaster
+    ///   recovery region.
+    ///
+    /// Other cached blobs need no such copy, because they are sent to their nodes when they are downloaded.
     ///
     /// `holders` in the result lists the other nodes of this region that are recorded as having the blob.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {

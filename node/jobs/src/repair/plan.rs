@@ -10,8 +10,10 @@ pub(crate) struct MissingBlob {
     pub len: ByteLen,
     /// Whether this region must keep the blob permanently. Other blobs can be fetched again from elsewhere.
     pub is_durable: bool,
-    /// Whether the blob is only cached. Repair copies such a blob only from other nodes of this region. If none of them
-    /// has it, it stays missing until a client asks for it.
+    /// Whether this region stores the blob only when one of its clients asks for it. The repair run copies such a blob
+    /// only from other nodes of this region. If none of them has it, it stays missing until a client asks for it.
+    ///
+    /// This is never set in a disaster recovery region, which also copies cached blobs from other regions.
     pub is_shared: bool,
     /// The nodes that have a complete copy, best source first.
     pub holders: Vec<NodeId>,

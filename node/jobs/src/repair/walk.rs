@@ -1,8 +1,9 @@
 //! Finds the blobs that this node should have according to the hash ring, but lacks. It reads the blob records page by
 //! page.
 //!
-//! A missing blob that must be kept permanently (a *durable* blob) may be copied from any region. A cached blob is only
-//! copied within this region.
+//! A missing blob that this region must keep permanently (a *durable* blob) may be copied from any region. A cached
+//! blob is only copied within this region. The exception is a disaster recovery region, which also copies cached blobs
+//! from other regions.
 
 use flotilla_base::{ByteLen, NodeId, store::StoreError};
 use flotilla_oci::Digest;

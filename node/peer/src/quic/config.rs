@@ -65,6 +65,9 @@ pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 ///
 /// These also limit the memory that one peer can use, because a peer has at most one connection per `Class` of traffic.
 /// The stream limits of all classes add up to 256.
+///
+/// A 10 Gbit/s link with a round trip of 100 ms has 125 MB in flight. The window of a bulk connection is about half of
+/// that.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) stream_window: u32,

@@ -42,7 +42,8 @@ pub struct BackupArguments {
     /// Keep this many backups, including this one; delete older ones, with the blobs that only they need
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(super) keep: Option<u32>,
-    /// Data folder of a node on this machine; connects through its admin socket, which needs no access keys
+    /// Data folder of a node on this machine; connects through its admin socket, which acts as the root user and needs
+    /// no access keys
     #[arg(long, value_name = "DIR")]
     pub(super) data: Option<PathBuf>,
 }

@@ -24,8 +24,8 @@ use crate::{
     divergence_point::{DivergencePoint, DivergencePointError, LogEnding},
 };
 
-/// How long the layers of lost pushes are kept. The time starts when this node discards its old Raft log to rejoin the
-/// cluster. Deleted images can be restored for the same length of time.
+/// How long the layers of lost pushes are kept. The time starts when this node moves its old Raft log to another folder
+/// to rejoin the cluster. Deleted images can be restored for the same length of time.
 pub(super) const RETENTION: Duration = UNDELETE_WINDOW;
 /// How often to recompute which layers must be kept for pushes that were lost in a disaster recovery. Fewer are needed
 /// once a push turns out to have survived, or an operator deletes the old Raft log that lists it.

@@ -270,8 +270,8 @@ impl Lifecycle {
 
     /// Evaluates a policy. Runs on the blocking pool, because 100,000 images take about a second.
     ///
-    /// A wrong clock must not expire images early. So ages are computed from the time in the replicated state, which
-    /// stands still while the nodes' clocks disagree.
+    /// A wrong clock must not expire images early. So ages are computed from the time in the replicated state. If the
+    /// leader's clock jumps far ahead, that time stands still until a majority of the nodes confirms the jump.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
         Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)

@@ -40,8 +40,10 @@ impl Applier<'_, '_> {
         Ok(Outcome::Repository(Box::new(repository)))
     }
 
-    /// Returns the settings that the repository would get if a pull created it. They come from the creation template
-    /// that matches `name`. Writes nothing.
+    /// Returns the settings that the repository would get if a pull created it. Writes nothing.
+    ///
+    /// The settings come from the creation template that matches `name`. If none matches, the defaults are used, unless
+    /// the registry requires a template. In that case the operation is refused.
     pub(super) fn settings_from_template(&self, name: &Name) -> Result<RepositorySettings, OpError> {
         let creation = self.tables().settings()?.repository_creation;
         Ok(self.tables().templates()?.settings_for(name, Scenario::PullThroughCache, creation)?)

@@ -39,8 +39,10 @@ const MAX_CANDIDATES: usize = 65_536;
 pub struct Watermarks {
     /// Usage above which eviction starts. With 100, blobs are evicted only when a new blob does not fit.
     pub high_percent: u8,
-    /// Usage at which eviction stops. While usage is above this, the store also refuses to take replicas of cached
-    /// blobs from other nodes.
+    /// Usage at which eviction stops.
+    ///
+    /// Replicas of cached blobs may fill the store only up to this level. Spare copies of blobs that other nodes must
+    /// keep count as free space for that check.
     pub low_percent: u8,
 }
 

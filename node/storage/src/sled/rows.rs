@@ -31,7 +31,7 @@ fn piece_key(table: Table, key: &[u8], number: u32) -> Vec<u8> {
 }
 
 /// What sled stores under a row's own key. A small value is stored there directly. A large value is split into pieces
-/// under other keys, and only its length and number of pieces are stored there.
+/// under other keys, and only its length is stored there. The number of pieces is computed from the length.
 enum Head<'a> {
     Inline(&'a [u8]),
     Split { pieces: u32, len: u32 },

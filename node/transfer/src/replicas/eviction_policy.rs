@@ -18,7 +18,8 @@ use crate::{
 /// - A cached blob needs an upstream for every repository that contains it.
 ///
 /// A repository loses its upstream when its cache rule is deleted, goes offline or filters the repository out. The list
-/// of such repositories is cached until the cluster's configuration changes.
+/// of such repositories is cached until the cluster's configuration changes. That is safe, because a repository can get
+/// new cached blobs only through a cache rule.
 pub struct EvictionPolicy {
     view: Published<View>,
     /// This node's id. It is used to find the blobs that the hash ring assigns only to other nodes. Those are evicted

@@ -27,7 +27,7 @@ pub(crate) struct Pauses(Mutex<PauseEnds>);
 /// The end times of the current pauses, one per kind of request.
 ///
 /// `own` holds the pauses that the upstream demanded from this node. `from_peers` holds those that other nodes
-/// reported. Only `own` is shared with other nodes.
+/// reported. Only `own` is shared with other nodes, so that a node's report never comes back to it.
 #[derive(Debug, Default)]
 struct PauseEnds {
     own: [Option<Instant>; 3],

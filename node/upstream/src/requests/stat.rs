@@ -26,8 +26,8 @@ use crate::{
 pub(crate) enum BlobStat {
     /// The length, taken from the headers.
     FromHeaders(u64),
-    /// The length, found by reading the whole body and checking its digest. This is done if the headers suggest that
-    /// the response might not be the blob, but for example an error page.
+    /// The length, found by reading the whole body and checking its digest. This is done if the headers give no length,
+    /// or suggest that the body might not be the blob. For example, it could be an error page.
     Scanned(Scanned),
 }
 

@@ -70,8 +70,8 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let folder = file.parent().unwrap_or(Path::new("/")).to_owned();
     let tables = hosts.get("host").and_then(Value::as_table).into_iter().flatten();
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
-    // Check `server` too if it is a Flotilla node. Normally it is the upstream registry, but `flotilla mirror
-    // --fail-closed` puts a node there. Only then does the file have `capabilities` at its top level.
+    // Check `server` too if it is a Flotilla node. Normally it is the upstream registry, but `flotilla mirror` puts a
+    // node there for `--fail-closed` and `--ecr-hosts`. Only then does the file have `capabilities` at its top level.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
         targets.extend(target(url, Some(&hosts), &folder));
     }

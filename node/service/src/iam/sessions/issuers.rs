@@ -142,7 +142,9 @@ impl Issuers {
     }
 
     /// Returns the keys of the issuer at index `at`. Reloads them if they have expired or do not include the key `id`.
-    /// Reloads are at least [`MIN_RELOAD_INTERVAL`] apart.
+    ///
+    /// Once a load has succeeded, reloads are at least [`MIN_RELOAD_INTERVAL`] apart. Until then, every call tries to
+    /// load the keys.
     async fn keys(&self, at: usize, id: Option<&str>) -> Result<Arc<KeySet>, WebIdentityError> {
         let issuer = &self.all[at];
         let CachedKeys { keys, requested_at } = issuer.cached().clone();

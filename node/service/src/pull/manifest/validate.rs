@@ -34,8 +34,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
 const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long this node keeps the result of a finished tag check for other nodes. A node that wants the result may ask
-/// for it just after the check has ended.
+/// How long this node keeps the result of a finished tag check for other nodes.
+///
+/// The node that checks a tag holds a lease, which is the exclusive right to ask the upstream. The lease can outlast
+/// the check by at most this long. Until it expires, other nodes may still ask this node for the result.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.

@@ -1,7 +1,8 @@
 //! Makes room for a new blob that does not fit. This is rarely needed, because the parent module evicts in the
 //! background.
 //!
-//! Abandoned partial downloads are deleted first. Cached blobs come next, starting with the least recently used.
+//! Abandoned partial downloads are deleted first. Spare copies of blobs that other nodes must keep come next. Other
+//! cached blobs follow, in the order that the `lru` module chooses.
 //!
 //! Invariants:
 //! - A blob is evicted only if it can be fetched again. [`Evictable`] decides that.

@@ -100,8 +100,8 @@ impl UploadCommit {
                 drop(stripe);
                 layout::remove(disk, &self.from.pieces)?;
                 return match error {
-                    // Another writer has just stored the same blob. Report `Busy`, so that the client retries and finds
-                    // the stored blob.
+                    // Another writer has just stored the same blob. Return `Busy`, so that the loop in `commit` tries
+                    // again and finds the stored blob.
                     StorageError::AlreadyComplete { .. } => Err(UploadError::Busy),
                     error => Err(error.into()),
                 };
