@@ -1,10 +1,10 @@
 //! Encodes and decodes the JSON bodies of API calls. AWS treats `null` like a missing member, which serde does only for
 //! `Option` fields, so nulls are removed before deserialization.
 
-use serde::{Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{Operation, Service, ecr, validate::Checked};
+use crate::{Operation, Service, ecr, member::Member, validate::Checked};
 
 /// A body that cannot be decoded. The server reports it as `SerializationException`.
 #[derive(Debug, thiserror::Error)]
@@ -23,7 +23,7 @@ pub enum MalformedBody {
 /// # Errors
 /// [`MalformedBody`] if the body is not a JSON object of the expected shape, or is nested more than 128 levels deep.
 pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
-    serde_json::from_value(object(body)?).map_err(MalformedBody::Type)
+    T::deserialize(Member::json(object(body)?)).map_err(MalformedBody::Type)
 }
 
 /// Decodes the input of an operation. The second value is an error if the JSON lacks a required member.
@@ -35,7 +35,7 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
 pub fn decode_input<O: Operation>(body: &[u8]) -> Result<(O::Input, Checked), MalformedBody> {
     let value = object(body)?;
     let complete = if O::SERVICE == Service::Ecr { ecr::check_required(O::NAME, &value) } else { Ok(()) };
-    Ok((serde_json::from_value(value).map_err(MalformedBody::Type)?, complete))
+    Ok((O::Input::deserialize(Member::json(value)).map_err(MalformedBody::Type)?, complete))
 }
 
 fn object(body: &[u8]) -> Result<Value, MalformedBody> {

@@ -16,6 +16,7 @@ mod error;
 pub mod flotilla;
 pub mod iam;
 pub mod json;
+mod member;
 #[cfg(test)]
 mod model;
 mod operation;

@@ -2,7 +2,6 @@
 //! names. The response is XML.
 
 mod form;
-mod member;
 mod values;
 mod xml;
 

@@ -15,6 +15,7 @@ use flotilla_aws::{
 use flotilla_base::{Secret, Timestamp};
 use http::{Method, Request, StatusCode, header};
 use http_body_util::Full;
+use serde::de::DeserializeOwned;
 
 use crate::client::transport::{Endpoint, Transport, TransportError};
 
@@ -108,12 +109,16 @@ impl Client {
     /// After any [`CallError`] other than [`CallError::Service`], the node may or may not have executed the call.
     pub async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CallError> {
         let reply = self.post(O::SERVICE, O::target(), json::encode(input).into()).await?;
-        json::decode(&reply).map_err(|source| CallError::Reply { endpoint: self.endpoint().clone(), source })
+        self.decode(&reply)
+    }
+
+    pub(crate) fn decode<T: DeserializeOwned>(&self, reply: &[u8]) -> Result<T, CallError> {
+        json::decode(reply).map_err(|source| CallError::Reply { endpoint: self.endpoint().clone(), source })
     }
 
     /// Signs and sends a call, and returns the body of a successful reply. Not generic, so that it is compiled once
     /// instead of once for each operation.
-    async fn post(&self, service: Service, target: String, body: Bytes) -> Result<Bytes, CallError> {
+    pub(crate) async fn post(&self, service: Service, target: String, body: Bytes) -> Result<Bytes, CallError> {
         let request = Request::builder()
             .method(Method::POST)
             .uri(self.endpoint().uri())

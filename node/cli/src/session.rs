@@ -68,7 +68,8 @@ impl Session {
     /// Sends one API call. Input that violates the API's constraints is rejected before it is sent.
     pub(crate) async fn call<O: Operation>(&self, input: &O::Input) -> Result<O::Output, CliError> {
         O::check(input)?;
-        self.client.call::<O>(input).await.map_err(|error| self.explain(error))
+        let reply = self.client.post(O::SERVICE, O::target(), flotilla_aws::json::encode(input).into()).await;
+        reply.and_then(|reply| self.client.decode(&reply)).map_err(|error| self.explain(error))
     }
 
     /// Converts the error of a call. If the node rejected the access keys, adds where those keys came from.

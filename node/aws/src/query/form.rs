@@ -1,7 +1,7 @@
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
-use super::member::Member;
+use crate::member::Member;
 
 /// Maximum number of parts in a dotted member name, more than any operation needs.
 const MAX_DEPTH: usize = 16;
@@ -54,7 +54,7 @@ impl Request {
     /// # Errors
     /// Returns [`MalformedForm::Type`] if a member has the wrong type.
     pub fn decode<T: DeserializeOwned>(self) -> Result<T, MalformedForm> {
-        T::deserialize(Member(self.members)).map_err(MalformedForm::Type)
+        T::deserialize(Member::form(self.members)).map_err(MalformedForm::Type)
     }
 }
 

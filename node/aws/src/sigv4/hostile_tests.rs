@@ -162,7 +162,7 @@ fn malformed_fields_are_incomplete() {
     let result = verify_changed(|head| drop(head.headers.insert("x-amz-date", HeaderValue::from_static("today"))));
     assert!(matches!(result, Err(SignatureError::Incomplete(_))));
     let result = verify_changed(|head| {
-        drop(head.headers.insert("x-amz-security-token", HeaderValue::from_bytes(b"\xff").unwrap()))
+        drop(head.headers.insert("x-amz-security-token", HeaderValue::from_bytes(b"\xff").unwrap()));
     });
     assert!(matches!(result, Err(SignatureError::Incomplete(_))));
 }
