@@ -84,7 +84,7 @@ impl Relay {
                 Routing::Dropped => {}
                 Routing::Sent { from, to, due } if due <= now => _ = from.send_to(bytes, to).await,
                 Routing::Sent { from, to, due } => {
-                    _ = self.0.send(DelayedDatagram { due, from, to, bytes: bytes.to_vec() }).await
+                    _ = self.0.send(DelayedDatagram { due, from, to, bytes: bytes.to_vec() }).await;
                 }
                 Routing::Guest { to } => guests.forward(sender, to, bytes).await,
             }

@@ -110,7 +110,7 @@ pub async fn assemble(
     match &port {
         Some(port) => port.set_consensus(&consensus),
         None => {
-            founded |= init_standalone(config, host, folder, init.then_some(credentials), &keyring, &consensus).await?
+            founded |= init_standalone(config, host, folder, init.then_some(credentials), &keyring, &consensus).await?;
         }
     }
     let cluster = joined.or(view.load().meta.cluster).unwrap_or_default();

@@ -115,7 +115,7 @@ impl Core {
             match self.cluster.want(node, &request).await {
                 Ok(remote) => return Some(Download { len: remote.len, body: remote.body.into_stream() }),
                 Err(cut) => {
-                    tracing::debug!(digest = %wanted.digest, error = %cut, "failed to stream a blob through another node")
+                    tracing::debug!(digest = %wanted.digest, error = %cut, "failed to stream a blob through another node");
                 }
             }
         }

@@ -124,7 +124,7 @@ impl Executor<'_> {
         let session = self.session;
         match resolved_steps(plan, at, &scope(plan, self.context, &self.imports)) {
             Ok(resolved_steps) => {
-                resolved_steps.into_iter().for_each(|(step, wanted)| plan.groups[at][step].wanted = wanted)
+                resolved_steps.into_iter().for_each(|(step, wanted)| plan.groups[at][step].wanted = wanted);
             }
             Err(error) => return Some(error.into()),
         }

@@ -190,7 +190,7 @@ impl LeaderClient {
                     redirected = Some(to);
                 }
                 ReadIndexResponse::NotLeader(_) | ReadIndexResponse::NoQuorum => {
-                    wait_before_retry(&mut metrics, followed).await
+                    wait_before_retry(&mut metrics, followed).await;
                 }
             }
         }

@@ -90,7 +90,7 @@ async fn handle_connection(shared: &Arc<QuicShared>, incoming: Incoming, half_op
         }
         Ok(Err(GreetingError::Refused(refusal))) => drop(shared.refuse_connection(&connection, refusal)),
         Ok(Err(GreetingError::Closed(error))) => {
-            tracing::debug!(address = %from, %error, "a node disconnected before the greeting was complete")
+            tracing::debug!(address = %from, %error, "a node disconnected before the greeting was complete");
         }
         Err(_) => drop(shared.refuse_connection(&connection, PeerRefusal::Silent)),
     }

@@ -192,7 +192,7 @@ impl Issuers {
         };
         keys.map(Arc::new)
             .inspect_err(|error| {
-                tracing::warn!(issuer = config.issuer, error, "failed to load the keys of an OIDC issuer")
+                tracing::warn!(issuer = config.issuer, error, "failed to load the keys of an OIDC issuer");
             })
             .ok()
     }

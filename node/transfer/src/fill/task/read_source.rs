@@ -98,7 +98,7 @@ impl FillTask<'_> {
                 Err(FillError::PassThrough(reason)) => {
                     match (source, supply, &self.fill.bound_origin) {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
-                            self.fill.put_unstored_download(origin, download)
+                            self.fill.put_unstored_download(origin, download);
                         }
                         // This download must come from the upstream repository `only`. The other node is relaying the
                         // bytes from there, so record them as coming from `only`.
