@@ -109,15 +109,16 @@ impl Authorities {
         Ok(self.credentials(certificate))
     }
 
-    /// Signs a promotion (the decision that one node continues after a disaster) with the newest authority, so that all
-    /// members can verify it.
+    /// Signs the announcement that one node has taken over the cluster after a disaster. Uses the key of the newest
+    /// certificate authority, so that all members can verify the signature.
     pub(crate) fn sign(&self, promotion: Promotion) -> Result<Promotion, ServiceError> {
         let (authority, opened) = self.decrypt_newest()?;
         let signature = opened.sign(&promotion.message()).map_err(ServiceError::Authority)?;
         Ok(Promotion { authority, signature, ..promotion })
     }
 
-    /// Returns whether the promotion belongs to this cluster and was signed by a trusted authority.
+    /// Returns whether `promotion`, a notice that a node has taken over the cluster, is genuine. It must name this
+    /// cluster, and be signed by a trusted certificate authority.
     pub(crate) fn has_signed(&self, promotion: &Promotion) -> bool {
         let view = self.view.load();
         let signer = view.cluster.trusted().find(|authority| authority.id == promotion.authority);
@@ -135,7 +136,8 @@ impl Authorities {
         Ok((authority.id, opened))
     }
 
-    /// Issues a certificate without recording it. The caller must record it before handing it out.
+    /// Issues a certificate for `node`, and returns it with the id of the signing authority. The caller must record the
+    /// certificate in the replicated state before giving it to the node.
     pub(crate) fn issue(&self, node: NodeId, request: &[u8]) -> Result<(u64, IssuedCertificate), ServiceError> {
         let cluster = self.view.load().meta.cluster;
         let cluster =

@@ -51,8 +51,8 @@ const DEFAULT_SETTINGS: [(&str, &str); 5] = [
     ("BASIC_SCAN_TYPE_VERSION", "AWS_NATIVE"),
     ("REGISTRY_POLICY_SCOPE", "V2"),
     ("BLOB_MOUNTING", "DISABLED"),
-    // This setting exists only in Flotilla. `CALLER` behaves like AWS: importing an image requires the caller's own
-    // permission.
+    // This setting exists only in Flotilla. It says who may import an image from an upstream by pulling it. With
+    // `CALLER`, the caller needs an explicit permission to import, as in AWS.
     ("PULL_THROUGH_IMPORT_PERMISSION", "CALLER"),
     (Settings::OFFLINE, "DISABLED"),
 ];
@@ -214,7 +214,8 @@ impl Cluster {
     pub fn certificate_ends_at(&self) -> Option<Timestamp> {
         let view = self.view.load();
         let member = view.cluster.get(self.node.node)?.member.as_ref()?;
-        // Authority 0 means that the node was founded without a peer port, and has no certificate.
+        // `authority` is the id of the certificate's issuer. 0 means that there is no certificate, because the node
+        // created its cluster without a port for other nodes.
         (member.authority > 0).then_some(member.certificate_not_after)
     }
 

@@ -33,7 +33,8 @@ use crate::{
     sha256::sha256,
 };
 
-/// The suggested retry delay when another node may be able to answer the request.
+/// The retry delay for a returning node if this node does not know yet that the cluster has declared it lost. Another
+/// node may already know.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub struct Enrolment {
@@ -143,14 +144,17 @@ impl Enrolment {
         if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
         }
-        // Reject a token that has expired by this node's clock. The state machine checks expiry too, but by the time in
-        // the Raft log. That time can lag, because it stops while the voters' clocks are unknown or disagree.
+        // Reject an expired token here, using this node's clock. The later check in the state machine is not enough,
+        // because it uses the time in the Raft log. That time stands still while the voters' clocks are unknown or
+        // disagree.
         //
-        // A token that needs an operator's approval is exempt, because the operator may approve after it has expired.
+        // Skip this for a token that needs an operator's approval, because the approval may come after the token has
+        // expired.
         if !token.approve && token.expires_at <= self.authorities.host.clock.now().max(self.view().meta.time) {
             return Err(Refusal::JoinTokenExpired.into());
         }
-        // The node is already a member: the first response was lost, or an operator has approved it in the meantime.
+        // If the node is already a member, only give it its credentials. This happens if the response to its earlier
+        // request was lost, or if an operator has approved that request since.
         if let Some(node) = self.view().cluster.by_spki(&spki).map(ClusterNode::id) {
             let credentials = self.authorities.certify(node, &params.certificate_request).await?;
             return self.admitted(node, credentials);
@@ -292,8 +296,9 @@ pub(crate) async fn approve(
     request: JoinRequest,
 ) -> Result<ClusterNode, ServiceError> {
     let node = NodeId(authorities.host.entropy.u64());
-    // Issue a certificate only to validate the request and to get the values for the member record. It is then
-    // discarded. The joining node gets its real certificate when it asks again and proves that it holds the key.
+    // Issue a throwaway certificate. This validates the request, and yields the details that the cluster stores about
+    // the new member. The joining node gets its real certificate later, when it asks again and proves that it holds the
+    // private key.
     let (authority, issued) = authorities.issue(node, &request.certificate_request)?;
     let record = NodeRecord {
         id: node,
@@ -343,7 +348,7 @@ fn pending_request(from: SocketAddr, token: &JoinToken, spki: [u8; 32], params: 
     }
 }
 
-/// Builds a member record with weight 1 that is not marked for disaster recovery.
+/// Builds a node's member record with the default settings: weight 1, and not a disaster recovery node.
 fn member(
     node: NodeId,
     peer_addresses: Vec<String>,

@@ -67,8 +67,9 @@ pub struct AppState {
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
-    // `#[inline]` keeps the binary small. It makes the calling crate compile this function and the many handlers in
-    // `aws::TABLE`. The calling crate is optimised for size, whereas this crate is optimised for speed.
+    // `#[inline]` makes the binary smaller here. It causes this function to be compiled in the calling crate, which is
+    // optimised for size. The many handlers in `aws::TABLE` are compiled there with it. This crate is optimised for
+    // speed instead.
     #[inline]
     pub fn new(
         services: Arc<Services>,
@@ -99,8 +100,10 @@ impl AppState {
         }
     }
 
-    /// Returns whether credentials must be rejected because the connection could be eavesdropped on, and counts the
-    /// rejection. Call this before checking the credentials, so that even a correct password is rejected.
+    /// Returns whether credentials must be rejected because someone could eavesdrop on the connection. Each rejection
+    /// is counted in a metric.
+    ///
+    /// Call this before checking the credentials, so that even a correct password is rejected.
     pub(crate) fn refuses_credentials(&self, context: &RequestContext) -> bool {
         let refused = !context.private && !self.allow_plaintext;
         if refused {

@@ -44,7 +44,8 @@ use crate::{
     },
 };
 
-/// Maximum body size of an unsigned request: enough for a percent-encoded identity token and session policy.
+/// Maximum body size of a request without an AWS signature. Only `AssumeRoleWithWebIdentity` is called that way. The
+/// limit fits that call's identity token and session policy, both percent-encoded.
 const UNSIGNED_LIMIT_BYTES: usize = 32 << 10;
 
 pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
@@ -93,8 +94,9 @@ async fn dispatch(
             return Err(error);
         }
     };
-    // The body limit depends on the operation, which is read from a header before the signature is verified. A caller
-    // cannot cheat by naming a different operation than it signed, because the signature check below then fails.
+    // Choose the body size limit from the operation named in a header. The signature is not verified yet, so the caller
+    // could alter that header to get a higher limit. That gains nothing, because the signature check below would then
+    // fail.
     let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;

@@ -54,8 +54,8 @@ pub(crate) enum ListenerKind {
 /// Everything that is known about a request before authentication.
 pub(crate) struct RequestContext {
     pub(crate) listener_kind: ListenerKind,
-    /// Whether `mirror.hosts` is set. Requests to those host names are then served as registry mirror requests, even on
-    /// the main listener.
+    /// Whether `mirror.hosts` is set. It lists host names under which this node acts as a mirror of another registry,
+    /// without needing a separate port.
     pub(crate) has_mirror_hosts: bool,
     /// The registry that the client believes it is talking to (`?ns=`).
     pub(crate) ns: Ns,

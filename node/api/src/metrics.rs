@@ -39,8 +39,8 @@ pub struct ApiMetrics {
     pub(crate) pull_ttfb: Histogram,
 }
 
-/// Histogram buckets for the time to first byte, in seconds. The smallest suits a manifest that is served from memory.
-/// The largest is the 5 s deadline for response headers.
+/// Histogram buckets for the time to first byte, in seconds. They range from the time needed to serve a manifest from
+/// memory up to the 5 s deadline for sending response headers.
 const TTFB_BUCKETS: [f64; 12] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0];
 
 impl ApiMetrics {

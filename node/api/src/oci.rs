@@ -150,9 +150,9 @@ async fn route(
                     Err(BlobFailure::Request(error)) => return Err(error),
                     Err(BlobFailure::Service(error)) => error,
                 };
-                // A cache rule for this name may have just been created on another node. A "not found" error makes this
-                // node catch up with the leader, so it knows any such rule by now. If there is one, retry with it
-                // (invariant 13 in `docs/invariants.md`).
+                // Retry if a new cache rule now covers this name, to avoid a false "not found" (invariant 13 in
+                // `docs/invariants.md`). The rule may have just been created on another node. This node knows it by
+                // now, because it catches up with the leader before it produces a "not found" error.
                 match app.services.pull.newly_covered_target(&target, &error) {
                     Some(covered) => target = covered,
                     None if namespace != Namespace::Own && matches!(error, ServiceError::Unavailable { .. }) => {
@@ -178,8 +178,8 @@ async fn sign_in_with_layer_token(app: &AppState, endpoint: &Endpoint, head: &re
 /// 2. The mirrored upstream, if the client is using this node as a registry mirror.
 /// 3. This cluster.
 ///
-/// A mirror request never reaches this cluster's own repositories. If its `ns` names this cluster, that name is treated
-/// as another registry's.
+/// A client that uses this node as a mirror never reaches this cluster's own repositories. For such a client, `ns`
+/// always counts as another registry, even if it is this cluster's host name.
 fn namespace<'a>(app: &'a AppState, context: &'a RequestContext) -> Result<Namespace<'a>, OciError> {
     let namespace = match (&context.ns, context.listener_kind) {
         (Ns::Invalid, _) => {

@@ -1,4 +1,4 @@
-//! Passes each request to the API that serves it: OCI, AWS or operations.
+//! Passes each request to the API that serves it: the OCI API, the AWS API, or the health and metrics endpoints.
 
 use std::sync::{Arc, atomic::Ordering};
 

@@ -77,8 +77,8 @@ impl fmt::Display for PrincipalArn {
     }
 }
 
-/// Returns whether `text` is a region that a client may be configured with: `us-east-1`, but also `local-1` or the
-/// empty string.
+/// Returns whether `text` is acceptable as a client's region. Besides AWS regions such as `us-east-1`, this accepts
+/// made-up names such as `local-1`, and the empty string.
 pub fn is_region(text: &str) -> bool {
     text.len() <= 25 && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
 }

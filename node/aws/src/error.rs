@@ -2,7 +2,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// An AWS error code. Clients act on the code and only display the message.
+/// An AWS error code. Clients decide by this code how to handle an error. The error's message is only shown to the
+/// user.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ErrorCode(pub &'static str);
 

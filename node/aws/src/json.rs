@@ -26,9 +26,10 @@ pub fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, MalformedBody> {
     T::deserialize(Member::json(object(body)?)).map_err(MalformedBody::Type)
 }
 
-/// Decodes the input of an operation. The second value is an error if the JSON lacks a required member.
+/// Decodes the input of an operation, and checks that the JSON has all required members. Returns both the input and the
+/// result of that check.
 ///
-/// The caller could not detect that from the decoded input, in which a missing member has its default value.
+/// The check cannot be done later, because decoding fills in a default for each missing member.
 ///
 /// # Errors
 /// Fails like [`decode`].
@@ -51,7 +52,7 @@ fn object(body: &[u8]) -> Result<Value, MalformedBody> {
     Ok(value)
 }
 
-/// Encodes an output on the server or an input on the client.
+/// Encodes an operation's input or output as JSON. The client uses this for requests, and the server for responses.
 pub fn encode<T: Serialize>(shape: &T) -> Vec<u8> {
     serde_json::to_vec(shape).expect("shapes have string keys only and their Serialize does not fail")
 }

@@ -25,7 +25,8 @@ pub(crate) struct ShapeModel {
     pub(crate) required: Vec<String>,
 }
 
-/// A deserializer that records the member names that a derived `Deserialize` asks for.
+/// A fake deserializer that finds out a struct's field names. A derived `Deserialize` passes those names to its
+/// deserializer, and this one records them.
 struct MemberNames<'a>(&'a Cell<&'static [&'static str]>);
 
 #[derive(Debug)]
@@ -85,8 +86,8 @@ pub(crate) fn assert_shape<T: de::DeserializeOwned>(model: &Model, shape: &str) 
     }
 }
 
-/// Checks what happens to an empty request. If AWS's model has required members, the request must be rejected for one
-/// of them. Otherwise it must be accepted.
+/// Asserts that an empty request is handled as AWS's API model demands. If the model has required members, the request
+/// must be rejected with an error that names one of them. Otherwise it must be accepted.
 pub(crate) fn assert_required<O: Operation>(model: &Model) {
     let required = &model.shapes[&model.operations[O::NAME].input].required;
     match refusal::<O>("{}") {

@@ -2,7 +2,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::validate::InvalidParameter;
 
-/// An AWS service: a group of operations with its own signing name.
+/// An AWS service, such as ECR or IAM. Each operation belongs to one service, and a request's signature names that
+/// service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Service {
     Ecr,

@@ -20,7 +20,7 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     }
 }
 
-/// Returns whether `service` uses the Query protocol, so that [`service_of_version`] can return it.
+/// Returns whether `service` uses AWS's Query protocol, which has form-encoded requests and XML replies.
 pub const fn is_spoken_by(service: Service) -> bool {
     matches!(service, Service::Iam | Service::Sts)
 }

@@ -1,5 +1,5 @@
-//! Checks of the API's constraints, with the same error messages as AWS. Each function takes the member's path, so that
-//! the message names the member that the client sent.
+//! Validates the fields of API requests, with the same error messages as AWS. Each function takes the field's path
+//! within the request, so that the message can name the invalid field.
 
 mod grammar;
 
@@ -201,7 +201,8 @@ pub fn custom_role_arn(member: &str, value: Option<&str>) -> Checked {
     }
 }
 
-/// Checks a pattern for the tags that are excluded from a mutability mode.
+/// Checks the syntax of a tag pattern such as `latest*`. Tags that match it are exceptions to a repository's setting on
+/// whether tags may be overwritten.
 pub fn exclusion_filter(member: &str, value: &str) -> Checked {
     if is_exclusion_filter(value) { Ok(()) } else { Err(InvalidParameter::pattern(member, EXCLUSION_FILTER_PATTERN)) }
 }
@@ -226,7 +227,8 @@ pub fn max_results(value: Option<i64>, max: i64) -> Checked {
     }
 }
 
-/// Rejects the pagination members if the request also names specific resources in `member`.
+/// Checks that a request does not both ask for specific resources and use pagination (`nextToken` or `maxResults`).
+/// `member` is the request field that lists the resources, and `named` says whether it was given.
 pub fn no_paging_with(member: &str, named: bool, next_token: Option<&str>, max_results: Option<i64>) -> Checked {
     match (named, next_token, max_results) {
         (true, Some(_), _) => Err(InvalidParameter::new("nextToken", format!("must not be given with '{member}'"))),

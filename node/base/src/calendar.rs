@@ -23,7 +23,8 @@ impl Timestamp {
     /// Parses an RFC 3339 time that ends in `Z` or an offset such as `+01:00`. An optional fraction is truncated to
     /// milliseconds. Returns `None` for other formats, invalid dates, and times before 1970.
     pub fn from_rfc3339(text: &str) -> Option<Self> {
-        // The RFC 3339 parser of the `time` crate is not used: it accepts any separator, and rejects most leap seconds.
+        // Parse by hand, because the `time` crate's RFC 3339 parser has two problems. It accepts any character between
+        // date and time, and it rejects most leap seconds.
         let (date, time) = text.split_once(['T', 't', ' '])?;
         if !date.starts_with(|c: char| c.is_ascii_digit()) {
             return None;

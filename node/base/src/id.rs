@@ -19,8 +19,8 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// A cluster's id, generated when the cluster is founded. A cluster that is restored from a backup gets a new id, even
-/// in a drill.
+/// A cluster's id, generated when the cluster is founded. Every restore from a backup creates a new id, even a test
+/// restore by `flotilla dr drill`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
 
@@ -39,8 +39,10 @@ pub struct Epoch(pub u64);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogIndex(pub u64);
 
-/// How much of the Raft log a node has applied. Positions are ordered by epoch first. A new epoch begins with each
-/// disaster recovery, which may drop log entries, so indexes of different epochs are not comparable.
+/// How much of the Raft log a node has applied.
+///
+/// An index alone would not be enough, because a disaster recovery may drop log entries and reuse their indexes. Each
+/// recovery starts a new `epoch`, so positions are compared by epoch first, and then by index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct AppliedPosition {
     pub epoch: Epoch,

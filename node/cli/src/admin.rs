@@ -14,8 +14,9 @@ use crate::{
 
 /// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
-/// The default data folders. The first is used by `flotilla dev`, and is relative to [`DATA_FOLDER`]. The second is
-/// used by the configuration that `flotilla config default` prints.
+/// The default data folders:
+/// - `n1`, inside [`DATA_FOLDER`], is where `flotilla dev` keeps its first node.
+/// - `/var/lib/flotilla` is the folder in the output of `flotilla config default`.
 const DEFAULT_FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
 
 #[derive(Args, Clone, Debug)]

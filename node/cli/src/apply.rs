@@ -56,7 +56,7 @@ pub struct ApplyOptions {
     /// Value of a parameter of the templates. May be repeated
     #[arg(short, long, value_name = "NAME=VALUE")]
     pub parameter: Vec<String>,
-    /// Name of the stack; default: the name of the template's file. With several stacks, selects the one to apply
+    /// For one template: the name to give its stack; default: the file's name. For several: which stack to apply
     #[arg(long, value_name = "NAME")]
     pub stack: Option<String>,
     /// Show what would be done, but do not do it

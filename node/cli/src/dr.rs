@@ -39,7 +39,7 @@ const MAX_POLLS: u32 = 1_200;
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum DrCommand {
-    /// Show what each region would have if all others were lost now
+    /// Show which changes and blobs would survive in each region if all other regions were lost now
     Status,
     /// Make a surviving node the only voter after most nodes are lost for good; run this on that node's machine
     #[command(after_long_help = "Examples:\n  \
@@ -64,7 +64,8 @@ pub enum DrCommand {
     /// The restored node is isolated: it uses a free port, contacts neither upstreams nor other nodes, and sends no
     /// events. The cluster does not notice.
     Drill(DrillOptions),
-    /// List the pushes, deletions and other changes that were lost because the node was cut off during `dr promote`
+    /// List the pushes, deletions and other changes that were lost when `dr promote` continued the cluster without this
+    /// node
     #[command(after_long_help = "Examples, on the machine of a node that was left behind and has joined again:\n  \
         flotilla dr divergence --data /var/lib/flotilla\n  \
         flotilla dr divergence --data /var/lib/flotilla --replay team/app:v7\n  \
@@ -73,7 +74,7 @@ pub enum DrCommand {
         listed, too. For 7 days you can push such an image again, as root and without sending its layers. A tag that \
         names another image by now is only moved with --force.")]
     Divergence(DivergenceOptions),
-    /// Cancel a `dr promote` that is not decided yet, or withdraw this node's agreement to promote another node
+    /// Cancel a `dr promote` before it becomes final; on another node, withdraw that node's agreement to it
     Abort {
         /// Data folder of the node (node.data_dir); default: as for `flotilla admin`
         #[arg(long, value_name = "DIR")]
@@ -91,8 +92,8 @@ pub struct PromoteOptions {
     /// the node's own region is used.
     #[arg(skip)]
     pub region: Option<String>,
-    /// Promote even if too few nodes agree, or if they already support another node. If that node is promoted too, the
-    /// cluster splits in two
+    /// Promote this node even if too few nodes agree, or if they have agreed to promote another node. Promoting two
+    /// nodes splits the cluster in two
     #[arg(long)]
     pub force: bool,
     /// Skip the prompt, and confirm that the lost nodes are switched off
@@ -189,11 +190,11 @@ fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
 
 /// Promotes the node, which makes it the only voter of the cluster.
 ///
-/// First calls `confirm` with a description of what will be lost. The second argument is `true` if the operator does
-/// not have to be asked:
+/// First calls `confirm` with a description of what will be lost, and a flag that says whether to skip asking the
+/// operator. The flag is `true` in two cases:
 /// - `--yes` was given.
-/// - Or the cluster uses a recovery lease. The lost nodes then stop acknowledging changes by themselves, so nobody has
-///   to confirm that they are off.
+/// - The cluster uses a recovery lease, which makes unreachable nodes stop acknowledging changes by themselves. Nobody
+///   then has to confirm that they are off.
 async fn promote(
     options: &PromoteOptions,
     session: &Session,

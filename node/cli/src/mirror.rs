@@ -42,8 +42,8 @@ pub enum MirrorCommand {
         Example:\n  \
         flotilla mirror docker --endpoint https://10.0.0.7:5001 --write /etc/docker")]
     Docker(MirrorOptions),
-    /// Configure containerd, and so Kubernetes and nerdctl, to pull from every registry through the nodes
-    /// (certs.d/…/hosts.toml)
+    /// Configure containerd to pull from every registry through the nodes (certs.d/…/hosts.toml); this also covers
+    /// Kubernetes and nerdctl
     #[command(after_long_help = "Examples:\n  \
         flotilla mirror containerd --endpoint https://10.0.0.7:5000 --ca /etc/flotilla/ca.pem\n  \
         flotilla mirror containerd --endpoint http://a:5000 --endpoint http://b:5000 --write /etc/containerd/certs.d\n  \
@@ -74,11 +74,11 @@ pub enum MirrorCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct MirrorOptions {
-    /// Mirror only this registry; may be repeated. For podman and CRI-O, write HOST=PREFIX to also name the prefix of
-    /// the registry's cache rule
+    /// Mirror only this registry; may be repeated. For podman and CRI-O you can write HOST=PREFIX, where PREFIX is the
+    /// prefix of the cache rule to use
     #[arg(long, value_name = "HOST")]
     pub registry: Vec<String>,
-    /// Send pulls for these Amazon ECR host names only to the nodes, never to AWS; the nodes must list the names in
+    /// Amazon ECR host names to redirect to the nodes, with no fallback to AWS; each must be in the nodes'
     /// http.ecr_hosts. Separated by commas, or repeated
     #[arg(long, value_name = "HOST", value_delimiter = ',')]
     pub ecr_hosts: Vec<String>,
@@ -242,7 +242,8 @@ fn plain_http_warning(config: &MirrorConfig, engine: Engine) -> Option<String> {
     (!exposed.is_empty()).then(|| format!("{WARNING}plain HTTP to {}: {risk}. Use https://", exposed.join(", ")))
 }
 
-/// Appends the endpoints of the nodes in `regions` to the given endpoints, in the order of the regions.
+/// Adds the nodes in `regions` as fallbacks, by appending them to `config.endpoints`. They are added region by region,
+/// in the given order.
 async fn add_fallbacks(
     config: &mut MirrorConfig,
     regions: &[String],

@@ -76,8 +76,8 @@ pub async fn run(command: ClientCommand, options: &ClientOptions) -> Result<(), 
     report.outcome
 }
 
-/// Creates a client for commands that other crates implement. It finds the endpoint and keys as all commands do. With
-/// `folder`, it uses the admin socket in that data folder instead.
+/// Creates a client for commands that other crates implement. If `folder` is given, the client uses the admin socket in
+/// that data folder. Otherwise it finds the endpoint and access keys in the usual way.
 ///
 /// # Errors
 /// Fails if there is no usable endpoint or keys.

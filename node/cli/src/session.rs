@@ -1,4 +1,4 @@
-//! The connection to a node that commands use, and the report that they return.
+//! What all commands share: a [`Session`] for calling a node, and a [`Report`] for returning their output.
 
 use flotilla_aws::{ErrorCode, Operation};
 use flotilla_base::Timestamp;

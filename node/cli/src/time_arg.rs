@@ -18,7 +18,7 @@ pub(crate) fn parse(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     })
 }
 
-/// Parses a duration before `now`, such as `1h`, or an RFC 3339 timestamp.
+/// Parses a time in the past. `text` is either an RFC 3339 timestamp or an age: `1h` means one hour before `now`.
 pub(crate) fn ago(text: &str, now: Timestamp) -> Result<Timestamp, CliError> {
     let before = seconds(text).map(|seconds| Timestamp(now.0.saturating_sub(seconds.saturating_mul(1000))));
     before.or_else(|| Timestamp::from_rfc3339(text)).ok_or_else(|| {

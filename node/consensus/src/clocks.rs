@@ -20,10 +20,10 @@ pub(crate) enum ClockStatus {
     Unknown,
 }
 
-/// Estimates what the clock of `node` shows now, from the last reading that the node reported.
+/// Estimates what the clock of `node` shows now, from the last time that `node` reported.
 ///
-/// Returns `None` if that reading is too old. Its age is measured with this node's clock. So if that clock jumps, every
-/// reading is unusable until a new one arrives.
+/// Returns `None` if that report is too old. Its age is measured with the local clock. So after the local clock jumps,
+/// this returns `None` until a new report arrives.
 pub(crate) fn clock_of(health: &Health, node: NodeId, now: Timestamp) -> Option<Timestamp> {
     let peer = health.get(node).filter(|peer| peer.last_heard > Timestamp(0))?;
     let age = now.since(peer.last_heard);

@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 pub struct ConsensusConfig {
     /// The Raft timers, chosen by the latency between nodes. Must be the same on all nodes. Default: `lan`.
     pub profile: Profile,
-    /// How much the Raft log may grow before it is compacted. Compacting writes a snapshot and deletes the entries that
-    /// it covers. The newest of those entries are kept, but never more than this many bytes. Default: 64 MiB.
+    /// How much the Raft log may grow before it is compacted. Compacting writes a snapshot of the state and deletes old
+    /// log entries. Recent entries are kept, up to this same size. Default: 64 MiB.
     pub compact_after: ByteLen,
     /// Maximum number of queued operations. Further callers are told to retry. Default: 1,024.
     pub max_pending: usize,

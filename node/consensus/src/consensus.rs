@@ -84,8 +84,8 @@ pub struct Consensus {
     pub(crate) leader_client: LeaderClient,
     pub(crate) leader_contact: LastContact,
     pub(crate) caught_up: Published<bool>,
-    /// Set if the node was cut off from the cluster before it could catch up after its start. From then on it reports
-    /// itself ready anyway, so that it can serve what it has stored.
+    /// Set if this node started, but was cut off from the cluster before it could catch up. Such a node reports itself
+    /// as ready anyway, so that it can serve what it has stored.
     pub(crate) was_isolated: OnceLock<()>,
     pub(crate) lease: Arc<RecoveryLease>,
     pub(crate) candidacy: Arc<Candidacy>,
@@ -196,13 +196,14 @@ impl Consensus {
     /// leader. If the future is dropped, the operation may or may not be applied.
     ///
     /// For some operations, the call also waits for other nodes:
-    /// - If the operation must take effect everywhere at once, it waits up to 1 s for all reachable nodes to apply it.
-    /// - If the operation must survive the loss of a region, it waits for the disaster recovery nodes. This needs the
-    ///   setting `dr.fence` or `dr.sync`.
+    /// - If the operation must take effect everywhere at once, the call waits up to 1 s for all reachable nodes to
+    ///   apply it.
+    /// - If the operation must survive the loss of a region, the call waits for the disaster recovery nodes. It does so
+    ///   only if `dr.fence` or `dr.sync` is set.
     ///
     /// # Errors
-    /// A [`ProposeError`] if the operation is refused or cannot be confirmed. After two errors, it may still be
-    /// applied: `Unavailable`, which includes the timeout of 5 s, and `DisasterRecovery`.
+    /// A [`ProposeError`] if the operation is refused or cannot be confirmed. A timeout after 5 s is reported as
+    /// `Unavailable`. If the error is `Unavailable` or `DisasterRecovery`, the operation may still be applied.
     pub async fn propose(
         &self,
         by: &PrincipalArn,

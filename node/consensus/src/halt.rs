@@ -15,8 +15,8 @@ pub enum ConsensusHealth {
 
 /// Remembers the first error that halted consensus on this node.
 ///
-/// openraft stops on any storage error, but keeps that error only as text. This type keeps the full message for the
-/// operator.
+/// openraft stops on any storage error, but does not keep the error itself. This type saves its message, including all
+/// causes, for the operator.
 #[derive(Clone, Default)]
 pub(crate) struct Halt(Arc<HaltInner>);
 

@@ -46,8 +46,8 @@ const RECORD_LIMIT: ByteLen = ByteLen::kib(96);
 /// Maximum bytes of log entries in one message to a follower. It is small, because a heartbeat has to wait until the
 /// previous message has been sent.
 const MAX_APPEND_BYTES: u64 = 128 << 10;
-/// The committed index is saved to disk only once per this many log entries. Saving it every time would cost an extra
-/// disk sync per proposal. Between saves, the cheaper `applied_mark` file records how far the log is applied.
+/// The committed index is saved once per this many log entries. Saving it for every entry would cost an extra disk sync
+/// each time. In between, progress is recorded only in the `applied_mark` file, which is cheaper to write.
 const SAVE_COMMITTED_INTERVAL: u64 = 256;
 
 /// The Raft log. Clones share the same log: openraft reads through one clone while it writes through another.
@@ -170,8 +170,9 @@ impl LogStore {
     /// Writes a vote and appends entries directly, bypassing Raft. Blocks until they are synced. Call this only before
     /// Raft starts.
     ///
-    /// `applied` is the last entry applied to the state. The log can end before it, if the node stopped right after
-    /// installing a snapshot. In that case the old entries are discarded first, so that the log has no gap.
+    /// `applied` is the last entry that was applied to the state. If the node stopped right after installing a
+    /// snapshot, the log may not reach that entry. Appending would then leave a gap, so the log's old entries are
+    /// discarded first.
     pub(crate) fn force_append(
         &self,
         applied: Option<LogId>,

@@ -52,8 +52,8 @@ impl Maintenance {
     pub(crate) async fn run(self) {
         let mut stopping = self.stopping.clone();
         let mut raft = self.leader_client.writer.raft.metrics();
-        // This loop regularly proposes an operation that records the current time. Keep the receiver for its result,
-        // although the result is never read. Dropping the receiver would cancel the queued operation.
+        // The loop below regularly proposes an operation that records the current time. `_last` holds the receiver for
+        // the latest result. It is never read, but dropping it would cancel the queued operation.
         let mut _last = None;
         let mut ticks = interval(TIME_TICK_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -122,8 +122,8 @@ impl Maintenance {
 
     /// Warns if this node's clock differs from the other voters' clocks.
     ///
-    /// A leader with such a clock also hands over leadership. The leader's clock sets the time in the replicated state,
-    /// and a wrong clock is not allowed to do that.
+    /// If this node is the leader, it also hands over leadership. The timestamps in the replicated state come from the
+    /// leader's clock, so that clock must be right.
     async fn check_clock(&self, failed_checks: &mut u32) {
         let writer = &self.leader_client.writer;
         let clock_status = writer.clock_status(writer.clock.now());
@@ -135,8 +135,8 @@ impl Maintenance {
         };
         if failed_checks.is_multiple_of(CLOCK_WARNING_PERIOD) {
             tracing::warn!(offset_ms, leads, "this node's clock differs from the other nodes' clocks");
-            // Hand over only once per warning. The next leader's clock may be wrong too, and leadership should not
-            // bounce between them.
+            // Give up leadership only as often as the warning is logged, not at every check. The next leader's clock
+            // may be wrong too, and leadership would then bounce back and forth.
             if leads {
                 self.leader_client.hand_over().await;
             }
@@ -156,8 +156,10 @@ impl Maintenance {
     }
 }
 
-/// Returns how many old log entries to keep after a snapshot. They let a member that was briefly away catch up without
-/// downloading the snapshot. Even if they all have the maximum size, they fit into `compact_after` bytes.
+/// Returns how many old log entries to keep after a snapshot. A member that was briefly away can catch up from these
+/// entries, without downloading the snapshot.
+///
+/// The number is small enough that the kept entries never exceed `compact_after` bytes.
 pub(crate) fn kept_entries(compact_after: ByteLen) -> u64 {
     compact_after.0 / COMMAND_LIMIT.0
 }

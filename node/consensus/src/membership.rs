@@ -38,8 +38,8 @@ use crate::{
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time between two attempts to hand over leadership.
 ///
-/// A leader makes such an attempt before it removes itself from the voters. If it is still the leader afterwards, it
-/// removes itself without waiting for another attempt.
+/// A leader that has to give up its vote first tries to hand over leadership. If that fails, it does not wait for this
+/// delay to try again. It gives up its vote anyway.
 const HAND_OVER_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// How often the leader checks the membership. This is quick enough for an operator who waits for a change, and still
 /// rare compared with heartbeats.
@@ -171,8 +171,8 @@ impl MembershipManager {
         let step = plan(&self.membership_snapshot(&metrics, &view, leader_state))?;
         match step {
             MembershipStep::StepDown => leader_state.last_hand_over = Some(Instant::now()),
-            // Restart the time for which each node must be healthy before it may become the leader. Otherwise a failed
-            // hand-over would be retried at once.
+            // Prevent an immediate retry if the hand-over of leadership fails. After this reset, a node must again stay
+            // healthy for a while before it can be chosen as the new leader.
             MembershipStep::HandOverTo(_) => leader_state.leader_candidates.reset(),
             MembershipStep::Activate(_) | MembershipStep::MarkLost(_) => leader_state.recovery_quorum.reset(),
             _ => {}
@@ -203,21 +203,21 @@ impl MembershipManager {
         leader_state.update_silence(&alive);
         let health = self.leader_client.writer.health.load();
         leader_state.leader_candidates.observe(&alive, &health, self.leader_client.writer.clock.now(), Instant::now());
-        // Choose the time that decides whether a node's maintenance window has ended. Prefer this node's clock, if it
-        // agrees with the other clocks. The time in the replicated state stops advancing while too many nodes are down,
-        // so by that time a window might never end.
+        // `now` decides whether a node's maintenance period has ended. Use this node's clock if it agrees with the
+        // other nodes' clocks. The time in the replicated state is only a fallback: it stands still while too many
+        // nodes are down, so a maintenance period might never end.
         let now = self.leader_client.writer.clock.now();
         let now = match self.leader_client.writer.clock_status(now) {
             ClockStatus::InSync(_) => now.max(view.meta.time),
             ClockStatus::Skewed(_) | ClockStatus::Unknown => view.meta.time,
         };
-        // Track the set of disaster recovery nodes. If the cluster is configured to rely on their confirmations, only
-        // one of them may be added or removed at a time.
+        // Track which nodes are disaster recovery nodes. If changes need the confirmation of these nodes, the leader
+        // may add or remove only one such node at a time.
         let recovery = view.recovery();
         let recovery_quorum = view.cluster.for_recovery().map(|node| (node.id(), node.record.region.clone()));
         let applied = view.applied.0.saturating_add(1);
-        // Pass the length of the log. That is normally `last`. But `last` comes from Raft's metrics, which can be
-        // outdated, so use `applied` if it is larger.
+        // `last` is the length of the log according to Raft's metrics, which can lag behind. The log is at least as
+        // long as its applied part, so use the larger of the two numbers.
         leader_state.recovery_quorum.observe(recovery_quorum.collect(), last.max(applied));
         let entries_on = |node: NodeId| match alive.get(&node) {
             Some(true) if node == own => last,
@@ -265,8 +265,9 @@ impl MembershipManager {
             leader_candidates: leader_state.leader_candidates.ready(Instant::now()),
             nodes,
             desired: view.cluster.voters.clone(),
-            // The ring is busy if the maximum number of ring changes are still moving blobs. `epochs()` has one item
-            // per such change, and one extra item for the ring before them.
+            // Each change of the hash ring moves blobs, so only `MAX_UNSETTLED_EPOCHS` changes may be unfinished at
+            // once. The ring is busy when that limit is reached. The comparison is `>` because `epochs()` also counts
+            // the last finished change.
             is_ring_busy: view.cluster.map.epochs().count() > MAX_UNSETTLED_EPOCHS,
             raise_to,
         }

@@ -57,8 +57,8 @@ pub(crate) struct Network {
     pub contacts: MemberContacts,
     pub rollback_checker: RollbackChecker,
     pub fence: Fence,
-    /// The delay before retrying an unreachable member. It equals the heartbeat interval. A member that comes back then
-    /// hears from the leader before it would start an election.
+    /// The delay before retrying an unreachable member. It is only one heartbeat interval, so that a returning member
+    /// hears from the leader quickly and starts no election.
     pub retry_delay: Duration,
 }
 
@@ -154,8 +154,9 @@ async fn wait_for_stall(mut progress: watch::Receiver<SendProgress>) {
         let bound = if progress.borrow_and_update().is_complete { INSTALL_TIMEOUT } else { SNAPSHOT_IDLE_TIMEOUT };
         match timeout(bound, progress.changed()).await {
             Ok(Ok(())) => {}
-            // The sender is gone, so there will be no more progress reports. Give the receiver time to install the
-            // snapshot. This wait is harmless if sending failed, because the request then ends with its own error.
+            // The progress channel has closed, so sending has either finished or failed. Assume that it has finished,
+            // and give the other node time to install the snapshot. A failure is not delayed by this, because the
+            // request then ends with its own error.
             Ok(Err(_)) => return sleep(INSTALL_TIMEOUT).await,
             Err(_) => return,
         }

@@ -32,7 +32,8 @@ use crate::{
     types::LogId,
 };
 
-/// The other nodes' agreement to a forced promotion, in which this node takes over the cluster without a majority.
+/// The permission for this node to take over a cluster that has lost its majority (a forced promotion). It is given by
+/// the surviving nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PromotionConsent {
     /// The new cluster epoch that this node may start. Each promotion raises the epoch by one.
@@ -43,8 +44,10 @@ pub struct PromotionConsent {
     pub last_term_and_leader: (u64, NodeId),
     /// The nodes that promised to support the promotion, including this node.
     pub promised_by: BTreeSet<NodeId>,
-    /// How long the lost nodes may still acknowledge changes. After this time their leases have expired, which stops
-    /// them. `None` if no lease will stop them. An operator must then confirm that they are switched off.
+    /// How much longer the lost nodes might keep acknowledging changes. They must stop when their time-limited
+    /// permission (their lease) expires.
+    ///
+    /// `None` if there is no such time limit. An operator must then confirm that the lost nodes are switched off.
     pub fenced_in: Option<Duration>,
 }
 
@@ -142,8 +145,8 @@ impl Consensus {
             true => self.collect_promises(epoch, &reachable, among, by_force).await,
             false => Err(PromotionError::NotPrepared),
         };
-        // The promotion may have been cancelled on this node while the other nodes were being asked. So succeed only if
-        // this node still has its own promise.
+        // Check again that this node still supports its own promotion. The promotion may have been cancelled here while
+        // the other nodes were being asked.
         if consent.is_ok() && has_own_promise() {
             return consent;
         }
@@ -189,8 +192,8 @@ impl Consensus {
         Ok(Some(promise.to))
     }
 
-    /// Returns the node that this one has agreed to let take over the cluster in a disaster recovery, if any. While
-    /// that promise stands, this node takes no part in Raft.
+    /// Returns the node that may take over the cluster with this node's consent, if any. A node gives such a promise
+    /// during a disaster recovery. While the promise stands, this node takes no part in Raft.
     pub fn promised_to(&self) -> Option<NodeId> {
         self.promises.current().map(|promise| promise.to)
     }
@@ -202,10 +205,10 @@ impl Consensus {
     /// `Disk` if this cannot be saved to disk. The node still stops acknowledging changes, but only until it restarts.
     pub async fn left_behind(&self, promotion: &Promotion) -> Result<(), PromotionError> {
         let (epoch, by) = (promotion.epoch, promotion.node);
-        // A node that is still joining ignores this news. It may have been meant for a lost node that had the same
-        // address. The joining node must stay in Raft, to replay the log from before the takeover.
+        // Halt, unless this node is still joining the cluster. A joining node may have received this message by
+        // mistake, because a lost node had the same address. It must keep running Raft to receive the log.
         //
-        // Any other node halts, and saves a promise to support the node that took over. The saved promise keeps it out
+        // After halting, save to disk that this node supports the one that took over. This saved promise keeps it out
         // of Raft even after a restart.
         if !self.fence.left_behind(by) {
             return Ok(());
@@ -215,8 +218,8 @@ impl Consensus {
         Ok(())
     }
 
-    /// Stops this node from acknowledging changes, because the member `by` has declared it lost. Unlike
-    /// [`Consensus::left_behind`], this saves nothing to disk.
+    /// Handles a report from the node `by` that the cluster has declared this node lost. This node then stops
+    /// acknowledging changes. Unlike [`Consensus::left_behind`], this saves nothing to disk.
     pub fn reported_lost(&self, by: NodeId) {
         self.fence.left_behind(by);
     }
@@ -259,8 +262,8 @@ impl Consensus {
                 Err(_) => {}
             }
         }
-        // Ignore a leader that no longer reports itself as the leader. It has lost its majority. Its followers have not
-        // noticed, because it keeps sending them heartbeats.
+        // A node may still follow a leader that has lost its majority, because that leader keeps sending heartbeats. So
+        // disregard a leader if its own answer says that it no longer leads.
         let counts = |leader: NodeId| follows.get(&leader).is_none_or(|own| *own == Some(leader));
         if let Some(node) =
             follows.iter().find_map(|(node, leader)| leader.filter(|leader| counts(*leader)).map(|_| *node))
@@ -279,8 +282,8 @@ impl Consensus {
         }
     }
 
-    /// Asks the other nodes to promise that they will support this node in taking over the cluster. Before calling
-    /// this, store the same promise on this node.
+    /// Asks the other nodes to promise that they will support this node in taking over the cluster. This node counts as
+    /// a supporter too, so the caller must first store this node's own promise.
     async fn collect_promises(
         &self,
         epoch: Epoch,
@@ -326,11 +329,11 @@ impl Consensus {
         })
     }
 
-    /// Returns how long it takes until all leases of the unreachable nodes have expired. Until then, those nodes may
-    /// still acknowledge changes.
+    /// Returns how long to wait until the unreachable nodes have certainly stopped acknowledging changes. They stop
+    /// when their time-limited permissions, called *leases*, expire.
     ///
-    /// The disaster recovery nodes grant these leases. `reported` holds the remaining time according to each node, and
-    /// the longest time counts. Returns `None` unless a majority of the disaster recovery nodes reported a time.
+    /// The disaster recovery nodes grant the leases. `reported` holds each node's answer on how long its grants are
+    /// still valid, and the longest time counts. Returns `None` unless a majority of those nodes gave a time.
     fn fenced_in(&self, reported: &BTreeMap<NodeId, Option<Duration>>) -> Option<Duration> {
         let view = self.view.load();
         let nodes: Vec<NodeId> = view.cluster.for_recovery().map(ClusterNode::id).collect();
@@ -339,9 +342,10 @@ impl Consensus {
     }
 
     async fn release_promises(&self, epoch: Epoch, others: &[NodeId]) -> Result<(), PromotionError> {
-        // Cancel the promotion on this node first, by withdrawing its own promise. After that, the promotion cannot
-        // become final, so it is safe to release the other nodes. If the promotion is already final, withdrawing fails,
-        // and no node may be released.
+        // This node is giving up its attempt to take over the cluster. The other nodes have promised to support it, and
+        // must be released. The order matters:
+        // 1. Withdraw this node's own promise, so that the takeover can no longer become final.
+        // 2. Release the others. Skip this if step 1 came too late and the takeover is already final.
         let (promises, own) = (self.promises.clone(), self.node);
         self.blocking.run(move || promises.release_if(|promise| promise.to == own)).await?;
         if self.promises.current().is_some_and(|promise| promise.decided.is_some()) {

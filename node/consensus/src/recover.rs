@@ -63,9 +63,10 @@ pub(crate) fn recover(
     let markers = MarkerFiles::new(host.disk.clone(), &state_dir);
     let pointer = state_dir.join("current");
     let number = read_current_generation(host, &pointer)?;
-    // The stored state is usable only if it has applied the log at least up to `min_applied`. That covers:
-    // - All purged entries, because they cannot be replayed.
-    // - The snapshot, if it is ahead of the log. openraft then assumes that the snapshot is already installed.
+    // The stored state is usable only if it includes all log entries up to `min_applied`, because those will not be
+    // applied again:
+    // - Purged entries are no longer in the log.
+    // - If the snapshot is newer than the whole log, openraft assumes that the state already includes it.
     let min_applied = log.purged().max(snapshot_end.filter(|end| Some(*end) > log.last()));
     let mark_error =
         |source| StartError::Io { operation: "read or remove a marker file in", path: state_dir.clone(), source };
@@ -84,10 +85,11 @@ pub(crate) fn recover(
         )?,
     };
     markers.remove(Marker::Damaged).map_err(mark_error)?;
-    // Refuse to start if the log was lost. The sign is a state that includes entries beyond the end of the log.
+    // Refuse to start if the Raft log was lost. A lost log shows as a state that has applied more entries than the log
+    // contains.
     //
-    // Installing a snapshot also puts the state ahead of the log. So accept the state if the snapshot covers all of it
-    // and the log still has its vote.
+    // That can also happen harmlessly, when a snapshot was installed. So start anyway if the snapshot is at least as
+    // new as the state, and the log still holds this node's Raft vote.
     if let Some(applied) = record.applied
         && record.applied > log.last()
         && (snapshot_end < record.applied || !log.has_vote())
@@ -101,8 +103,8 @@ pub(crate) fn recover(
         path: log_dir,
         source,
     })?;
-    // Tell the log which entries are known to be committed: those in the snapshot, and those applied before the
-    // restart. openraft applies committed entries while it starts.
+    // Tell the log which entries are known to be committed, so that openraft applies them during startup. These are the
+    // entries in the snapshot, and those that this node applied before the restart.
     for committed in snapshot_end.into_iter().chain(applied_mark.read()) {
         log.raise_committed(committed);
     }
@@ -124,8 +126,8 @@ pub(crate) fn recover(
         builder_context,
         max_level,
     });
-    // A log whose old entries were purged needs a snapshot. If there is none, write one now. Do not leave that to
-    // openraft, which would treat a failed write as fatal.
+    // If old log entries were deleted, Raft needs a snapshot in their place. Write one now if it is missing. openraft
+    // would write it too, but would treat a failed write as fatal.
     if log.purged().is_some() && snapshot.is_none() {
         let frozen = flotilla_base::store::Store::freeze(&*inner.applied().generation.clone())?;
         inner.write_snapshot(&*frozen).map_err(StartError::Snapshot)?;
@@ -145,8 +147,9 @@ fn read_current_generation(host: &Host, pointer: &Path) -> Result<u64, StartErro
 type OpenedState = (Arc<Generation>, View, AppliedRecord);
 
 /// Opens the state. Returns `None` if it must be rebuilt, which happens in two cases:
-/// - It is damaged.
-/// - It ends before `min_applied`, so the log no longer has the entries to bring it up to date.
+/// - The state is damaged.
+/// - The state has not applied the log up to `min_applied`. It cannot catch up, because the log no longer has those
+///   entries.
 fn open_state(
     store_factory: &Arc<dyn StoreFactory>,
     number: u64,
@@ -175,7 +178,8 @@ fn open_state(
     }
 }
 
-/// Reads all rows and checks them against the stored hash. A store that was not closed cleanly may have lost data.
+/// Detects lost data in a store that was not closed cleanly. Computes the hash of all rows, and compares it with the
+/// stored hash.
 fn verify_hash(tables: &Tables<'_>) -> Result<(), StoreError> {
     if tables.compute_hash()? != tables.hash()? {
         let reason = "its stored hash does not match its rows".to_owned();

@@ -3,8 +3,8 @@
 //! The folder gets the state, a snapshot of it, and a Raft log that starts after that snapshot. This is how any
 //! member's folder looks after it has installed a snapshot. Startup therefore needs no special case.
 //!
-//! Invariant: after a crash, a half-restored cluster cannot be started. Startup uses the restored state only in these
-//! cases, and in both it is complete:
+//! Invariant: if a crash interrupts the restore, a node never starts with a half-restored state. Startup uses the
+//! restored state only if one of these signs shows that it is complete:
 //! - The file `state/current` points to it.
 //! - Both the snapshot and the log exist, so the state can be rebuilt from them.
 
@@ -34,9 +34,10 @@ use crate::{
     types::{LogId, StoredMembers, Vote},
 };
 
-/// The number of the store that receives the restored state. It must not be 0, because a node opens store 0 by default
-/// and could find it half restored. The node switches to this store only when the file `state/current` names it, and
-/// that file is written last.
+/// The number of the store that receives the restored state.
+///
+/// It is not 0, because a node opens store 0 by default, and could find it half restored. Any other store is opened
+/// only if the file `state/current` names it. The restore writes that file last.
 const GENERATION: u64 = 1;
 /// The Raft term with which the restored cluster's log begins. At its first start, the node elects itself in the next
 /// term.
@@ -45,8 +46,8 @@ const TERM: u64 = 1;
 /// Creates a new single-node cluster from the exported state in `from`. Writes it to the folder `dir` (see
 /// [`crate::ConsensusParts::dir`]), and may overwrite any state there.
 ///
-/// `refounding` describes the new cluster's node, and adapts the exported rows to it. The new Raft log starts after the
-/// last entry that the export includes.
+/// `refounding` describes the node of the new cluster. It also rewrites the exported rows to fit the new cluster. The
+/// new Raft log starts after the last entry that the export includes.
 ///
 /// Does blocking I/O: it writes the whole state twice and reads it once.
 ///

@@ -40,8 +40,8 @@ use crate::{
 /// On a timeout, the node fails to start. The entries replayed so far stay applied.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Maximum number of batches of operations from other nodes that the leader handles at once. Each node sends at most
-/// four at a time, so only an overloaded leader reaches this limit.
+/// Other nodes forward their operations to the leader in batches. This is how many batches the leader handles at once.
+/// Each node sends at most four at a time, so only an overloaded leader reaches the limit.
 const MAX_FORWARDED_BATCHES: usize = 256;
 
 /// Does the work of [`Consensus::start`], but lets the caller choose how the state is stored.
@@ -60,9 +60,11 @@ pub(crate) async fn start(
         let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
         let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
-        // This node may have been about to take over the cluster when it stopped. Cancel that attempt unless the
-        // takeover was already final. Other nodes may have promised to support the attempt. They learn of the
-        // cancellation through `promotion::promise_cleanup`.
+        // If this node stopped in the middle of taking over the cluster, cancel the takeover. `release_if` does nothing
+        // if the takeover was already final.
+        //
+        // Other nodes may be waiting for the takeover. They find out that it was cancelled by asking this node (see
+        // `promotion::promise_cleanup`).
         let released = promises.release_if(|promise| promise.to == node);
         released.map_err(|source| StartError::Io {
             operation: "remove a promise from",
@@ -81,8 +83,8 @@ pub(crate) async fn start(
             );
             let applied = recovered.state.0.applied().record.applied;
             write_promotion_entries(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
-            // The promotion command above has used the operation id with this `boot` and sequence number 0. Switch to a
-            // new `boot`, or this process's first operation would get the same id.
+            // Operation ids must be unique, and the promotion has just used the first id of this `boot` (`seq: 0`).
+            // Switch to a new `boot` number, or this process's first operation would get that id too.
             boot = next_boot(&*own_host.disk, &dir)?;
         }
         Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted))
@@ -229,10 +231,10 @@ pub(crate) async fn start(
     Ok(consensus)
 }
 
-/// If this node is the only voter, makes it the leader, applies its entire log and returns `true`. With a single voter,
-/// every log entry counts as committed.
+/// Brings the state up to date if this node is the only voter. It makes the node the leader, applies the entire log,
+/// and returns `true`. With a single voter, every log entry counts as committed.
 ///
-/// Otherwise returns `false`, and the node catches up from a leader later.
+/// Otherwise does nothing and returns `false`. The node then catches up from a leader later.
 async fn replay_if_sole_voter(raft: &Raft, node: NodeId, halt: &Halt) -> Result<bool, StartError> {
     let stopped = || StartError::Raft(halt.reason().unwrap_or("Raft stopped").to_owned());
     // Read the members from Raft's internal state. `raft.metrics()` would list none this early, before Raft's first

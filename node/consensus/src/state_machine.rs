@@ -68,7 +68,8 @@ pub(crate) struct StateMachineInner {
     pub applied_mark: AppliedMark,
     pub snapshots: SnapshotFolder,
     pub publisher: Publisher<View>,
-    /// The applied state. Only code on the blocking pool may do disk I/O while it holds this lock.
+    /// The state that results from the log entries applied so far. Async code may take this lock, but must do no disk
+    /// I/O while holding it. Code on the blocking pool may do both.
     pub applied: Mutex<AppliedState>,
     pub hashes: HashHistory,
     pub builder_context: SnapshotBuilderContext,
@@ -93,8 +94,9 @@ pub(crate) enum ApplyFailure {
 }
 
 impl StateMachineInner {
-    // Ignoring a poisoned lock is safe. Only a panic in the store can leave `AppliedState` inconsistent. That does no
-    // harm, because the next batch of log entries starts from the data in the store.
+    // Ignoring a poisoned lock is safe. A panic in the store can leave `AppliedState` inconsistent, but no other panic
+    // can. Even then, the next batch of log entries starts from the data in the store, so the inconsistency does no
+    // harm.
     pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
         self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -109,12 +111,12 @@ impl StateMachineInner {
         marked.map_err(|source| StoreError::Io { operation, source })
     }
 
-    /// Writes the id of the last of `entries` to the `applied_mark` file. Call this before clients can see the effect
-    /// of the entries, so that the node does not serve an older state after a restart.
+    /// Records in the `applied_mark` file that the log has been applied up to the end of `entries`. This keeps the node
+    /// from serving an older state after a restart. Call it before clients can see the effect of the entries.
     fn mark_applied(&self, entries: &[Entry]) -> Result<(), StoreError> {
         let Some(last) = entries.last() else { return Ok(()) };
-        // Sync this record only for entries that revoke something, such as blocking an image or moving a tag. Syncing
-        // for every entry would double the cost of a change.
+        // Sync the file to disk only if an entry revokes something, for example by blocking an image or moving a tag. A
+        // power loss must not undo such a change. Syncing every time would double the cost of each change.
         //
         // A cluster of one node never needs the sync, because it replays its whole log at startup.
         let is_alone = self.applied().record.members.membership().nodes().count() <= 1;
@@ -132,9 +134,9 @@ impl StateMachineInner {
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });
         }
-        // Save the snapshot first, and only then switch to the new state. The new state is ahead of the log, which is
-        // valid only if a snapshot covers the difference. In the opposite order, a crash would make the next start
-        // conclude that log entries were lost.
+        // Save the snapshot first, and only then switch to the new state. The new state includes entries that are not
+        // in this node's log. If the node crashed after the switch without a saved snapshot, the next start would
+        // conclude that those entries were lost.
         self.snapshots.store_copy(meta, &*file.0)?;
         set_current_generation(&*self.disk, &self.pointer, generation.number())?;
         let view = View::load(generation.clone())?;
@@ -172,8 +174,8 @@ pub(crate) fn restore(
     Ok(generation)
 }
 
-/// Deletes the state store with the given generation `number`, if it exists. An interrupted attempt to create that
-/// store may have left it behind.
+/// Deletes the state store that is identified by `number`, if it exists. It may be left over from an interrupted
+/// attempt to create it.
 pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u64) -> Result<(), SnapshotError> {
     let io = |source| SnapshotError::Io { operation: "clear the folder for", path: PathBuf::from("the state"), source };
     if store_factory.generations().map_err(io)?.contains(&number) {
@@ -182,7 +184,8 @@ pub(crate) fn clear_generation(store_factory: &Arc<dyn StoreFactory>, number: u6
     Ok(())
 }
 
-/// Writes `number` to the file `pointer`, which makes the state store with that generation number the current one.
+/// Makes the store with this `number` the current one, by writing the number to the file `pointer`. A store holds the
+/// replicated state, and its number is called its *generation*.
 pub(crate) fn set_current_generation(
     disk: &dyn Disk,
     pointer: &std::path::Path,

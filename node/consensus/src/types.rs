@@ -6,8 +6,8 @@ use flotilla_runtime::File;
 use flotilla_state::Reply;
 use serde::{Deserialize, Serialize};
 
-/// An encoded `state::CommandBatch`. It is only decoded when applied, so a command that this build does not know is
-/// still replicated and stored.
+/// An encoded `state::CommandBatch`. It stays encoded until it is applied. A node can therefore store and forward
+/// commands that only a newer release understands.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal(pub Bytes);
 

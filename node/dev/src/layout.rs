@@ -25,8 +25,8 @@ pub(super) const MAX_NODES: usize = 16;
 pub const RESERVE: ByteLen = ByteLen::mib(512);
 /// Maximum size of a configuration file that is read back from an earlier run.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
-/// The region of the nodes if `--regions` is not given. A single-node `flotilla dev` uses it too, and that node keeps
-/// it if it later becomes part of a cluster.
+/// The nodes' region if `--regions` is not given. A node that first ran alone always has this region, and keeps it when
+/// more nodes are added.
 const DEFAULT_REGION: &str = "us-east-1";
 
 /// The plan for one node's process.
@@ -67,10 +67,10 @@ pub(super) fn nodes_found(data: &Path) -> usize {
     last.map_or(0, |last| last + 1)
 }
 
-/// Returns whether the first node is the one that creates the cluster. Normally it is.
+/// Returns whether the first node should create the cluster, rather than join an existing one.
 ///
-/// It is not if its folder was deleted while other nodes kept theirs. It must then join those nodes, or there would be
-/// two clusters. Joining leaves a token file in its folder, so later runs give the same answer.
+/// The first node must join if its folder was deleted while other nodes kept theirs. Otherwise there would be two
+/// clusters. Later runs recognize such a node by the join token file in its folder.
 fn first_is_founder(data: &Path) -> bool {
     let first = data.join(name(0));
     match is_used(&first) {

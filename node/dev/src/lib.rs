@@ -32,8 +32,8 @@ pub enum Next {
     Exit,
     /// Run a single node in this process, using the helpers in [`single`].
     RunSingle,
-    /// Run one node of a development cluster in this process, as `flotilla serve` does. `--restart` leads here if there
-    /// is no running `flotilla dev` that could restart the node.
+    /// Run one node of a development cluster in this process, as `flotilla serve` does. This happens if `--restart` was
+    /// given, but no `flotilla dev` is running that could restart the node.
     Serve {
         config: PathBuf,
         credentials: PathBuf,

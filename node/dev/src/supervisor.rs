@@ -1,8 +1,8 @@
-//! Runs several nodes as child processes. The first node creates the cluster, the others join with tokens, and all are
-//! stopped in order.
+//! Runs several nodes as child processes. The first node creates the cluster, and the others join it with tokens. At
+//! the end, the nodes are stopped in order.
 //!
-//! Invariant: once all nodes have been ready, a node that exits does not stop the others. Before that, an exit fails
-//! the start.
+//! If a node exits during startup, the whole start fails. Once all nodes have become ready, the others keep running if
+//! one exits.
 
 #[cfg(test)]
 mod tests;

@@ -26,7 +26,8 @@ pub(super) async fn issue(url: &str, credentials: &Path, node: &str, is_new: boo
     loop {
         match request_token(&client, node, is_new).await {
             Ok(token) => return Ok(token),
-            // Retrying is safe: a token whose response was lost expires unused.
+            // Retrying is safe even if the failed call did create a token. Nobody has received that token, so it just
+            // expires.
             Err(error) if (error.is_transient() || is_too_early(&error)) && Instant::now() < deadline => {
                 sleep(RETRY_INTERVAL).await;
             }

@@ -57,8 +57,7 @@ enum Command {
     /// Check a configuration file, or print one with every key and its default
     #[command(subcommand)]
     Config(ConfigCommand),
-    /// Back up the cluster to a folder: its state, the blobs that were pushed, and its keys, encrypted with a
-    /// passphrase
+    /// Back up the cluster's state, pushed blobs and keys to a folder; the keys are encrypted with a passphrase
     Backup(BackupArguments),
     /// Create the first node of a new cluster from a backup
     Restore(RestoreArguments),
@@ -73,8 +72,8 @@ enum ClusterCommand {
         /// The configuration file of the first node
         #[arg(long, value_name = "FILE")]
         config: PathBuf,
-        /// File for root's keys: they are read from it if it exists, otherwise written to it; default: `credentials` in
-        /// the data folder
+        /// File for root's keys; default: `credentials` in the data folder. An existing file supplies the keys,
+        /// otherwise new keys are written to it
         #[arg(long, value_name = "FILE")]
         credentials: Option<PathBuf>,
     },
@@ -82,13 +81,13 @@ enum ClusterCommand {
 
 #[derive(Subcommand)]
 enum PeerCommand {
-    /// Test another node's peer port from here: whether UDP gets through, which node answers, and how large packets may
-    /// be
+    /// Test the connection to another node's peer port: whether UDP gets through, which node answers, and the maximum
+    /// packet size
     Check {
         /// `host:port`, as in peer.advertise of the other node
         address: String,
-        /// The configuration file of this machine's node, to use its certificate; without it, only tests whether a node
-        /// answers
+        /// Configuration file of the local node, whose certificate the test then uses; without this option, only test
+        /// whether a node answers
         #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
     },
@@ -137,8 +136,8 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     }
 }
 
-/// Collects the arguments, inserting the `credential-provider` subcommand if the program was invoked as docker's
-/// credential helper. docker passes only the action.
+/// Returns the program's arguments. If the program runs as docker's credential helper, inserts the subcommand
+/// `credential-provider`. That is needed because docker passes only an action such as `get`.
 fn command_line(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut command_line: Vec<_> = arguments.collect();
     let name = command_line.first().and_then(|program| Path::new(program).file_name());

@@ -53,7 +53,8 @@ pub struct AssembledNode {
 
 /// The facts about the running process that a node needs.
 pub struct ProcessContext {
-    /// The addresses of this node's listeners. Upstream connections to them are refused.
+    /// The addresses on which this node listens. It refuses to use them as an upstream, so that it never sends requests
+    /// to itself.
     pub own_addresses: Vec<SocketAddr>,
     pub proxies: EnvironmentProxies,
     /// The addresses at which peers and clients reach this node.
@@ -240,10 +241,11 @@ pub async fn assemble(
     Ok(AssembledNode { consensus, services, admin, blobs, port, registry, storage_max, founded })
 }
 
-/// Spawns a task that lets eviction look at all blobs again, once this node has caught up with the Raft log.
+/// Spawns a task that waits until this node has caught up with the Raft log. It then makes eviction check the blobs
+/// that it skipped earlier.
 ///
-/// While the node is behind, eviction skips the blobs that are missing from its state. Such a blob could be a recent
-/// push, which must not be evicted.
+/// A node that is behind never evicts a blob that its state does not list, because the blob could belong to a recent
+/// push.
 fn evict_once_caught_up(host: &Host, consensus: &Consensus, blobs: &BlobStore) {
     let (mut caught_up, blobs, drain) = (consensus.caught_up(), blobs.clone(), host.tasks.drain());
     host.tasks.spawn("caught up", async move {
@@ -275,8 +277,10 @@ fn replica_progress_source(host: &Host, replicas: &Replicas) -> BacklogSource {
     })
 }
 
-/// Prepares the state of a standalone node. Creates a cluster if the folder is empty and `credentials` is given.
-/// Upgrades the cluster version if an older release wrote the state. Returns whether a cluster was created.
+/// Prepares the state of a standalone node, and returns whether it created a new cluster.
+///
+/// If the data folder holds no cluster yet, this creates one, which requires `credentials`. If an older release wrote
+/// the state, this raises the cluster version.
 async fn init_standalone(
     config: &Config,
     host: &Host,
@@ -341,10 +345,10 @@ pub(crate) async fn found_cluster(
     }
 }
 
-/// Upgrades the state of a single node to the newest cluster version that this program supports. Call it before
-/// proposing any operation that needs that version.
+/// Upgrades a one-node cluster to the newest cluster version that this program supports. Call it before proposing any
+/// operation that needs that version.
 ///
-/// The node's own record is updated first, because the version can rise only if every node supports it.
+/// It first records that this node supports the new version. The upgrade is refused unless every node's record says so.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, max_level) = (consensus.view().load(), consensus.max_level());
     if view.meta.cluster_version >= max_level {

@@ -124,7 +124,8 @@ pub struct PeerSection {
     /// The addresses (`host:port`) that other nodes dial, in order of preference. Defaults to `listen`, which must then
     /// have no wildcard address.
     pub advertise: Vec<String>,
-    /// Maximum UDP payload to send, in bytes. By default it is probed, up to 1452, or 6500 on loopback.
+    /// Maximum UDP payload to send, in bytes. By default, the node finds the largest size that works, up to 1452. If it
+    /// listens only on loopback addresses, it tries up to 6500.
     pub mtu: Option<u16>,
     /// See [`PeerConfig::loss_tolerance`].
     pub loss_tolerance: f64,
@@ -149,8 +150,8 @@ pub struct StorageConfig {
     /// Seconds after which a read checks a piece of a blob against its BLAKE3 hash again. In between, reads only check
     /// a cheaper checksum.
     pub verify_interval_seconds: u64,
-    /// Seconds after which another pull of a blob counts as a second use. Pulls within this time count as one use. A
-    /// second use protects the blob from being evicted to make room for blobs that are pulled only once.
+    /// Pulls of a blob within this many seconds count as one use. This matters for eviction: a blob that was used twice
+    /// is protected from being pushed out by blobs that were used only once.
     pub reuse_after_seconds: u64,
     /// Usage, in percent of the capacity, above which cached blobs are evicted in the background. 100 disables
     /// background eviction.

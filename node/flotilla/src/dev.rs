@@ -1,4 +1,5 @@
-//! Starts the node that `flotilla dev` runs in this process. `flotilla-dev` does the rest of the command.
+//! Starts a node in this process for the command `flotilla dev`. The rest of that command is in the crate
+//! `flotilla-dev`.
 
 use std::net::Ipv4Addr;
 

@@ -174,7 +174,8 @@ pub async fn establish_membership(
 ) -> Result<Membership, StartError> {
     let config = options.config;
     if config.peer.listen.is_empty() {
-        // A standalone node needs no credentials. `assemble` creates its cluster if necessary.
+        // Without a peer port, the node runs alone and needs no certificate. If it has no cluster yet, `assemble`
+        // creates one later.
         return Ok(Membership { node_credentials: None, founded: false });
     }
     let (opener, dir) = (host.clone(), folder.join(IDENTITY_FOLDER));
@@ -224,7 +225,8 @@ struct BootstrapGroup {
 
 impl BootstrapGroup {
     async fn start(host: &Host, options: &MembershipOptions<'_>, folder: &DataFolder) -> Result<Self, StartError> {
-        // Use a separate task set, so that these tasks can be stopped before the real node starts.
+        // This Raft group is temporary. Give it its own set of tasks, so that they can be stopped before the node
+        // starts normally.
         let host = Host { tasks: flotilla_runtime::Tasks::default(), ..host.clone() };
         let mut parts = flotilla_consensus::ConsensusParts::alone(
             folder.record.node,

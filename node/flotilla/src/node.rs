@@ -153,8 +153,8 @@ pub fn run(
     open_files::raise_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
-    // A second signal skips the orderly shutdown. The tasks that are still running then must not keep the process
-    // alive.
+    // Do not let leftover tasks keep the process alive. There can be some if a second stop signal, such as another
+    // Ctrl-C, cut the orderly shutdown short.
     runtime.shutdown_timeout(Duration::from_secs(1));
     match outcome? {
         NextAction::Exit => Ok(()),
@@ -186,8 +186,8 @@ async fn run_process(
     }
     let max_level = run_options.max_level;
     let mut run_options = run_options;
-    // Wait for the data folder if a supervisor process started this node (`until_stdin_ends`). The node of an earlier,
-    // killed supervisor may still be shutting down. Until it is gone, it holds the folder and the ports.
+    // If a supervisor such as `flotilla dev` started this node, wait until the data folder is free. A previous
+    // supervisor may have been killed. Its node may then still be shutting down, and holding the folder and the ports.
     let locked_folder = match run_options.until_stdin_ends {
         true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,

@@ -34,7 +34,7 @@ pub struct ServeArguments {
     /// Create the same default rules as `flotilla dev`
     #[arg(long, hide = true)]
     pub default_rules: bool,
-    /// Let every caller who may pull from a rule's repositories also trigger imports, as `flotilla dev` does
+    /// Let anyone who may pull from a cache rule also fetch images that are not cached yet, as `flotilla dev` does
     #[arg(long, hide = true)]
     pub import_by_rule: bool,
     /// Stop when standard input is closed, which happens when the parent process exits

@@ -40,8 +40,8 @@ impl CrossRegionLimiter {
     pub(crate) async fn acquire(&self, len: ByteLen, holders: &[NodeId]) -> Option<ByteLen> {
         let (bandwidth, throttle) = self.limit.as_ref()?;
         let nodes = self.sharing_nodes(holders)?;
-        // The throttle runs at the whole region's rate. Charging each byte `nodes` times limits this node to its equal
-        // share.
+        // This node may use only its share of the region's bandwidth, but `throttle` is set to the full bandwidth. So
+        // multiply the length by the number of nodes. With 3 nodes, for example, 1 MiB counts as 3 MiB.
         throttle.acquire(len.0.saturating_mul(nodes)).await;
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }

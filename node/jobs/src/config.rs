@@ -16,8 +16,8 @@ pub struct RepairConfig {
     pub every_seconds: u64,
     /// Seconds between the starts of two scrubs, which read and verify all blobs on this node. Default: 604800, a week.
     pub scrub_every_seconds: u64,
-    /// Maximum bytes per second that this node reads to verify its blobs, during a scrub or while another node is
-    /// drained. Default: 128 MiB.
+    /// Maximum bytes per second that this node reads to check its blobs for damage. It checks them during a scrub, and
+    /// when another node is about to leave the cluster. Default: 128 MiB.
     pub scrub_bytes_per_second: ByteLen,
 }
 
@@ -55,13 +55,13 @@ impl Default for ReplicationConfig {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct CollectionConfig {
-    /// Seconds for which an unreferenced blob is kept. They count from when it lost its last reference, was written or
-    /// was used, whichever is latest. At least [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
+    /// Seconds to wait before an unreferenced blob is deleted. The wait begins when the blob loses its last reference,
+    /// and restarts whenever the blob is written or used. At least [`flotilla_state::MIN_BLOB_GRACE`]. Default: 3600.
     pub grace_seconds: u64,
     /// Seconds between two collection runs. Default: 600.
     pub every_seconds: u64,
-    /// Seconds for which an untagged cached image is kept after its last pull. Also the minimum age at which an empty
-    /// cached repository is deleted. Default: 2592000, 30 days.
+    /// Seconds for which an untagged cached image is kept after its last pull. An empty repository that a cache rule
+    /// created is also kept until it is this old. Default: 2592000, 30 days.
     pub metadata_retention_seconds: u64,
 }
 

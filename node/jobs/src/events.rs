@@ -89,8 +89,8 @@ impl Events {
         let (mut receivers, mut tasks) = (Receivers::new(), JoinSet::new());
         let mut was_leader = false;
         while !drain.is_begun() {
-            // A new leader applies all committed log entries before it delivers events. They record which events the
-            // previous leader has delivered, so fewer events are sent twice.
+            // A new leader catches up with the log before it delivers events. The log records which events the previous
+            // leader has delivered, so catching up avoids many duplicates.
             let is_leader = self.group.is_leader() && (was_leader || self.group.barrier().await);
             was_leader = is_leader;
             self.reconcile(is_leader, &mut receivers, &mut tasks);
@@ -104,8 +104,8 @@ impl Events {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Starts and stops delivery tasks, so that the leader has exactly one for the current revision of each enabled
-    /// rule.
+    /// Makes sure that the leader runs exactly one delivery task for each enabled rule, and that other nodes run none.
+    /// A task is restarted when its rule changes.
     fn reconcile(self: &Arc<Self>, is_leader: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
         let view = self.view.load();
         let rules = view.documents.all::<EventRule>().filter(|(_, rule)| is_leader && rule.enabled);

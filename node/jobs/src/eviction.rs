@@ -65,8 +65,8 @@ async fn evict_ahead(blobs: &BlobStore, drain: &Drain) -> Result<EvictionEnd, St
         evicted_blobs += evicted.blobs();
         edge_bytes = edge_bytes.saturating_add(edge_copies.bytes);
         replica_bytes = replica_bytes.saturating_add(replicas.bytes);
-        // If this round ran out of time but made progress, start another. A round without progress means that the
-        // remaining blobs are too new to evict, so leave them for a later run.
+        // If this round evicted blobs but ran out of time, start another. If it evicted nothing, stop: the remaining
+        // blobs are too new to evict, and must wait for a later run.
         if end == EvictionEnd::OutOfTime && evicted.blobs() > 0 && !drain.is_begun() {
             continue;
         }

@@ -11,7 +11,8 @@ use crate::{RaftGroup, leader_ticker::LeaderTicker};
 /// day to apply them.
 const RUN_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
+/// Starts the job that applies the lifecycle policies while this node is the leader. If the leader changes during a
+/// run, the new leader does the remaining work.
 pub fn spawn_lifecycle_job(host: &Host, group: Arc<dyn RaftGroup>, lifecycle: Arc<Lifecycle>) {
     let ticker = LeaderTicker::new(host, group, RUN_INTERVAL);
     host.tasks.spawn("lifecycle", async move {

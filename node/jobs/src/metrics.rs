@@ -105,13 +105,13 @@ struct ResultLabels {
     result: &'static str,
 }
 
-/// The label for per-rule metrics. The number of event rules bounds the number of series.
+/// The label for metrics about one event rule. There is one series per rule, so the number of series stays limited.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct RuleLabels {
     rule: String,
 }
 
-/// The gauge of a rule's undelivered events. The series is removed when this is dropped.
+/// The gauge that counts one event rule's undelivered events. Dropping it removes the rule's gauge from the metrics.
 pub(crate) struct Lag {
     waiting: Family<RuleLabels, Gauge>,
     labels: RuleLabels,

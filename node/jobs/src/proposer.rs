@@ -16,7 +16,8 @@ pub trait Propose: Send + Sync + 'static {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 
-/// The jobs' interface to consensus: proposals, plus leadership, clock status and read barriers.
+/// What background jobs need from Raft. They can propose changes, check whether this node leads and has a correct
+/// clock, and wait for it to catch up.
 pub trait RaftGroup: Propose {
     /// Returns whether this node is the leader. Cluster-wide jobs run only there.
     fn is_leader(&self) -> bool;

@@ -40,7 +40,8 @@ const MAX_CONCURRENT_IMAGES: usize = 8;
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time between two scans of the queue, however many images arrive.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time between two scans of an unchanged queue. Another node may have died, leaving its images to this one.
+/// Maximum time between two scans of the queue. Even an unchanged queue must be scanned again: if another node has
+/// died, this node may now be responsible for that node's images.
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// How soon the queue is scanned again after an image failed to replicate. That scan retries the image only if the
 /// image's own retry delay has passed.
@@ -99,8 +100,8 @@ impl Replication {
                 () = drain.begun() => return,
                 Some(ended) = work.tasks.join_next() => match ended {
                     Ok(report) => work.push_report(report),
-                    // These tasks do not panic and are never aborted. If one did, its image would wait until the node
-                    // restarts.
+                    // This should never happen, because the tasks neither panic nor get aborted. If it does, the task's
+                    // image is not retried until the node restarts.
                     Err(error) => tracing::error!(%error, "a replication task failed"),
                 },
                 () = tokio::time::sleep_until(work.report_at), if !work.reports.is_empty() => {
@@ -122,7 +123,8 @@ impl Replication {
         }
     }
 
-    /// Starts replicating images from the queue, until enough are running or no more are due.
+    /// Takes the images that are due from the queue, and starts replicating them. Stops at the end of the queue, or
+    /// when too many images are in progress.
     async fn start_due_images(self: &Arc<Self>, work: &mut QueueWorker) -> Result<(), StoreError> {
         while !work.schedule.is_finished
             && work.tasks.len() < MAX_CONCURRENT_IMAGES

@@ -23,7 +23,7 @@ use crate::{Propose, RaftGroup, leader_ticker::LeaderTicker, run_error::RunError
 
 /// How often the job runs. The retention period is weeks, so hourly is enough.
 const RUN_INTERVAL: Duration = Duration::from_secs(3600);
-/// Number of rows read at a time, and maximum number of images deleted at a time.
+/// Number of repositories or images that are read at a time. It also limits how many images are deleted at a time.
 const PAGE_SIZE: usize = 100;
 /// The pause between two pages of repositories.
 const PAGE_PAUSE: Duration = Duration::from_millis(10);

@@ -11,7 +11,8 @@ use crate::{RaftGroup, leader_ticker::LeaderTicker};
 /// The pause between two rounds of work on the warming jobs. Downloads that have started continue during it.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts the job, which runs until the node stops. The next leader picks up any unfinished work.
+/// Starts the background task that fetches the images of warming jobs into the cache. It runs until the node stops, but
+/// works only while this node is the leader. A new leader continues any unfinished jobs.
 pub fn spawn_warming_job(host: &Host, group: Arc<dyn RaftGroup>, warmings: Arc<Warmings>) {
     let ticker = LeaderTicker::new(host, group, STEP_INTERVAL);
     host.tasks.spawn("warming", async move {

@@ -17,7 +17,8 @@ pub enum ErrorCode {
     /// For status 500 and 503. The spec defines no code for server errors.
     Unavailable,
     Unknown,
-    /// A push to an immutable tag (as in ECR), or a reference that is not a valid tag.
+    /// The reference is not a valid tag, or a push tried to overwrite an immutable tag. ECR uses this code for such
+    /// pushes too.
     TagInvalid,
     RangeInvalid,
     SizeInvalid,

@@ -65,8 +65,8 @@ pub enum InvalidManifest {
     Ambiguous,
 }
 
-/// The JSON members of a manifest that the parser needs. `null` is treated like an absent member, because Go's encoders
-/// write either.
+/// The JSON fields of a manifest that the parser needs. A `null` counts as a missing field, because clients written in
+/// Go may write an empty field either way.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct RawManifest {

@@ -2,8 +2,8 @@
 
 use flotilla_base::ByteRange;
 
-/// Maximum number of ranges in one request. podman asks for up to 1,024 chunks of a zstd:chunked layer at once, and
-/// retries with fewer after a 400.
+/// Maximum number of ranges in one request. This is as many as podman requests at once when it pulls parts of a
+/// `zstd:chunked` layer. If a request is refused with status 400, podman retries with fewer ranges.
 const MAX_RANGES: usize = 1024;
 
 /// The part of a body that a `Range` header requests.

@@ -204,10 +204,10 @@ fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
 
 /// Returns the nodes that this node should ping.
 ///
-/// - In a small cluster, it pings all nodes.
-/// - A voter always pings all nodes, because as leader it needs the clock readings of a majority.
-/// - Any other node pings its own region, the voters, and a few nodes of each other region. Each node picks different
-///   ones, so that every node is covered.
+/// - In a small cluster, every node pings all others.
+/// - A Raft voter always pings all nodes. It may become the leader, which must compare its clock with a majority.
+/// - Any other node pings the nodes of its own region, the voters, and a few nodes of each other region. Those few
+///   differ from node to node, so that the pings are spread over all nodes.
 pub(crate) fn ping_targets(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
     let others: Vec<_> = cluster.present().filter(|node| node.id() != own).collect();
     if others.len() < FULL_MESH_MAX_NODES || cluster.voters.set.contains(&own) {

@@ -45,8 +45,10 @@ pub trait Directory: Send + Sync + 'static {
     fn refresh(&self) -> BoxFuture<'_, ()>;
 }
 
-/// Application data that both sides exchange when a connection opens. Consensus uses it to send a node's log position
-/// and detect a rolled-back disk.
+/// Lets the application exchange a message with the other node when a connection opens.
+///
+/// Consensus uses it to send the position at which a node's Raft log ends. That reveals a node that has lost entries,
+/// for example because its disk was restored from an older copy.
 pub trait Greeting: Send + Sync + 'static {
     /// Returns this node's greeting, which must be at most 1 KiB.
     fn own(&self) -> Bytes;

@@ -31,7 +31,8 @@ const FAULT: u8 = 1;
 const FAULT_FORMAT: u8 = 1;
 const MESSAGE_LIMIT: usize = 4 << 10;
 
-/// The key that the client proved it owns, and the node that this key belongs to.
+/// The client's identity, as established by the TLS handshake: the hash of its public key, and its node id if it has
+/// one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProvenIdentity {
     /// The id of the node that owns the client's key. That node may be a current member, or may have been declared
@@ -42,7 +43,8 @@ pub struct ProvenIdentity {
 
 /// The handler for enrolment requests. It is called at most a few times a second, and cancelled after 10 s.
 pub trait Enrol: Send + Sync + 'static {
-    /// Handles one request. A member may renew its certificate, and an unknown node may only present a join token.
+    /// Handles one request, such as a member's request to renew its certificate. An unknown node may only ask to join,
+    /// and needs a join token for that.
     fn enrol(&self, from: SocketAddr, proven: ProvenIdentity, request: Bytes) -> BoxFuture<'_, Result<Bytes, Fault>>;
 }
 

@@ -16,8 +16,8 @@ pub enum FaultKind {
     /// The other node has no handler for this protocol, for example because it runs an older release.
     UnknownProtocol,
     Malformed,
-    /// The caller is no longer part of the cluster. Another node took over in a disaster recovery, and the caller's
-    /// cluster epoch is from before that.
+    /// The caller is no longer part of the cluster, because another node took over in a disaster recovery. The receiver
+    /// detects this from the caller's outdated cluster epoch.
     Fenced,
     /// The other node did not catch up in time with the log entries that the caller had applied.
     Behind,
@@ -38,8 +38,8 @@ impl Fault {
     }
 }
 
-/// Why a request to another node failed. With `Fault`, that node answered with an error. In all other cases, it is
-/// unknown whether the node processed the request.
+/// Why a request to another node failed. The variant `Fault` means that the node answered with an error. With any other
+/// variant, the node may or may not have processed the request.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error("node {node} is unreachable: {reason}")]

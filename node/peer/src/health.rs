@@ -16,12 +16,12 @@ pub struct HealthSample {
     pub draining: bool,
     /// The highest cluster version that the node supports.
     pub level: u16,
-    /// How long before `clock` the node last heard from a leader, in milliseconds.
+    /// Milliseconds since the node last heard from a leader, measured at the time in `clock`.
     pub leader_heard_ms: u64,
     /// The heartbeat interval of the node's `raft.profile`, or 0 if it is not reported.
     pub heartbeat_ms: u64,
-    /// The pauses that upstream registries have asked this node for, with status 429. They are shared so that the other
-    /// nodes pause too. At most [`MAX_PAUSES`].
+    /// The pauses that this node is making because upstream registries answered with status 429. They are shared so
+    /// that the other nodes pause too. At most [`MAX_PAUSES`].
     pub pauses: Vec<UpstreamPause>,
 }
 
@@ -40,8 +40,8 @@ pub struct PeerHealth {
     pub sample: HealthSample,
 }
 
-/// The health of all watched nodes, published as one value. It affects which node is asked first, but never which nodes
-/// are responsible for a blob.
+/// The health of all nodes that this node pings. Health only decides which node is asked for a blob first. It never
+/// changes which nodes must store the blob.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     peers: BTreeMap<NodeId, PeerHealth>,

@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 
 use crate::{Class, Fault, Kind, PeerError, Router};
 
-/// A request as the transport carries it. `head` is the encoded typed message, and `body` is the raw bytes that follow
-/// it. The other fields are checked before `head` is decoded.
+/// A request between nodes, in its encoded form. `head` is the typed message, and `body` is the raw bytes that follow
+/// it. The receiver checks `kind`, `class` and `seen` before it decodes `head`.
 pub struct Request {
     pub kind: Kind,
     pub class: Class,

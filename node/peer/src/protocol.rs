@@ -37,16 +37,19 @@ pub struct Peer {
     pub node: NodeId,
 }
 
-/// One kind of request and its response. Each consists of a small typed message (the *head*), followed by a body of raw
-/// bytes.
+/// Defines one kind of call between nodes.
+///
+/// Both the request and the response start with a small typed message, called the *head*. A body of raw bytes follows
+/// it.
 pub trait Protocol: Send + Sync + 'static {
     const KIND: Kind;
     const CLASS: Class;
     /// How long the caller waits for the typed part of the response. The body that follows has no deadline, and only
     /// times out when it stops making progress.
     const DEADLINE: Duration;
-    /// Whether the receiver must first apply as much of the Raft log as the caller had. It then knows everything that
-    /// the request refers to, such as a new cache rule. Raft's own protocols must not wait.
+    /// Whether the receiver waits until its replicated state is as new as the caller's before it handles the request.
+    /// The receiver then knows everything that the request refers to, such as a new cache rule. Raft's own messages
+    /// must set this to `false`, because they are what brings the state up to date.
     const AFTER_SEEN: bool = true;
     type Request: Serialize + DeserializeOwned + Send + Sync + 'static;
     type Response: Serialize + DeserializeOwned + Send + Sync + 'static;

@@ -1,13 +1,15 @@
 //! The QUIC transport between nodes.
 //!
 //! Each class of traffic has its own connection to a peer, so bulk data never delays Raft. A node sends requests only
-//! on connections that it has dialled itself, so a restarted peer always gets a fresh one.
+//! on connections that it has opened itself. After a peer restarts, the node therefore always opens a new connection to
+//! it.
 //!
 //! A connection goes through these stages:
-//! 1. The TLS handshake checks the certificate's authority and cluster.
-//! 2. Admission checks that the peer is a member, has the key recorded for it, and has an unexpired certificate.
+//! 1. The TLS handshake checks who issued the peer's certificate, and for which cluster.
+//! 2. The node checks that the peer is a member, uses the key that the cluster has recorded, and has an unexpired
+//!    certificate.
 //! 3. Both sides send a greeting with their identity and log position.
-//! 4. Requests are served, one stream each.
+//! 4. Requests are served, each on its own stream.
 //! 5. The connection is closed with a code that gives the reason.
 //!
 //! Invariants:

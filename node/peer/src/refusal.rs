@@ -68,8 +68,8 @@ impl PeerRefusal {
         ALL.iter().find(|(refusal, _)| *refusal == self).map_or("other", |(_, label)| label)
     }
 
-    /// Returns whether the refusal lasts until an operator or the refused node does something about it. Other refusals
-    /// can pass by themselves. For example, an unknown node may have just joined.
+    /// Returns whether waiting cannot end this refusal, because an operator or the refused node must act first. The
+    /// other refusals are temporary. For example, a node may be `Unknown` only because it has just joined.
     pub(crate) fn is_persistent(self) -> bool {
         !matches!(self, Self::Unknown | Self::Crowded | Self::Silent | Self::Unwelcome)
     }

@@ -61,13 +61,13 @@ impl Router {
         };
         let view = self.view.load();
         let own = view.seen();
-        // Reject a caller that was left behind in a disaster recovery. Each recovery raises the cluster epoch, so such
-        // a caller has an older epoch.
+        // Reject a caller that a disaster recovery has excluded from the cluster. Each recovery raises a counter, the
+        // cluster epoch, so such a caller sends an old epoch.
         //
-        // Two other kinds of callers also have an older epoch, and must be allowed:
-        // - A new node that has no state yet. Its epoch is 0.
-        // - A member that joined after the recovery and is still replaying the log. The state lists it as a current
-        //   member, whereas it lists nodes that were left behind as lost.
+        // An old epoch is still accepted from two kinds of callers:
+        // - A new node that has no state yet. It sends epoch 0.
+        // - A current member. It joined after the recovery and is still replaying the log. Excluded nodes cannot pass
+        //   as members, because the state lists them as lost.
         let has_joined = || view.cluster.get(from.node).is_some_and(|node| !node.record.state.is_gone());
         if request.seen.epoch != Epoch(0) && request.seen.epoch < own.epoch && !has_joined() {
             return Err(Fault::new(FaultKind::Fenced, format!("cluster epoch {}", own.epoch.0)));

@@ -19,11 +19,11 @@ const LEASE_MEMBERS: usize = 3;
 
 /// The hash rings that say which nodes store which keys.
 ///
-/// Each version of the rings is called an *epoch*. After a change, data takes time to move, and may still be where an
-/// older epoch placed it. An epoch is *settled* once all data has reached the nodes that this epoch assigns it to.
+/// The map also keeps earlier versions of the rings, because data takes time to move after a change. Each version is
+/// called an *epoch*. An epoch is *settled* once all data has reached the nodes chosen for it. Epochs before the last
+/// settled one are dropped.
 ///
-/// The map keeps the last settled epoch and all newer ones, newest first. The current epoch also lists the nodes with
-/// weight 0, which own no keys.
+/// `epochs` is sorted newest first. The newest epoch also lists the nodes with weight 0, which store no keys.
 #[derive(Clone, Debug, Default)]
 pub struct ClusterMap {
     epochs: Vec<EpochRings>,
@@ -172,11 +172,11 @@ impl ClusterMap {
         nodes
     }
 
-    /// Returns the nodes that vote on who gets the lease for `key`. The lease is the exclusive right to fetch that blob
-    /// or tag from an upstream.
+    /// Returns the nodes that vote on who gets the lease for `key`. The key stands for a blob or tag, and the lease is
+    /// the exclusive right to fetch it from an upstream.
     ///
-    /// The voters are chosen from the nodes of `region`, or from the whole cluster if `region` is `None`. There are
-    /// three voters, or just one if fewer than three nodes are available to choose from.
+    /// Three nodes are chosen from `region`, or from the whole cluster if `region` is `None`. If there are fewer than
+    /// three to choose from, only one node votes.
     pub fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
         let Some(rings) = self.current() else { return Owners::default() };
         let ring = region.map_or(&rings.cluster, |region| rings.ring(region));

@@ -1,4 +1,5 @@
-//! One consistent-hashing ring, made of the virtual nodes of a region's members or of the whole cluster.
+//! A consistent-hashing ring, which assigns keys to nodes. Each node has many points on the ring. A ring covers either
+//! one region or the whole cluster.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -9,8 +10,9 @@ use crate::{MAX_OWNERS, Owners, RingKey};
 
 /// Number of points that a node gets on the ring for each unit of its weight. More points spread the keys more evenly.
 ///
-/// Each node should get within 10 % of its fair share of the keys. With 2,048 points that almost always holds, because
-/// the standard deviation is about 2.2 %. With half as many, small zones would sometimes be further off.
+/// The goal is that each node gets its fair share of the keys, give or take 10 %. With 2,048 points, a share typically
+/// deviates by about 2.2 %, so the goal is almost always met. With 1,024 points, nodes in small zones would sometimes
+/// miss it.
 pub const POINTS_PER_WEIGHT: u32 = 2_048;
 
 /// The maximum weight of a node; higher weights count as this. It bounds a ring's size: 32 nodes with this weight have
@@ -35,13 +37,14 @@ pub(crate) struct Ring {
     members: Vec<RingNode>,
     /// The zone number of each member. Members with the same number are in the same zone.
     zones: Vec<u16>,
-    /// The virtual nodes, each as a position and an index into `members`.
+    /// The points on the ring. Each member has many of them (its "virtual nodes"). A point is a position on the ring
+    /// and the member's index in `members`.
     points: Vec<(u64, u16)>,
-    /// Element `n` is the number of zones with more than `n` members. For zones with 3 and 1 members, the array starts
-    /// with 2, 1, 1.
+    /// How many nodes a lookup can pick in each round. A lookup picks nodes in rounds, taking one from every zone that
+    /// has any left.
     ///
-    /// A lookup picks nodes in rounds, one from each zone per round. So this is the number of nodes that round `n` can
-    /// pick.
+    /// Element `n` is therefore the number of zones with more than `n` members. For two zones with 3 and 1 members, the
+    /// array starts with 2, 1, 1.
     zones_above: [usize; MAX_OWNERS],
 }
 
@@ -138,8 +141,10 @@ impl fmt::Debug for Ring {
     }
 }
 
-/// Returns the member's pseudo-random positions on the ring. They are consecutive 8-byte values from an endless BLAKE3
-/// hash of its id. So raising the member's weight adds positions without moving the existing ones.
+/// Returns the member's pseudo-random positions on the ring.
+///
+/// BLAKE3 turns the member's id into an endless stream of bytes, and every 8 bytes give one position. A higher weight
+/// just reads more of the stream, so the existing positions do not move.
 fn positions(member: &RingNode) -> impl Iterator<Item = u64> {
     let mut stream = blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof();
     let count = member.weight.min(MAX_WEIGHT) * POINTS_PER_WEIGHT;

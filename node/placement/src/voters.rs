@@ -66,7 +66,8 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
     let leaving = current.iter().filter(|node| disposition(node) == NodeDisposition::Leaving).count();
     let available = chosen.len() + newcomers.len();
     let target = round_down_to_odd(wanted.max(1)).min(round_down_to_odd(available));
-    // Only an operator's removal may reduce the number of voters. A lost node or an outage does not.
+    // Keep the number of voters unless an operator is removing some of them. Nodes that are lost or down must not
+    // reduce it.
     let min_voters = if leaving == 0 { current.len() } else { round_down_to_odd(current.len() - leaving) };
     let min_voters = min_voters.min(round_down_to_odd(wanted.max(1)));
 
@@ -89,15 +90,17 @@ pub fn choose_voters(nodes: &[VoterCandidate], current: &BTreeSet<NodeId>, wante
             set.insert(*lost);
         }
     }
-    // The last voter keeps its vote until another node can take over.
+    // Never return an empty set. If no node qualifies, the current voters stay until one does.
     if set.is_empty() { current.clone() } else { set }
 }
 
 /// Returns whether the disaster recovery (DR) nodes are needed as voters. Normally they do not vote. They are needed in
 /// two cases:
 /// - No other nodes are left.
-/// - DR nodes are already voting, and too few other nodes are ready to replace them. Otherwise one returning node could
-///   replace three voters, and the cluster would survive no further failure.
+/// - DR nodes are already voting, and too few other nodes are ready to replace them.
+///
+/// Without the second case, the first ordinary node to come back would replace three DR voters. With only one voter,
+/// the cluster could not survive another failure.
 fn is_recovery_needed(nodes: &BTreeMap<NodeId, &VoterCandidate>, current: &BTreeSet<NodeId>) -> bool {
     let staying = || nodes.values().filter(|node| node.disposition == NodeDisposition::Staying);
     let others = || staying().filter(|node| !node.dr);

@@ -48,7 +48,7 @@ struct Divergence {
 struct FormerLogReport {
     folder: String,
     reason: SetAsideReason,
-    /// The takeover that made this log obsolete: another node continued the cluster without this one. Set only if
+    /// Describes how another node took over the cluster without this one, which made this log obsolete. Set only if
     /// `reason` is `PROMOTION`.
     #[serde(skip_serializing_if = "Option::is_none")]
     promotion: Option<PromotionRecord>,
@@ -62,8 +62,7 @@ struct FormerLogReport {
     /// index of the last purged entry.
     #[serde(skip_serializing_if = "Option::is_none")]
     gone_up_to: Option<u64>,
-    /// The log index of the last listed change. Set only if there are more changes, which `--after` with this index
-    /// lists.
+    /// Set if there are more changes than were listed. Pass this log index to `--after` to list the rest.
     #[serde(skip_serializing_if = "Option::is_none")]
     more_after: Option<u64>,
     /// The error that prevented reading the rest of the log.
@@ -235,7 +234,8 @@ impl FormerLogReport {
         let mut last = None;
         for read in former {
             let (index, batch) = read?;
-            // Collect manifests even from entries that are not listed, because later images may refer to them.
+            // Collect the manifests first, even if `after` excludes this entry from the report. An image in a later
+            // entry may refer to them.
             batch.commands.iter().for_each(|command| self.manifests.note(&command.op));
             if after.is_some_and(|after| index.0 <= after) {
                 continue;
@@ -383,8 +383,8 @@ fn changes(index: LogIndex, batch: &CommandBatch) -> Vec<VoidChange> {
 fn is_listed(command: &Command) -> bool {
     match command.op {
         Op::PushBlob(_) | Op::PutManifestPart { .. } => false,
-        // List every join, even one that the system issued. The surviving cluster will not repeat it, because it has
-        // never heard of the node that joined.
+        // List every join, even an automatic one. Unlike other automatic commands, a lost join is not repeated, because
+        // the surviving cluster has never heard of the new node.
         Op::Join(_) => true,
         _ => command.by != PrincipalArn::system(),
     }

@@ -1,10 +1,12 @@
 //! Records where an old Raft log diverged from the cluster's log, so that `flotilla dr divergence` can list the lost
 //! entries.
 //!
-//! A node that rejoins the cluster under a new id starts a new log. It keeps the old one on disk as a *former log*. A
-//! file beside the former log is written in two steps:
-//! 1. Before rejoining, the node stores the cluster epoch that it knew. The epoch rises each time a node is promoted to
-//!    take over the cluster after a disaster.
+//! After a disaster, one node may be *promoted* to continue the cluster without the others. Each promotion raises the
+//! cluster's *epoch*. A node that comes back later rejoins under a new id and starts a new log. It keeps the old one on
+//! disk as a *former log*.
+//!
+//! The node writes a file for the former log in two steps:
+//! 1. Before rejoining, it stores the last epoch that it knew.
 //! 2. After rejoining and receiving the state, it adds the cluster's current epoch and latest promotion.
 
 use std::path::{Path, PathBuf};
@@ -92,10 +94,10 @@ pub fn begin(host: &Host, folder: &Path, epoch: Epoch) {
     }
 }
 
-/// Saves the information needed to work out later which of this node's log entries the cluster discarded.
+/// Saves the cluster's epoch and its latest disaster recovery in a file beside each old Raft log.
 ///
-/// A node that rejoins its cluster starts a new Raft log and keeps the old one on disk. This function stores the
-/// cluster's epoch and its latest disaster recovery promotion beside each old log.
+/// A node that rejoins its cluster starts a new log and keeps the old one on disk. The saved data is needed later, to
+/// work out which of the old entries the cluster discarded.
 ///
 /// Call this once the node has rejoined and `view` holds the cluster's state.
 pub async fn end(host: &Host, folder: &Path, view: &View) {
@@ -117,8 +119,9 @@ pub async fn end(host: &Host, folder: &Path, view: &View) {
     }
 }
 
-/// Completes the [`DivergencePoint`] files of the old Raft logs in `folder`, after this node has rejoined the cluster.
-/// Stores `rejoined` in each file that does not have that field yet. Does blocking I/O.
+/// Saves `rejoined`, which describes the cluster that this node has just rejoined, next to each old Raft log in
+/// `folder`. It goes into the log's [`DivergencePoint`] file, unless that file already has such a description. Does
+/// blocking I/O.
 ///
 /// # Errors
 /// Fails if the folder cannot be listed, or a file cannot be read or written.
@@ -131,7 +134,8 @@ pub(crate) fn complete(host: &Host, folder: &Path, rejoined: &RejoinedCluster) -
     Ok(())
 }
 
-/// Lists the old Raft logs that were set aside in a data folder, oldest first. Does blocking I/O.
+/// Lists the old Raft logs in a data folder, oldest first. A node keeps its old log whenever it rejoins the cluster.
+/// Does blocking I/O.
 ///
 /// # Errors
 /// Fails if the folder cannot be listed.

@@ -1,4 +1,4 @@
-//! Retries the API calls that this program's commands make to a node that may be busy or restarting.
+//! Retries API calls to a node, because the node may be busy or restarting.
 
 use std::time::Duration;
 

@@ -15,15 +15,18 @@ use crate::{Glob, Prefix, access::Action, mapping::Mirrors, upstream};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRule {
     pub prefix: Prefix,
-    /// The URL as sent: a host, a host with a path, or an `http://` URL that the operator allows.
+    /// The upstream's address exactly as the rule's creator gave it: a host, optionally with a path. It may be an
+    /// `http://` URL only if the node's configuration allows that.
     pub upstream_url: String,
     /// The canonical host of `upstream_url`, to which requests are sent.
     pub upstream_host: String,
-    /// The prefix added to names at the upstream, from the URL's path or from `upstreamRepositoryPrefix`.
+    /// The prefix to put before a repository name when asking the upstream for it. It comes from the path of
+    /// `upstream_url`, or from the API parameter `upstreamRepositoryPrefix`.
     pub upstream_prefix: Option<Name>,
     /// The `upstreamRepositoryPrefix` exactly as the rule's creator gave it, if at all. API replies show this value.
     pub upstream_prefix_sent: Option<String>,
-    /// `upstreamRegistry` as sent, or inferred from the host if AWS has a name for that registry.
+    /// AWS's short name for the upstream registry, such as `docker-hub`. If the rule's creator gave none, it is looked
+    /// up from the host. `None` if that lookup finds nothing.
     pub upstream_registry: Option<String>,
     pub credential_arn: Option<String>,
     pub custom_role_arn: Option<String>,
@@ -39,7 +42,8 @@ pub struct CacheRule {
     pub is_default: bool,
 }
 
-/// The options of a rule that AWS's API has no fields for. Stored next to the rule, and deleted with it.
+/// Flotilla's own options for a cache rule, which do not exist in AWS's API. They are stored next to the rule, and
+/// deleted with it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleOptions {
     /// Whether clients can use this rule as a registry mirror of its upstream host. They do so by naming that host in
@@ -47,7 +51,8 @@ pub struct CacheRuleOptions {
     pub mirror: bool,
     /// Whether anonymous callers may use the rule even though it has a credential.
     pub anonymous_allowed: bool,
-    /// Patterns of the allowed full upstream names (`library/nginx` for Docker Hub's `nginx`); empty means all.
+    /// Patterns of the upstream names that may be pulled. An empty list allows all. The patterns must match the full
+    /// name, so Docker Hub's `nginx` is `library/nginx`.
     pub allow: Vec<Glob>,
     /// Patterns of the denied upstream names. They take precedence over `allow`.
     pub deny: Vec<Glob>,
@@ -81,7 +86,8 @@ pub struct Target {
     /// Where to fetch missing content. `None` if no rule covers the repository, or if the rule's filters exclude the
     /// name. In that case only stored content can be served.
     pub origin: Option<Origin>,
-    /// The rule that covers the repository, if its filters exclude the name.
+    /// Set if a cache rule covers the repository, but the rule's filters exclude the name. The value is the rule's
+    /// prefix.
     pub filtered_by: Option<Prefix>,
     /// Set if a rule could fetch the content, but the caller may not import it.
     pub import_denied: Option<ImportDenied>,
@@ -180,8 +186,8 @@ impl CacheRules {
         alias.parse().ok().filter(|alias| self.origin_of(alias) == Some(origin))
     }
 
-    /// Returns the rule that covers a repository and the repository's name at the upstream, ignoring the rule's
-    /// filters.
+    /// Returns where a repository's content comes from: the cache rule that covers it, and its name at that rule's
+    /// upstream. The rule's filters are ignored.
     pub fn origin_of(&self, repository: &Name) -> Option<Origin> {
         let (rule, rest) = self.covering(repository)?;
         let name = match &rule.upstream_prefix {

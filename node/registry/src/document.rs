@@ -43,8 +43,8 @@ use crate::{
 /// Maximum size of a document. It must fit into one log entry, together with the requesting principal.
 pub const MAX_BYTES: usize = 56 << 10;
 
-/// A small configuration record of any kind. Variants may only be appended, because their numbers are stored in logs
-/// and on disks.
+/// A small configuration record, such as a user or a policy. Add new variants only at the end, because a stored
+/// document identifies its variant by position.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Document {
     User(User),
@@ -288,7 +288,8 @@ impl Family {
         }
     }
 
-    /// Returns whether handling requests depends on documents of this kind. If so, every node keeps them in memory.
+    /// Returns whether every node keeps all documents of this kind in memory. It does so for the kinds that it needs to
+    /// handle requests.
     pub fn is_watched(self) -> bool {
         !matches!(self, Self::Stack | Self::LifecyclePreview | Self::SecretPolicy | Self::Warming)
     }

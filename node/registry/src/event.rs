@@ -22,7 +22,8 @@ pub struct Event {
 /// The type and details of an event. Variants may only be appended, because events are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EventKind {
-    /// `ECR Image Action`, or `ECR Referrer Action` for a manifest with a subject.
+    /// An action on an image, published as `ECR Image Action`. If the manifest is attached to another image, as a
+    /// signature is, the type is `ECR Referrer Action` instead.
     Image {
         action: ImageAction,
         repository: Name,
@@ -74,8 +75,8 @@ pub enum EventKind {
     },
 }
 
-/// The state of a blob's copy that was found damaged or missing. Variants may only be appended, because they are
-/// stored.
+/// What became of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
+/// are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {
     /// The copy has not been replaced yet.

@@ -1,4 +1,4 @@
-//! Images: a manifest's membership in a repository, and what is recorded about it.
+//! The records of images. An image is a manifest that belongs to a repository.
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Digest, MediaType, Tag};
@@ -14,13 +14,15 @@ pub struct ImageRecord {
     pub size: ByteLen,
     /// When the image entered the repository; ECR's `imagePushedAt`.
     pub pushed_at: Timestamp,
-    /// When the image was last pulled. Recorded in batches, at most once per node and minute.
+    /// When the image was last pulled. The value may lag behind, because each node saves its pulls at most once a
+    /// minute.
     pub last_pulled_at: Option<Timestamp>,
     pub subject: Option<Digest>,
     pub provenance: Provenance,
 }
 
-/// How an image entered the registry, which decides whether it may be evicted or revalidated.
+/// Whether an image was cached from an upstream or pushed by a client. Only a cached image may be evicted, or checked
+/// against the upstream again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Provenance {
     Cached,

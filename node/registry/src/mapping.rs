@@ -44,7 +44,8 @@ pub enum MappingError {
     CreatedHere { host: String, name: String, repository: String, rule: Prefix },
 }
 
-/// An index of the cache rules that act as registry mirrors, by upstream host and then by upstream prefix.
+/// Finds the cache rules that mirror a given upstream registry. The outer key is the upstream's host. The inner key is
+/// the rule's prefix for names at the upstream, or empty if it has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Mirrors(BTreeMap<String, BTreeMap<String, Candidates>>);
 
@@ -73,7 +74,8 @@ impl<'a> FromIterator<&'a CacheRule> for Mirrors {
 }
 
 impl Mirrors {
-    /// Returns the rules with the longest upstream prefix that matches `name`, and the rest of the name.
+    /// Finds the rules that mirror the repository `name` of the registry `host`. If several upstream prefixes match,
+    /// the longest wins. Also returns the part of `name` after that prefix.
     fn covering<'a>(&self, host: &str, name: &'a str) -> Option<(&Candidates, &'a str)> {
         let by_prefix = self.0.get(host)?;
         let mut end = name.rfind('/');

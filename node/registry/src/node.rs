@@ -27,8 +27,8 @@ pub enum NodeState {
     Lost,
 }
 
-/// A node's details beyond its [`NodeRecord`]: its addresses, certificate and weight in the hash ring. The first node
-/// of a cluster has no such record until it announces its addresses.
+/// A node's addresses, certificate and weight in the hash ring. This is stored in addition to its [`NodeRecord`]. The
+/// first node of a cluster gets its `Member` only when it announces its addresses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,

@@ -4,7 +4,8 @@ use crate::document::{Documents, Quotas};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Quota {
-    /// The number of repositories. Pulls through a cache rule may exceed it, so that the cache keeps serving.
+    /// The maximum number of repositories. A pull through a cache rule may create a repository beyond this limit, so
+    /// that the pull does not fail.
     Repositories,
     TagsPerImage,
     LifecycleRules,

@@ -51,8 +51,8 @@ pub enum Refusal {
     TimeStep,
     #[error("setting '{0}' is unknown, or its value is invalid")]
     BadSetting(String),
-    /// The operation may be a duplicate, but it is too old to check. The state remembers only a node's recent
-    /// operations, and forgets them when that node restarts.
+    /// The operation is too old to tell whether it was already applied, so applying it could repeat it. The state
+    /// remembers only the recent operations of each node, and forgets them when that node restarts.
     #[error("the operation comes from an earlier run of its node, or is too old")]
     StaleOperation,
     #[error("secret '{0}' does not exist")]

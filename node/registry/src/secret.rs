@@ -16,7 +16,8 @@ pub const PREVIOUS: &str = "AWSPREVIOUS";
 /// The label with which secret values are encrypted. The same label is needed to decrypt them.
 pub const PURPOSE: &str = "secret";
 
-/// Maximum number of versions of one secret, as in AWS. Versions without a stage are dropped first, oldest first.
+/// Maximum number of versions of one secret, as in AWS. To make room, the oldest version without a stage label (such as
+/// `AWSCURRENT`) is dropped.
 pub const MAX_VERSIONS: usize = 100;
 
 /// Maximum size of one version's value.
@@ -48,7 +49,8 @@ pub struct Secret {
     /// The upstream host of the first rule that used the secret. The value is only sent to this host and its token
     /// service.
     pub pinned_host: Option<String>,
-    /// Incremented on each change. A change must name the revision that it is based on.
+    /// A counter that rises with each change, to detect concurrent updates. An update must state which revision it
+    /// read.
     pub revision: u64,
 }
 
@@ -76,7 +78,7 @@ pub struct Deletion {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SecretId {
     pub name: String,
-    /// `None` if the id has no suffix, and so matches any secret with this name.
+    /// The random suffix from the secret's ARN. With `None`, the id matches any secret with this name.
     pub suffix: Option<String>,
 }
 
@@ -88,7 +90,7 @@ pub enum SecretValue {
 }
 
 impl SecretValue {
-    /// Returns the bytes to encrypt: one byte for the form, then the value.
+    /// Returns the bytes to encrypt: `t` for text or `b` for binary, followed by the value.
     pub fn to_plaintext(&self) -> Bytes {
         let (form, bytes) = match self {
             Self::Text(bytes) => (b't', bytes),
@@ -115,8 +117,10 @@ impl SecretValue {
 }
 
 impl Secret {
-    /// Adds a version. Its stage labels are removed from any other versions that have them. The first version always
-    /// becomes current. Returns `false` if the secret would exceed [`MAX_BYTES`].
+    /// Adds a version to the secret. Each stage label of the new version is taken away from the version that had it
+    /// before. A secret's first version always gets the label `AWSCURRENT`.
+    ///
+    /// Returns `false` if the secret would exceed [`MAX_BYTES`].
     #[must_use]
     pub fn add(&mut self, version: SecretVersion) -> bool {
         let mut stages = version.stages.clone();
@@ -131,7 +135,8 @@ impl Secret {
         self.prune_versions()
     }
 
-    /// Moves a stage to the existing version `id`. A version that loses [`CURRENT`] gets [`PREVIOUS`].
+    /// Moves the label `stage` to the existing version `id`. If the label is [`CURRENT`], the version that had it
+    /// before is labelled [`PREVIOUS`].
     pub fn move_stage(&mut self, stage: &str, id: &str) {
         if stage == CURRENT
             && let Some(left) = self.current().map(|version| version.id.clone()).filter(|left| left != id)
@@ -149,7 +154,7 @@ impl Secret {
 
     fn prune_versions(&mut self) -> bool {
         while self.versions.len() > MAX_VERSIONS || self.len_bytes() > MAX_BYTES {
-            // Never drop the newest version, even if it has no stage.
+            // Drop the oldest version that has no stage label, such as `AWSCURRENT`. The newest version is always kept.
             let older = self.versions.len().saturating_sub(1);
             let Some(at) = self.versions.iter().take(older).position(|version| version.stages.is_empty()) else {
                 return false;
@@ -192,8 +197,10 @@ impl Secret {
 }
 
 impl SecretId {
-    /// Returns all interpretations of `id`, a name or an ARN, the most likely first. An ARN's partition, region and
-    /// account are ignored.
+    /// Parses `id`, which is a secret's name or ARN. An ARN's partition, region and account are ignored.
+    ///
+    /// An ARN can give two results. If it ends in `db-AbC123`, it probably means the secret `db` with a random suffix,
+    /// but could also mean the secret `db-AbC123`. The more likely result comes first.
     pub fn candidates(id: &str) -> Vec<Self> {
         let text = match id.strip_prefix("arn:") {
             Some(arn) => match arn.splitn(6, ':').collect::<Vec<_>>()[..] {

@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize};
 pub struct Settings {
     /// The cluster's single 12-digit AWS account id.
     pub account_id: String,
-    /// The region to report where the caller names none, as in `/v2` replies and in events.
+    /// The default region name. It is used wherever no region comes from the caller, such as in `/v2` replies and in
+    /// events.
     pub home_region: String,
     pub repository_creation: RepositoryCreation,
     /// The account settings that have no field of their own, by name.

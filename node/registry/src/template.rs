@@ -54,11 +54,12 @@ impl Templates {
         applied.filter(|template| template.prefix.rest(name).is_some()).max_by_key(|t| t.prefix.precedence())
     }
 
-    /// Returns the settings for a repository that is created automatically, for example by a push or a pull.
+    /// Returns the settings for a repository that is created automatically, for example by a push or a pull. They come
+    /// from the template that covers `name`. Without a template, the default settings are used if that is allowed.
     ///
     /// # Errors
-    /// Fails with [`Refusal::NoTemplate`] if a template is required but none covers `name`. A push always requires one.
-    /// In the other scenarios, `creation` decides.
+    /// Fails with [`Refusal::NoTemplate`] if a template is required but none covers `name`. A push always requires a
+    /// template. Other scenarios require one if `creation` is `TemplateRequired`.
     pub fn settings_for(
         &self,
         name: &Name,

@@ -1,7 +1,7 @@
 use std::any::Any;
 
-/// Selects where disk I/O and bulk hashing run: in tokio's blocking pool, or inline where threads would make a
-/// simulation non-deterministic.
+/// Selects where disk I/O and bulk hashing run. Normally they run in tokio's blocking pool. Simulations run them
+/// inline, because threads would make the results non-deterministic.
 #[derive(Clone, Copy, Debug)]
 pub enum Blocking {
     Pool,

@@ -4,8 +4,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::{Bytes, BytesMut};
 
-/// Minimum size of a concatenation that reuses a pooled buffer. A new buffer this large would be freshly mapped memory,
-/// with a page fault every 4 KiB. Those faults cost more than copying the bytes.
+/// Results of at least this size use a buffer from the pool. Allocating such a large buffer is slow: its memory is
+/// freshly mapped, and causes a page fault every 4 KiB. Those faults cost more than copying the bytes.
 const MIN_POOLED_BYTES: usize = 128 << 10;
 /// The capacity of each pooled buffer. Unused capacity takes no physical memory, because its pages are never touched.
 const POOLED_CAPACITY: usize = 512 << 10;

@@ -2,8 +2,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// The receiving end of a value that a [`Publisher`] updates. Lower layers use it to notify upper layers of changes
-/// without calling them.
+/// A read-only handle to a value that a [`Publisher`] updates. It lets higher-level code watch for changes in
+/// lower-level code, so that the lower level does not have to call it.
 pub struct Published<T>(watch::Receiver<Arc<T>>);
 
 pub struct Publisher<T>(watch::Sender<Arc<T>>);

@@ -184,8 +184,8 @@ impl RotatingLogSnapshot {
         mut visit: impl FnMut(&[u8]),
     ) -> io::Result<()> {
         if let Some((file, len)) = &self.active {
-            // `stat` fails if the file has been rotated, and so renamed, since this snapshot was taken. The file is
-            // then recent, so use the latest possible time.
+            // `stat` fails if a rotation has renamed the file since this snapshot was taken. That happened only
+            // recently, so treat the file as newer than any other.
             let modified = self.disk.stat(&self.path).map_or(Timestamp(u64::MAX), |found| found.modified);
             if !wants(modified) {
                 return Ok(());

@@ -38,7 +38,7 @@ impl Drain {
 }
 
 impl Tasks {
-    /// Creates the task set of a simulated node, whose tasks `gate` can freeze or kill.
+    /// Creates the task set of a simulated node. A test can use `gate` to freeze or kill the tasks.
     #[cfg(any(test, feature = "test-support"))]
     pub fn with_gate(gate: TaskGate) -> Self {
         Self { gate: Some(gate), ..Self::default() }

@@ -12,7 +12,7 @@ pub struct Throttle {
     free_at: Mutex<Instant>,
 }
 
-/// Limits the burst after an idle period. At most this much time's worth of bytes can be sent at once.
+/// Limits the burst after an idle period. The throttle saves up unused allowance for at most this long.
 const BURST: Duration = Duration::from_secs(1);
 
 impl Throttle {
@@ -26,8 +26,8 @@ impl Throttle {
         self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Books the next free period that is long enough to transfer `bytes` at the configured rate, and returns when it
-    /// starts.
+    /// Counts `bytes` against the rate, and returns the time at which their transfer may start. That is when all bytes
+    /// reserved earlier have had their share of time.
     fn reserve(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
@@ -43,8 +43,8 @@ impl Throttle {
         sleep_until(self.reserve(bytes)).await;
     }
 
-    /// Counts `bytes` that were already transferred against the rate, without waiting. Call
-    /// [`Throttle::wait_until_free`] before transferring more.
+    /// Records that `bytes` have already been transferred, so that later transfers are delayed to keep the rate. Does
+    /// not wait. Call [`Throttle::wait_until_free`] before transferring more.
     pub fn spend(&self, bytes: u64) {
         self.reserve(bytes);
     }

@@ -17,7 +17,8 @@ impl Trail {
         Self((!hops.is_empty()).then(|| hops.into()))
     }
 
-    /// Returns the trail of the current task's request. It is empty for the node's own background work.
+    /// Returns the clusters that the current request has passed through. The list is empty in background tasks, which
+    /// serve no request.
     pub fn current() -> Self {
         CURRENT.try_with(Clone::clone).unwrap_or_default()
     }

@@ -51,7 +51,8 @@ use crate::{
     proposer::Proposer,
 };
 
-/// The label that tells the keyring which derived key to use for encrypting access keys in the replicated state.
+/// The label under which access keys are encrypted before they are stored. The keyring derives a separate encryption
+/// key for each label.
 pub const ACCESS_KEY_PURPOSE: &str = "access-key";
 
 /// Lifetime of a `docker login` token, the same as for ECR's `GetAuthorizationToken`.
@@ -443,8 +444,8 @@ impl Access {
                 return Err(SignInError::Wrong.into());
             }
         };
-        // An anonymous token grants no more than having no credentials, and stops working when anonymous access is
-        // turned off.
+        // A token without an access key or session was issued to an anonymous caller. Treat its holder like any
+        // anonymous caller, so that the token stops working when anonymous access is turned off.
         let ends_at = Some(claims.expires_at);
         if claims.key.is_none() && session.is_none() {
             return self.anonymous(source, scope).map(|signed_in| SignedIn { ends_at, ..signed_in });

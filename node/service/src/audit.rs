@@ -47,15 +47,18 @@ use crate::{Caller, Parts, Permit};
 /// Maximum number of records waiting to be written, a few seconds' worth on a busy node.
 const MAX_QUEUED_RECORDS: usize = 8_192;
 
-/// Each caller's refused requests get only a limited number of log lines in each period of this length.
+/// The period over which each caller's refused requests are counted. Only a limited number of them are logged per
+/// period.
 const REFUSAL_WINDOW: Duration = Duration::from_secs(60);
 
 /// The `[audit]` section of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuditConfig {
-    /// Maximum size of the audit log on this node: half for changes, a quarter for imports and a quarter for refusals.
-    /// The oldest lines are deleted first. Default: 128 MiB.
+    /// Maximum size of the audit log on this node. The oldest lines are deleted first. Default: 128 MiB.
+    ///
+    /// Half of the space is for records of changes, a quarter for images imported from upstreams, and a quarter for
+    /// refused requests.
     pub max_bytes: ByteLen,
 }
 
@@ -284,13 +287,15 @@ impl Audit {
     }
 }
 
-/// Locks the mutex, ignoring poisoning: each critical section makes a single change to a list or counter.
+/// Locks the mutex, even if it is poisoned. A panic cannot leave the data half-updated, because each holder of the lock
+/// makes only one change.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl PendingChange<'_> {
-    /// Records the outcome of the change. A refused proposal changed nothing and is not recorded.
+    /// Writes the outcome of the change to the audit log. If the change was refused, nothing is written, because
+    /// nothing has changed.
     pub(crate) fn finish<T>(mut self, outcome: &Result<T, ProposeError>) {
         match outcome {
             Ok(_) => {

@@ -10,7 +10,8 @@ use std::{
 
 use flotilla_runtime::Drain;
 
-/// Holds one value for each of at most `CAPACITY` keys. A full batch drops new keys, but still updates the ones it has.
+/// A map that holds at most `CAPACITY` keys. When it is full, it ignores new keys, but existing keys can still be
+/// updated.
 pub(crate) struct Batch<K, V, const CAPACITY: usize>(Mutex<HashMap<K, V>>);
 
 impl<K, V, const CAPACITY: usize> Default for Batch<K, V, CAPACITY> {
@@ -28,10 +29,10 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
         }
     }
 
-    /// Calls `update` on the value for `key`. This case allocates nothing.
+    /// If `key` is present, calls `update` on its value, without allocating.
     ///
-    /// If the key is missing, inserts the value from `create` instead. Nothing is inserted if the batch is full or
-    /// `create` returns `None`.
+    /// Otherwise inserts the value that `create` returns. Nothing is inserted if the batch is full or `create` returns
+    /// `None`.
     pub(crate) fn update_or_insert<Q>(&self, key: &Q, update: impl FnOnce(&mut V), create: impl FnOnce() -> Option<V>)
     where
         K: Borrow<Q>,

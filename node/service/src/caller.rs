@@ -45,7 +45,7 @@ impl Caller {
         }
     }
 
-    /// Returns the priority of the upstream requests that this caller's cache misses cause.
+    /// Returns the priority to use when this node asks an upstream on behalf of this caller.
     pub(crate) fn priority(&self) -> Priority {
         if self.principal.is_anonymous() { Priority::Anonymous } else { Priority::Authenticated }
     }
@@ -73,7 +73,8 @@ impl Permit<'_> {
     }
 }
 
-/// A [`Permit`] that owns its caller. Only a permit can be turned into one, so it proves the same access check.
+/// An owned version of [`Permit`], which can be moved into another task. It can only be created from a `Permit`, so it
+/// also proves that access was checked.
 #[derive(Debug)]
 pub struct OwnedPermit {
     caller: Caller,

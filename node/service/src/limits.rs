@@ -7,7 +7,8 @@
 //! Invariants:
 //! - Cached content is served without consulting any bucket.
 //! - Memory use is bounded, however many callers there are.
-//! - A caller cannot get an exhausted bucket forgotten by sending requests under many other identities.
+//! - An exhausted bucket is never dropped to make room for new callers. Otherwise a caller could reset its limit by
+//!   sending requests under many other identities.
 //! - A caller who joins work that another caller started is not charged.
 
 mod bucket;
@@ -193,8 +194,8 @@ impl Limits {
         }
     }
 
-    /// Returns the nanoseconds since the start. The clock is monotonic, so that setting the system time neither fills
-    /// nor empties a bucket.
+    /// Returns the nanoseconds since this rate limiter was created. The clock is monotonic, so changing the system time
+    /// does not affect the limits.
     fn now(&self) -> u64 {
         u64::try_from(self.begun.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }

@@ -45,7 +45,8 @@ const MAX_FETCHES_PER_IMAGE: usize = 24;
 /// Maximum number of blobs that are prefetched at once, over all images. Each takes one of the node's download slots,
 /// which clients' pulls need too.
 const MAX_BLOBS: usize = 48;
-/// The pause between attempts to prefetch an image. It doubles each time, so all pauses add up to about eight minutes.
+/// The pause between attempts to prefetch an image. It doubles each time. With `MAX_ATTEMPTS` attempts, the pauses add
+/// up to about eight minutes.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };
 const MAX_ATTEMPTS: u32 = 9;
 /// After an image's prefetch has ended, the periodic scan ([`sweep`]) skips that image for this long.

@@ -66,12 +66,12 @@ impl Proposer {
         Ok(outcome)
     }
 
-    /// Like [`Proposer::propose`], but without the idempotency key, by which a retry of the same call is normally
-    /// recognized. Use it in these cases:
+    /// Like [`Proposer::propose`], but does not detect retries. Normally each call has an idempotency key, and a second
+    /// call with the same key gets the outcome of the first. Leave the key out in these cases:
     /// - The request contains a secret. The key includes a hash of the request, so a hash of the secret would end up in
     ///   the log.
-    /// - The call generates a secret. A retry would generate a second secret and report success, although only the
-    ///   first was stored. Without the key, the retry fails with a conflict.
+    /// - The call generates a secret. With a key, a retry would succeed and return a new secret that was never stored.
+    ///   Without one, the retry fails with a conflict.
     /// - The call proposes several changes. They would all have the same key, so the later ones would be mistaken for
     ///   retries of the first.
     pub async fn propose_without_key(&self, permit: Permit<'_>, op: Op) -> Result<Outcome, ServiceError> {

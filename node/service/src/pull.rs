@@ -79,8 +79,10 @@ use crate::{
 /// another upstream request.
 const CACHE_CAPACITY: usize = 16_384;
 
-/// Maximum number of registry hosts that are remembered as recently warned about. A warning is logged when a pull for a
-/// host maps to no repository, but at most once per host and `MISMAPPED_WARN_INTERVAL`.
+/// Maximum number of hosts that are remembered to avoid repeating a warning.
+///
+/// The warning is logged when a client asks for another registry's image, and no repository here mirrors it. It appears
+/// at most once per `MISMAPPED_WARN_INTERVAL` for each registry host.
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -133,9 +135,9 @@ impl Pull {
         self.blobs.is_unrecoverable(target, digest).await
     }
 
-    /// Saves what this node knows about recent pulls to the replicated state, so that a restart does not lose it:
-    /// - Which repositories have the pulled blobs. Otherwise the upstream would have to be asked again. This waits for
-    ///   at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// Writes pending facts about recent pulls to the replicated state, so that a restart does not lose them:
+    /// - Which repository each pulled blob belongs to. Without that record, the next pull would have to ask the
+    ///   upstream again. This step takes at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
     /// - When images were pulled, and when tags were checked against their upstream.
     ///
     /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
@@ -223,8 +225,10 @@ impl Pull {
         })
     }
 
-    /// Returns a new target with which to retry a pull that failed with "not found". This applies only if no cache rule
-    /// covered the repository when the pull began, but one does now.
+    /// Lets a pull that failed with "not found" try again if a cache rule has appeared for its repository meanwhile.
+    /// Returns the target for that retry, which includes the rule's upstream.
+    ///
+    /// Returns `None` for any other error, and if a rule already covered the repository when the pull began.
     pub fn newly_covered_target(&self, target: &Target, absence: &ServiceError) -> Option<Target> {
         let is_absence = matches!(
             absence,
@@ -239,10 +243,13 @@ impl Pull {
     /// Serves a manifest, from the cache or from the upstream.
     ///
     /// # Errors
-    /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. This node first catches up
-    ///   with the leader, so that it cannot miss a recent push (invariant 13 in `docs/invariants.md`).
-    /// - An upstream error if the fetch fails, or `Limited` if the caller has reached a rate limit. A cached manifest
-    ///   is served despite both (invariant 4 in `docs/invariants.md`).
+    /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. Before it says so, this
+    ///   node catches up with the leader, so that it cannot miss a recent push (invariant 13 in `docs/invariants.md`).
+    /// - An upstream error if the fetch fails.
+    /// - `Limited` if the caller has reached a rate limit.
+    ///
+    /// In the last two cases, a cached manifest is served instead if there is one (invariant 4 in
+    /// `docs/invariants.md`).
     pub async fn manifest(
         &self,
         permit: Permit<'_>,
@@ -316,8 +323,10 @@ impl Pull {
     /// If the upstream fails or the caller is rate-limited, the repository's stored tags are listed instead.
     ///
     /// # Errors
-    /// Fails if the repository does not exist here and no upstream can list its tags. The error is
-    /// `Refused(NoRepository)`, the upstream's failure, or `Limited`.
+    /// If the repository does not exist here, there are no stored tags to fall back on. The call then fails with:
+    /// - `Refused(NoRepository)` if no upstream has the repository either.
+    /// - The upstream's error if the upstream fails.
+    /// - `Limited` if the caller is rate-limited.
     pub async fn tag_list(
         &self,
         permit: Permit<'_>,

@@ -161,8 +161,10 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Mounts a blob from repository `from`, if the caller may read it there. Returns whether `repository` has the blob
-    /// afterwards. If not, the client has to upload it.
+    /// Adds a blob of the repository `from` to `repository`, without an upload. The caller must be allowed to read the
+    /// blob in `from`.
+    ///
+    /// Returns whether `repository` has the blob afterwards. On `false`, the client has to upload it.
     ///
     /// # Errors
     /// As [`Push::begin`].

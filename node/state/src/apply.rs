@@ -156,8 +156,8 @@ impl Applier<'_, '_> {
         match op {
             Op::Found(founding) => self.found(*founding),
             Op::Tick => self.tick(),
-            // `AdvanceTime` must be the only command in its log entry. If it is, `advance_time` has already handled it
-            // before this function was called.
+            // `AdvanceTime` is valid only as the single command of its log entry. In that case nothing is left to do,
+            // because `advance_time` has already moved the clock.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
             Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::Authority;
 
-/// The cluster's nodes, rings, desired voters and authorities. Rebuilt only when one of them changes.
+/// The part of the replicated state that describes the cluster: its nodes, hash rings, desired Raft voters and
+/// certificate authorities. This value is rebuilt only when one of them changes.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     /// All nodes, including removed and lost ones, so that their ids cannot be used again.

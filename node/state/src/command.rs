@@ -91,15 +91,15 @@ pub struct IdempotencyKey {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
 pub enum Op {
-    /// Founds the cluster. This is its first command, and succeeds only once.
+    /// Creates the cluster. This is the first command in a cluster's log, and succeeds only once.
     Found(Box<Founding>),
     /// Advances the state's clock and deletes expired data. Proposed every minute.
     Tick,
     /// Advances the clock of the replicated state to the time `to`. Only this operation can advance it by more than an
     /// hour at once.
     ///
-    /// A majority of the nodes must confirm the new time. `clocks` holds their clock readings. Every reading must be at
-    /// least `to`, with a tolerance of a few seconds.
+    /// To guard against one wrong clock, `clocks` must hold the current times of a majority of the nodes. None of these
+    /// times may be more than a few seconds before `to`.
     AdvanceTime {
         to: Timestamp,
         clocks: Vec<(NodeId, Timestamp)>,
@@ -173,7 +173,8 @@ pub enum Op {
         options: Box<CacheRuleOptions>,
         revalidate_after: Option<Duration>,
     },
-    /// Stores a secret, if it still has `expect_revision`. Revision 0 creates a new secret.
+    /// Stores a secret. Refused if the stored secret's revision is not `expect_revision`. To create a new secret, pass
+    /// revision 0.
     PutSecret {
         expect_revision: u64,
         secret: Box<Secret>,
@@ -255,24 +256,25 @@ pub enum Op {
         node: NodeId,
         epoch: u64,
     },
-    /// Sets the desired voters, if the current set still has `base_version`.
+    /// Records which nodes should be the Raft voters. `base_version` is the version of the set that the proposer read.
+    /// The change is refused if the set has changed since.
     DesiredVoters {
         set: BTreeSet<NodeId>,
         base_version: u64,
     },
-    /// Records the BLAKE3 root hashes of up to [`MAX_ROOTS`] complete blobs. The first hash recorded for a blob is
-    /// final, and a different one is refused.
+    /// Records the BLAKE3 hashes of up to [`MAX_ROOTS`] complete blobs. A blob's recorded hash never changes: a
+    /// different one is refused.
     RecordRoots(Vec<(Digest, [u8; 32])>),
-    /// Records that these blobs have reached all the nodes that must keep them, so that their temporary copies are no
-    /// longer needed. Takes at most [`MAX_BLOBS`] blobs.
+    /// Records that these blobs have reached all the nodes that must keep them permanently. The copies that other nodes
+    /// held in the meantime are then no longer needed. Takes at most [`MAX_BLOBS`] blobs.
     PlaceBlobs(Vec<Digest>),
     /// Marks blobs for deletion from every disk. Skips any blob that is still referenced or whose grace period is not
     /// over. Takes at most [`MAX_BLOBS`] blobs.
     Condemn(Vec<Digest>),
-    /// Deletes the records of up to [`MAX_BLOBS`] blobs that nothing refers to. Blobs that are still in use are
-    /// skipped.
+    /// Deletes the records of unused blobs. Takes at most [`MAX_BLOBS`] blobs, and skips any that are still in use.
     ///
-    /// Pushed blobs and other permanently kept blobs are skipped too, unless `Condemn` has marked them for deletion.
+    /// A blob that is kept permanently, such as a pushed one, must first be marked for deletion with `Condemn`.
+    /// Otherwise it is skipped too.
     ForgetCached(Vec<Digest>),
 
     // The following operations need cluster version 4.
@@ -298,8 +300,10 @@ pub enum Op {
         id: DocumentId,
         expect_revision: u64,
     },
-    /// Sets a repository's policy, or removes it if `policy` is `None`. The outcome is the repository. After a removal,
-    /// that outcome still includes the removed policy.
+    /// Sets a repository's policy, or removes it if `policy` is `None`.
+    ///
+    /// Returns the repository's record. After a removal, it returns the old record, so that the caller can see which
+    /// policy was removed.
     PutRepositoryPolicy {
         name: Name,
         policy: Option<String>,
@@ -309,7 +313,8 @@ pub enum Op {
         name: Name,
         policy: Option<String>,
     },
-    /// Expires or archives the images that a lifecycle policy selected, except those that have changed since.
+    /// Deletes or archives the images that a lifecycle policy selected. Skips any image that has changed since it was
+    /// selected.
     RunLifecycle(Box<LifecycleRun>),
     /// Archives an image, or restores it from the archive. An archived image cannot be pulled.
     ArchiveImage {
@@ -324,7 +329,8 @@ pub enum Op {
     },
     PushBlob(Box<PushBlob>),
     PushImage(Box<PushImage>),
-    /// Records up to [`MAX_EVENTS`] events that no other operation emits, such as upstream failures.
+    /// Adds up to [`MAX_EVENTS`] events to the event log. This is for events that do not result from any other
+    /// operation, such as a failed upstream request.
     RecordEvents(Vec<EventKind>),
     /// Advances an event rule's delivery position. Every event with a number less than `below` has been delivered or
     /// abandoned.
@@ -351,10 +357,11 @@ pub enum Op {
         number: u64,
     },
     ExtendBackfill(Box<BackfillPage>),
-    /// Starts a new cluster epoch in which one node continues alone, for disaster recovery. This is never proposed:
-    /// that node writes it directly into its own log.
+    /// Lets one surviving node continue the cluster alone after a disaster, and raises the cluster epoch. This
+    /// operation is never proposed through Raft. The surviving node writes it directly into its own log.
     Promote(Box<Promotion>),
-    /// Restores a deleted image. The outcome lists it and the children that were restored with it.
+    /// Restores a deleted image. If it is an index, its deleted child images are restored too. The outcome lists all
+    /// restored images.
     RestoreImage {
         repository: Name,
         digest: Digest,
@@ -365,10 +372,10 @@ pub enum Op {
     ReplicateListed(Box<ListedImages>),
 
     // The following operations need cluster version 6.
-    /// Deletes a tag. An image that loses its last tag is deleted too, unless an index refers to it.
+    /// Deletes a tag. If it was the image's last tag, the image is deleted too.
     ///
-    /// Unlike [`Op::DeleteImages`], this can delete the last tag of an image that an index refers to. The image then
-    /// stays without tags.
+    /// An image that an index lists is not deleted, and stays without tags. [`Op::DeleteImages`] would refuse to delete
+    /// the tag in that case.
     DeleteTag {
         repository: Name,
         tag: Tag,

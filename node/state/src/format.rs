@@ -18,8 +18,12 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::WaitingImage;
 
-/// Each node's own bookkeeping: the applied log index, the state hash, and a record for the `consensus` crate. The
-/// state hash does not cover this table, because its rows are local to the node.
+/// Rows that are local to this node:
+/// - the index of the last applied log entry;
+/// - the *state hash*, with which nodes check that their states are equal;
+/// - a record for the `consensus` crate.
+///
+/// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
 /// Single rows under fixed keys: `meta`, `counters`, `promotion` and `events`.
 pub(crate) const META: Table = Table(1);
@@ -58,7 +62,9 @@ pub(crate) const NODES: Table = Table(17);
 /// node → `ProposerSession`
 pub(crate) const PROCESSES: Table = Table(18);
 /// The replies to recent operations, kept to answer retries.
-/// proposing node, its boot id, the operation's sequence number → `Reply`
+///
+/// The key is the operation's id: the proposing node, that node's boot id, and a sequence number. The value is a
+/// `Reply`.
 pub(crate) const REPLIES: Table = Table(19);
 /// BLAKE3 of principal and idempotency key → `StoredOutcome`
 pub(crate) const IDEMPOTENCY: Table = Table(20);
@@ -243,10 +249,11 @@ pub(crate) fn tag_key(name: &Name, tag: &Tag) -> Vec<u8> {
     [name.as_str().as_bytes(), &[0], tag.as_str().as_bytes()].concat()
 }
 
-/// Returns the key of the counter that records how often a tag was deleted.
+/// Returns the key of the counter that records how often a tag was deleted. A fetch from an upstream checks this
+/// counter, so that it cannot bring back a tag that was deleted meanwhile.
 ///
-/// The key is a two-byte hash, which limits the number of rows. Different tags can therefore share a counter. That is
-/// harmless: at worst, an import is retried because an unrelated tag was deleted.
+/// The key is a two-byte hash, which limits the number of rows. Different tags can therefore share a counter. At worst,
+/// that makes a fetch retry because an unrelated tag was deleted.
 pub(crate) fn deletions_key(name: &Name, tag: &Tag) -> Vec<u8> {
     let hash = blake3::hash(&tag_key(name, tag));
     hash.as_bytes()[..2].to_vec()

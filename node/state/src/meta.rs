@@ -26,16 +26,17 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Whether tag deletions are counted. Counting starts at cluster version 4, because older programs do not count
-    /// them.
+    /// Whether the state counts how often each tag is deleted. This needs cluster version 4, because older programs do
+    /// not keep these counts.
     pub fn counts_deletions(&self) -> bool {
         self.cluster_version >= 4
     }
 
-    /// Whether the cluster's version requires strict proof that an upstream has a blob. If so:
+    /// Whether the strict rules apply for checking that an upstream has a blob. A repository may serve a stored blob
+    /// only after such a check. The strict rules are:
     /// - The upstream must answer with 2xx. A redirect alone is not enough.
-    /// - Nodes record which upstream hosts have sent each blob. Well-known public registries are trusted, so they are
-    ///   not recorded.
+    /// - Nodes record which upstream hosts have sent each blob. Well-known public registries need no record, because
+    ///   they are trusted.
     pub fn has_strict_proofs(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -46,8 +47,8 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether the referrers that an upstream lists are stored. This needs cluster version 6, because older programs
-    /// cannot store them.
+    /// Whether the state may store an upstream's list of referrers, the artifacts (such as signatures) that refer to an
+    /// image. Releases before cluster version 6 cannot store these lists.
     pub fn stores_referrer_lists(&self) -> bool {
         self.cluster_version >= 6
     }
@@ -84,13 +85,14 @@ impl Meta {
         self.cluster_version >= 6
     }
 
-    /// Whether an upload id names the exact repository that it was issued for, so that it stops working if that
-    /// repository is deleted and created again. Nodes below cluster version 6 cannot read such ids.
+    /// Whether new upload ids become invalid when their repository is deleted and created again. Such ids have a format
+    /// that nodes below cluster version 6 cannot read.
     pub fn binds_uploads(&self) -> bool {
         self.cluster_version >= 6
     }
 
-    /// Whether deleting an image also unlinks those of its blobs that no other image refers to.
+    /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always
+    /// stay.
     pub(crate) fn drops_links(&self) -> bool {
         self.cluster_version >= 4
     }

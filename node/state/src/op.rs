@@ -17,12 +17,12 @@ pub struct OpProperties {
     /// after the call has returned (invariant 10 in `docs/invariants.md`). Additions need no wait, because a node asks
     /// the leader before it reports that something is missing.
     pub waits_for_all_nodes: bool,
-    /// Whether a client relies on the operation, so that it must survive the loss of a region. Depending on the
-    /// disaster recovery settings, the client may then have to wait longer for its reply. See
-    /// `docs/protocols.md#losing-the-majority`.
+    /// Whether the operation must survive the loss of a region, because a client relies on it. The disaster recovery
+    /// settings decide how that is ensured, and may delay the reply. See `docs/protocols.md#losing-the-majority`.
     ///
-    /// This is `false` for housekeeping, which nodes simply repeat if it is lost. It is also `false` for operations
-    /// that deal with unreachable nodes.
+    /// This is `false` for two kinds of operations:
+    /// - Housekeeping, which nodes simply repeat if it is lost.
+    /// - Operations for handling unreachable nodes, such as removing one.
     pub must_survive_region_loss: bool,
 }
 
@@ -76,8 +76,8 @@ impl Op {
             Self::RetireAuthority { .. } => (3, true, true),
             Self::PutJoinToken(_) => (3, false, true),
             Self::RevokeJoinToken { .. } => (3, true, true),
-            // Joins must survive the loss of a region. A join changes how many nodes form a majority of its region, so
-            // the surviving nodes must know about it.
+            // Joins must survive the loss of a region. After a disaster, a majority of the surviving region's nodes
+            // must agree to take over. To count that majority correctly, they must know of every node that has joined.
             Self::RequestJoin(_) => (3, false, true),
             Self::RefuseJoin { .. } => (3, false, true),
             Self::Join(_) => (3, false, true),
@@ -102,8 +102,8 @@ impl Op {
             Self::ArchiveImage { .. } => (5, true, true),
             Self::CreateRepositoryOnPush { .. } => (5, false, true),
             Self::PushBlob(_) => (5, false, true),
-            // Every push with a tag waits until all nodes have applied it. Only a push that moves an existing tag needs
-            // this, but it is not known here whether the tag exists.
+            // A push that moves an existing tag must wait until all nodes have applied it, so that none still serves
+            // the old image. This function cannot see whether the tag exists, so every push with a tag waits.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
             Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
             Self::RecordEvents(_) => (5, false, false),

@@ -57,12 +57,12 @@ impl<'a> Overlay<'a> {
         Ok(Self { base, batch: Batch::default(), changes: Changes::default(), hash })
     }
 
-    /// Returns the batch to commit, the parts of the state that changed, and the new state hash.
+    /// Returns three things: the batch to commit, which parts of the state changed, and the new state hash.
     ///
-    /// The batch also stores two values for the caller:
+    /// The two arguments are written into the batch too:
     /// - `applied` is the index of the last applied log entry.
-    /// - `extra` is an opaque record. The `consensus` crate keeps its Raft membership there, and reads it back with
-    ///   [`crate::Tables::consensus_record`].
+    /// - `extra` holds bytes that this crate does not interpret. The `consensus` crate keeps its Raft membership there,
+    ///   and reads it back with [`crate::Tables::consensus_record`].
     pub fn finish(self, applied: LogIndex, extra: Option<Bytes>) -> (Batch, Changes, StateHash) {
         let Self { mut batch, changes, hash, .. } = self;
         batch.put(BOOKKEEPING, KEY_APPLIED, format::encode_row(&applied));

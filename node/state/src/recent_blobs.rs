@@ -13,7 +13,7 @@ const MAX_DIGESTS: usize = 16_384;
 
 #[derive(Clone)]
 pub struct RecentBlobs {
-    /// `batches` covers every log entry after this index. Nothing is remembered about the entries up to it.
+    /// The log index after which `batches` has no gaps. Blobs from this entry and earlier ones are not remembered.
     complete_after: LogIndex,
     /// Each batch's last log index and its blobs, oldest first.
     batches: VecDeque<(LogIndex, Arc<[Digest]>)>,
@@ -37,8 +37,8 @@ impl RecentBlobs {
         next
     }
 
-    /// Returns whether the log entries after `index` may have created repair work, that is, blobs that need more
-    /// copies. [`RecentBlobs::after`] lists those blobs.
+    /// Returns whether any blobs may need more copies because of the log entries after `index`. Use
+    /// [`RecentBlobs::after`] to list them.
     pub fn has_any_after(&self, index: LogIndex) -> bool {
         self.batches.back().map_or(self.complete_after, |(last, _)| *last) > index
     }

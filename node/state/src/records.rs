@@ -10,7 +10,8 @@ use crate::Outcome;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagRecord {
     pub digest: Digest,
-    /// Taken from a global counter whenever the tag is set, so that moving it A→B→A gives three different versions.
+    /// A number that changes each time the tag is set, and is never reused. It reveals a change even if the tag was
+    /// moved from image A to B and back to A.
     pub version: u64,
     pub moved_at: Timestamp,
     /// When the upstream last confirmed this version. Pulls do not change it.
@@ -22,16 +23,16 @@ pub struct TagRecord {
 pub struct ManifestRecord {
     pub media_type: MediaType,
     pub len: ByteLen,
-    /// Number of images that refer to the manifest, not counting deleted ones. It can be 0, because the manifest is
-    /// kept while a deleted image can still be restored.
+    /// Number of images that refer to the manifest. Deleted images are not counted. The number can be 0, because the
+    /// manifest is kept for as long as a deleted image can be restored.
     pub references: u64,
 }
 
-/// Minimum time that a blob must have been unreferenced when its deletion is applied.
+/// A blob's deletion is refused unless the blob has been unreferenced for at least this long.
 ///
-/// A node proposes a deletion only after the much longer, configured grace period. But the blob could gain a reference
-/// and lose it again before the proposal is applied. This minimum rejects such a deletion, because proposals are
-/// applied in less time than this.
+/// This protects a blob that was used again at the last moment. A node proposes the deletion only after the configured
+/// grace period, which is much longer. But before the proposal is applied, the blob could gain a reference and lose it
+/// again. Applying a proposal takes less than this time, so such a blob is kept.
 pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 
 /// A blob's metadata: size, reference counts and placement.
@@ -104,13 +105,13 @@ pub(crate) struct StagedPart {
     pub(crate) bytes: Bytes,
 }
 
-/// The record that lets the cluster recognize when a node retries an operation. There is one per node. It is reset when
-/// the node proposes its first operation after a restart.
+/// Lets the cluster recognize an operation that a node has sent twice, so that it is applied only once. There is one
+/// such record per node. After the node restarts, its first operation resets the record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ProposerSession {
     pub(crate) boot: BootId,
-    /// The lowest sequence number that is still accepted. The replies to earlier operations have been deleted, so a
-    /// retry of one could not be recognised. Such operations are refused as stale.
+    /// Operations with a lower sequence number than this are refused as stale. Their stored replies have been deleted,
+    /// so the cluster could not tell a retry from a new operation.
     pub(crate) floor: u64,
     /// Number of stored replies.
     pub(crate) kept: u64,

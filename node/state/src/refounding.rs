@@ -32,7 +32,8 @@ pub struct Refounding {
 }
 
 impl Refounding {
-    /// Returns a row as the new cluster stores it, or `None` if it is dropped.
+    /// Converts one row of a backup for the new cluster that is being restored from it. Returns `None` if the new
+    /// cluster does not keep the row.
     ///
     /// # Errors
     /// Fails if the row cannot be decoded, for example because a newer program wrote it.

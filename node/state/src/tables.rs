@@ -152,8 +152,8 @@ impl<'a> Tables<'a> {
         Ok(self.counters()?.repositories)
     }
 
-    /// Returns whether the repository holds content that was fetched with an upstream credential. The repository stays
-    /// private even after the cache rule with that credential is deleted.
+    /// Returns whether the repository is private, which means that some of its content was fetched with an upstream
+    /// credential. It stays private even after the cache rule with that credential is deleted.
     pub fn is_private(&self, repository: &Name) -> Result<bool, StoreError> {
         Ok(self.0.get(PRIVATE_REPOSITORIES, repository.as_str().as_bytes())?.is_some())
     }
@@ -231,7 +231,8 @@ impl<'a> Tables<'a> {
         self.row(LINKS, &digest_key(repository, digest))
     }
 
-    /// Returns the rule that [`CacheRules::resolve`] would choose, without reading all rules.
+    /// Returns the cache rule with the longest prefix that matches `repository`. It gives the same result as
+    /// [`CacheRules::resolve`], but does not load all rules.
     pub(crate) fn covering_rule(&self, repository: &Name) -> Result<Option<CacheRule>, StoreError> {
         let mut prefix = repository.as_str();
         while let Some((parent, _)) = prefix.rsplit_once('/') {
@@ -308,7 +309,8 @@ impl<'a> Tables<'a> {
     ) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
-            // Use small pages. Most prefixes have only a few rows, but the store always reads a full page.
+            // Use small pages, because the store always reads a full page, even past the end of the prefix. Most
+            // prefixes have only a few rows, so a large page would be wasted work.
             let page = self.scan_prefix(table, prefix, after.as_deref(), WALK_ROWS)?;
             for (key, _) in &page {
                 each(key)?;

@@ -132,7 +132,8 @@ impl View {
         self.settings.is_offline() || content().is_some_and(|content| content.offline)
     }
 
-    /// Returns the regions that should currently have the images of `repository`, or of any repository if `None`.
+    /// Returns the regions to which the images of `repository` must be replicated. For `None`, returns the regions to
+    /// which any images must be replicated.
     pub fn wanted_regions(&self, repository: Option<&Name>) -> BTreeSet<String> {
         let replication = self.documents.only::<Replication>();
         wanted_regions(repository, &self.settings.account_id, replication, self.cluster.present())

@@ -44,8 +44,8 @@ pub enum FolderError {
     UnfinishedRestore(PathBuf),
 }
 
-/// Returns whether the node in `folder` has a cluster certificate, which is the last file written when it founds or
-/// joins a cluster.
+/// Returns whether the node in `folder` has finished founding or joining a cluster. Its certificate shows this, because
+/// that file is written last.
 pub fn has_joined(folder: &Path) -> bool {
     folder.join("identity/certificates.pem").is_file()
 }

@@ -37,7 +37,7 @@ use wrap::WrappedKeyring;
 
 /// The file format that holds only the keys. The newest key is the active one.
 const FILE_VERSION: u8 = 1;
-/// The file format during a key rotation. The newest key is not active yet then, so this format also says which key is.
+/// The file format during a key rotation, when the newest key is not active yet. It also records which key is active.
 /// After the rotation the file is written in format 1 again, so that older releases can read it.
 const ROTATING_FILE_VERSION: u8 = 2;
 /// The file format that is encrypted with a passphrase. The decrypted content is in format 1 or 2.
@@ -51,10 +51,12 @@ const FILE_LIMIT: ByteLen = ByteLen::kib(64);
 const DERIVATION: &str = "flotilla 2026-11 keyring: key of a purpose";
 /// The permission bits for group and others.
 const GROUP_OTHER_BITS: u32 = 0o077;
-/// A new key's id is the newest id plus a random step of at most this size.
+/// Maximum difference between a new key's id and the previous id.
 ///
-/// The step is random so that different keys are unlikely to share an id. With a fixed step, two nodes that generate a
-/// key at once would choose the same id. The id of a key that was lost with its only node would also be reused.
+/// The difference is random, so that two keys are unlikely to get the same id. Counting 1, 2, 3 would produce
+/// duplicates in two cases:
+/// - Two nodes generate a key at the same time.
+/// - A node generates a key, and is lost before any other node learns of that key.
 const MAX_ID_STEP: u32 = 1 << 16;
 /// When a key is added, its id may be at most this much higher than the newest id in the keyring. Otherwise one node
 /// could use up all ids by choosing a huge one.
@@ -140,11 +142,11 @@ impl Keyring {
         Self::open_or(host, dir, passphrase, first)
     }
 
-    /// Loads or creates the keyring in the folder `dir`, and merges another node's keys into it. Existing keys are
-    /// kept, so that an attempt to join the cluster can be repeated.
+    /// Adds another node's keys, `exported`, to the keyring in the folder `dir`. Creates the keyring if there is none.
+    /// Existing keys are kept, so that an attempt to join the cluster can be repeated.
     ///
     /// # Errors
-    /// Same as [`Keyring::open_or_create`]. Fails with [`KeyringError::ConflictingKey`] for the keys of another
+    /// Same as [`Keyring::open_or_create`]. Fails with [`KeyringError::ConflictingKey`] if the keys come from another
     /// cluster.
     pub fn open_or_import(
         host: &Host,
@@ -320,7 +322,8 @@ impl Keyring {
         self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Encrypts `plaintext` for `purpose` with the active key.
+    /// Encrypts `plaintext` with the active key. `purpose` is a label, such as `secret`, that must be given again to
+    /// decrypt the value.
     ///
     /// # Panics
     /// Panics if `plaintext` exceeds the limit of AES-GCM (64 GiB).

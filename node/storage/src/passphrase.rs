@@ -2,11 +2,11 @@
 
 use flotilla_base::{Secret, text};
 
-/// A passphrase that was read from a file, with alternative encodings to try for decryption.
+/// A passphrase that was read from a file, plus variants of it to try when decrypting.
 ///
-/// New keys are encrypted with the file's decoded text. Existing keyrings and backups may instead be encrypted with its
-/// raw bytes, including any byte order mark and carriage returns. The alternatives open these, whether or not the file
-/// still contains those extra characters.
+/// New keys are encrypted with the file's text, without any byte order mark or carriage returns. An existing keyring or
+/// backup may have been encrypted with those characters included. The variants can still decrypt it, whether or not the
+/// file still has the characters.
 #[derive(Debug)]
 pub struct Passphrase {
     /// The form that new keys are encrypted with.
@@ -15,8 +15,8 @@ pub struct Passphrase {
 }
 
 impl Passphrase {
-    /// Reads a passphrase from a file's content. Text is decoded. Anything else, such as random bytes, is used as it
-    /// is, apart from line breaks at the end.
+    /// Reads a passphrase from a file's content. If the content is text, it is decoded. Otherwise its raw bytes are
+    /// used, without any trailing line breaks.
     pub fn of(bytes: &[u8]) -> Self {
         let end = bytes.iter().rposition(|byte| !b"\r\n".contains(byte)).map_or(0, |last| last + 1);
         let undecoded = Secret::new(&bytes[..end]);

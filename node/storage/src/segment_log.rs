@@ -10,15 +10,15 @@
 //!   `fdatasync`. A new segment's header and name are synced before its first record is written.
 //! - The log has no holes, even after a crash between two deletions. `purge` deletes segments oldest first, and
 //!   `truncate` newest first.
-//! - Purged entries never come back. The file `purged` is synced before any segment is deleted, so entries that a crash
-//!   leaves behind are ignored.
-//! - Opening the log discards only a damaged last append, which looks just like one that a crash interrupted. Damage to
-//!   an earlier append makes opening fail. That append was synced before the next one began, so acknowledged data has
-//!   been lost.
+//! - Purged entries never come back. The file `purged` says where the log now begins, and is synced before any segment
+//!   is deleted. Older entries that survive a crash are therefore ignored.
+//! - Acknowledged data is not dropped silently. If the last append is damaged, opening the log discards it, because a
+//!   crash may have interrupted it. If an earlier append is damaged, opening fails, because that append had already
+//!   been synced.
 //! - After a failed write or sync, the log refuses writes until it is reopened. The kernel may have dropped the
 //!   unwritten data and forgotten the error.
-//! - Opening the log rewrites and syncs the last append. After a failed sync, that append may be readable from the page
-//!   cache although it is not on the disk.
+//! - Everything in a newly opened log is on the disk. After a failed sync, the last append may exist only in the page
+//!   cache, so opening the log writes and syncs that append again.
 
 mod reader;
 mod segment;
@@ -115,8 +115,9 @@ impl SegmentLog {
         let mut obsolete = Vec::new();
         for (at, (first, path)) in found.iter().enumerate() {
             let next = found.get(at + 1).map(|(first, _)| *first);
-            // A segment whose entries were all purged is a leftover from a crash during its deletion. Skip it. Later
-            // segments may already be gone, and the gap would look like corruption.
+            // Skip a segment whose entries were all purged. It still exists only because a crash interrupted the purge.
+            // The purge may already have deleted the following segment, and that gap must not be mistaken for
+            // corruption.
             if next.zip(purge_point).is_some_and(|(next, purge_point)| next.0 <= purge_point.0.saturating_add(1)) {
                 obsolete.push(path);
                 continue;
@@ -197,10 +198,11 @@ impl SegmentLog {
         }
     }
 
-    /// Discards the entries up to and including `upto`. `upto` may exceed the last index when a snapshot replaces the
-    /// entire log.
+    /// Discards all entries with an index of `upto` or lower. The index may be past the end of the log, as when a
+    /// snapshot replaces the entire log.
     ///
-    /// `purged` is the caller's own encoding of the last discarded entry's id. It is saved in [`Slot::Purged`].
+    /// `purged` is saved unchanged in [`Slot::Purged`]. The caller uses it to remember the id of the last discarded
+    /// entry.
     ///
     /// # Errors
     /// Fails on a disk error. The log then refuses writes until it is reopened.
@@ -211,7 +213,7 @@ impl SegmentLog {
     }
 
     fn purge_segments(&mut self, upto: LogIndex, purged: &[u8]) -> Result<(), LogError> {
-        // Never lower the purge point, because the entries below it may already be deleted.
+        // If an earlier call purged beyond `upto`, keep that higher index. The entries up to it may already be deleted.
         let upto = self.slots.purged_upto().map_or(upto, |purge_point| purge_point.max(upto));
         self.slots.save_purged(&*self.disk, upto, purged)?;
         let mut deleted = false;
@@ -284,7 +286,8 @@ impl SegmentLog {
         Some(LogIndex(next.0.saturating_sub(1)))
     }
 
-    /// Returns the total size of the segment files, which a snapshot and purge would reduce.
+    /// Returns the total size of the log's segment files. The size shrinks when old entries are purged after a
+    /// snapshot.
     pub fn len_bytes(&self) -> u64 {
         self.segments.iter().map(Segment::len_bytes).sum()
     }

@@ -39,8 +39,8 @@ use frozen::{BeforeImages, FrozenView};
 /// The size of sled's page cache. It is large enough for the frequently read part of the replicated state. The
 /// operating system caches the rest.
 const CACHE_BYTES: u64 = 48 << 20;
-/// Maximum bytes of overwritten values that are saved for one snapshot of the store. Beyond this, the snapshot becomes
-/// unreadable.
+/// Memory limit for one open snapshot of the store. A snapshot keeps the old value of every key that is changed while
+/// it is open. If those values exceed this limit, reads from the snapshot fail.
 const MAX_BEFORE_IMAGE_BYTES: usize = 64 << 20;
 
 /// How long to wait for a file lock. The background threads of a closed store can hold it for seconds on a busy disk.
@@ -123,11 +123,10 @@ impl Sled {
         Self::open_with(dir, Threshold::default(), MAX_BEFORE_IMAGE_BYTES)
     }
 
-    /// Returns a hash with which to detect damage to the closed store in `dir`. It covers the separate files in which
-    /// sled keeps large pages.
+    /// Hashes the files in which sled keeps its large pages. The store in `dir` must be closed.
     ///
-    /// sled may open without an error even if those files have changed, and rows are then missing. So compare the hash
-    /// from before opening with the one taken after closing.
+    /// sled does not always notice damage to these files. It may open normally, but with rows missing. To detect that,
+    /// save this hash after closing the store, and check it before opening the store again.
     ///
     /// # Errors
     /// Fails on a disk error.

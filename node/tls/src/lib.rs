@@ -1,9 +1,9 @@
-//! Decides which server certificates a client trusts: certificates issued by a trusted authority, and certificates that
-//! are themselves in the [`TrustStore`].
+//! Decides which server certificates a client trusts. A certificate is trusted if a trusted authority issued it, or if
+//! it is itself in the [`TrustStore`].
 //!
-//! By default, rustls rejects a server certificate that is marked as an authority, which is what `openssl req -x509`
-//! creates. curl and the container engines accept such a certificate if the operator trusts exactly that one, and so
-//! does this crate.
+//! The second case is for self-signed certificates. `openssl req -x509` marks them as certificate authorities, and
+//! rustls by default rejects such a certificate from a server. curl and the container engines accept it if the operator
+//! trusts exactly that certificate. This crate does the same.
 
 use std::sync::Arc;
 
@@ -106,13 +106,13 @@ impl ServerCertVerifier for TrustStore {
     }
 }
 
-/// Returns whether `error` can be ignored for a certificate that is trusted directly, and not through its issuer. There
-/// are two such errors:
+/// Returns whether `error` can be ignored for a certificate that is itself in the trust store. There are two such
+/// errors:
 /// - The issuer is unknown.
-/// - The certificate is itself a certificate authority.
+/// - The certificate is marked as a certificate authority.
 ///
-/// An expired certificate still fails, because webpki reports expiry ahead of both errors. A test below checks that
-/// order.
+/// Ignoring them does not let an expired certificate pass, because webpki checks the expiry first. A test below
+/// verifies that.
 fn is_chain_error(error: &Error) -> bool {
     match error {
         Error::InvalidCertificate(CertificateError::UnknownIssuer) => true,

@@ -1,5 +1,5 @@
-//! The node-to-node part of the data plane. It finds the nodes that store a blob, chooses the node to request it from,
-//! and grants leases (the right to ask an upstream on behalf of the cluster).
+//! Coordinates blob transfers with the other nodes. It finds the nodes that store a blob, and chooses the one to read
+//! from. It also grants leases: a lease is the right to ask an upstream on behalf of the cluster.
 
 pub(crate) mod failure_reason;
 pub(crate) mod frames;
@@ -50,11 +50,11 @@ pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// Returns the position of a lease on the hash ring. A lease is the right to ask the upstream. The nodes at this
-/// position vote on who gets it.
+/// Returns the position of a lease on the hash ring. A lease is the right to ask the upstream for something. The nodes
+/// at this position vote on who gets it.
 ///
-/// The lease for a blob uses the blob's own position. The node that downloads the blob is chosen from there too, so it
-/// is one of the voters.
+/// A blob's lease has the same position as the blob itself. That position also determines which node downloads the
+/// blob, so the downloading node is one of the voters.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),
@@ -110,8 +110,9 @@ impl Cluster {
         let _ = self.obligations.subscribe().wait_for(|obligations| *obligations == 0).await;
     }
 
-    /// Tells the lease table about each change of the hash ring. The table needs this because the ring determines for
-    /// which blobs and tags this node votes on leases. Runs until the node stops.
+    /// Tells the lease table whenever the hash ring changes. Runs until the node stops.
+    ///
+    /// The ring determines which nodes vote on each lease. So a change can make this node a voter for different leases.
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
@@ -133,7 +134,7 @@ impl Cluster {
         self.lease_table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Casts this node's own vote on a request for a lease.
+    /// Casts this node's vote on a request for a lease, which is the right to ask an upstream on behalf of the cluster.
     pub(crate) fn claim_locally(&self, request: &ClaimRequest) -> ClaimAnswer {
         let (nodes, now) = (self.nodes(), Instant::now());
         let mut members = self.lease_table();
@@ -220,8 +221,8 @@ impl Cluster {
         Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100))
     }
 
-    /// Tells the blob's other owners (the nodes that must keep it) to copy it from this node, which has it or is
-    /// fetching it.
+    /// Tells the other nodes that must keep the blob to copy it from this node. This node may still be downloading the
+    /// blob.
     pub(crate) fn notify_owners(&self, digest: &Digest, len: ByteLen) {
         let others: Vec<NodeId> =
             self.owners(digest).into_iter().filter(|node| *node != self.node && !self.is_suspect(*node)).collect();

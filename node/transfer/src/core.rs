@@ -38,11 +38,10 @@ pub(crate) struct Core {
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub failures: FailureCache,
-    /// Blobs that this node has just downloaded in full from an untrusted upstream, each with the repository that it
-    /// came from.
+    /// Blobs that an untrusted upstream has just sent to this node in full, each with its upstream repository.
     ///
-    /// Other nodes may copy such a blob only with proof that the upstream really has it. The download is that proof,
-    /// but recording it in the replicated state takes a moment. An entry here serves as the proof until then.
+    /// Such a download proves that the upstream has the blob. Other nodes need that proof before they may copy the blob
+    /// from here. Recording it in the replicated state takes a moment, and this cache bridges the gap.
     pub delivered: TtlCache<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,

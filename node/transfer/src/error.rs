@@ -52,8 +52,8 @@ impl TransferError {
 
     /// Returns whether the upstream request was refused because caches were forwarding it to each other in a loop.
     ///
-    /// Several requests can share one download. Only the one that started it is known to be in the loop, so the others
-    /// may succeed if they retry.
+    /// If several requests share the failed download, the loop may concern only the request that started it. A retry
+    /// can then succeed for the other requests.
     pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }

@@ -22,15 +22,17 @@ use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failur
 /// already waited for its clients to finish, so any remaining download is nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
 
-/// Maximum number of other nodes' partial copies that a download remembers as possible sources.
+/// A download remembers which other nodes have part of its blob, so that it can copy from them. This is the maximum
+/// number of such nodes.
 const MAX_OFFERS: usize = 16;
 
 /// The shared state of a *fill*, which is a running download of a blob into the store.
 ///
-/// One task runs the download. Clients and other nodes can read the blob meanwhile, and are called *followers*. Each
-/// follower adds the upstream repositories that it may fetch the blob from (its *origins*), for the task to try.
+/// One task runs the download. Clients and other nodes can read the blob meanwhile, and are called *followers*. When a
+/// follower joins, it names the upstream repositories that it may use, its *origins*. The task tries these as sources.
 ///
-/// Invariant: no follower can join once the fill is closed. The task would never try that follower's origins.
+/// Invariant: no follower can join after the fill has stopped trying sources (is *closed*). A late follower's origins
+/// would never be tried.
 pub(crate) struct Fill {
     pub digest: Digest,
     /// The blob's length, if it was known when the download started, for example from the replicated state.
@@ -46,25 +48,26 @@ pub(crate) struct Fill {
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Whether this node must now fetch the blob itself, and ignore `rate_limit`.
+    /// Whether this download must stop relying on another node's download, and must ignore `rate_limit`.
     ///
-    /// This is set when a request needs this node to do the fetching, for example on behalf of another node. It is also
-    /// set when someone starts to wait for a rate-limited download.
+    /// It is set in two cases:
+    /// - A request requires this node to do the fetching, for example because another node relies on it.
+    /// - The download is rate-limited, and someone has started to wait for it.
     taken_over: watch::Sender<bool>,
     lease_status: watch::Sender<FillLeaseStatus>,
     /// Other nodes that already have the first part of this blob, each with the length of that part. A node reports its
     /// part when it asks this node for the rest.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// Keeps the upstream's unread response if the store has no room for the blob. The first waiting request for the
-    /// same upstream repository takes the response and streams it to its client.
+    /// Holds the upstream's response, with its body still unread, if the store has no room for the blob. One waiting
+    /// request can take it and stream it directly to its client. That request must be for the same upstream repository.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<FillState>,
 }
 
 /// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster.
 ///
-/// Another node may wait for this download only if it holds the lease. Without the lease, this download may itself be
-/// waiting for that node, and the two would deadlock.
+/// Other nodes may wait only for a download that holds the lease. Any other download may itself be waiting for one of
+/// them, which would be a deadlock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,
@@ -84,8 +87,10 @@ pub(crate) enum FillStage {
     /// The blob cannot be stored. Each waiting request must fetch the blob itself, and stream it straight to its
     /// client.
     PassThrough(PassThroughReason),
-    /// The download failed. If an error is given, every waiting request gets it. `None` means that every source was
-    /// tried and failed. Each request then gets the error from its own upstream.
+    /// The download failed:
+    /// - With `Some`, every waiting request gets that error.
+    /// - With `None`, all sources were tried without success. The waiting requests may use different upstreams, so each
+    ///   gets the error that its own upstream returned.
     Failed(Option<TransferError>),
     /// The download was stopped early, usually because nobody was reading it. Its partial file is kept.
     Paused,
@@ -292,8 +297,9 @@ impl Fill {
     /// Stops this download so that another download of the same blob can start. The current readers switch to downloads
     /// of their own.
     ///
-    /// This is needed because a blob has only one shared download at a time. If that download comes from an untrusted
-    /// upstream, a new request may be forbidden to use its bytes.
+    /// Use this when a new request cannot join the download, because the bytes come from an untrusted upstream that the
+    /// request does not pull from. The request cannot simply start a second download, because a blob has only one
+    /// shared download at a time.
     pub(crate) fn preempt(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -310,8 +316,8 @@ impl Fill {
         let (mut paused, mut followers) = (self.paused.subscribe(), self.followers.subscribe());
         let drained = async {
             drain.begun().await;
-            // Give the readers time to finish, then stop whether or not they have. Only the timeout can fail here: the
-            // channel stays open, because `self` holds the sender.
+            // Give the readers time to finish. The result is ignored, because the download stops even if they have not
+            // finished by the timeout.
             let _ = tokio::time::timeout(DRAIN_GRACE, followers.wait_for(|followers| *followers == 0)).await;
         };
         tokio::select! {
@@ -320,13 +326,14 @@ impl Fill {
         }
     }
 
-    /// Returns the first upstream repository that has not failed, preferring those that are not slow.
+    /// Returns the upstream repository to download from next. Skips those that have failed, and picks a slow one only
+    /// if there is no other.
     pub(crate) fn usable_origin(&self, failures: &FailureCache) -> Option<Origin> {
         self.first_usable(&mut self.lock(), failures)
     }
 
-    /// Like [`Fill::usable_origin`]. If all upstream repositories have failed, it also closes this download to new
-    /// requests.
+    /// Returns the next upstream repository to try, like [`Fill::usable_origin`]. If none is left, also stops new
+    /// requests from joining this download.
     pub(crate) fn next_origin(&self, failures: &FailureCache) -> Option<Origin> {
         let mut shared = self.lock();
         let next = self.first_usable(&mut shared, failures);
@@ -358,8 +365,8 @@ impl Fill {
         self.set_origin_status(origin, OriginStatus::Confirmed);
     }
 
-    /// Marks an upstream repository as slow, so that an untried one is used next. Returns `false`, and changes nothing,
-    /// if there is no untried one.
+    /// Marks the upstream repository `slow` as slow, so that the download switches to a repository that it has not
+    /// tried yet. If there is no such repository, changes nothing and returns `false`.
     pub(crate) fn demote_slow(&self, slow: &Origin) -> bool {
         let mut shared = self.lock();
         let other =
@@ -388,19 +395,18 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Returns the reason to give this download's readers when they must stream the blob without storing it.
+    /// Returns the reason that readers are given when the blob cannot be stored and must be streamed instead.
     ///
-    /// Normally this is `reason`. It is `Unproven` if the download has to prove that an untrusted upstream has the
-    /// blob. That value makes the readers accept bytes only from that upstream.
+    /// This is normally `reason` itself. The exception is a download that must come from one particular untrusted
+    /// upstream. Its readers get `Unproven`, which tells them to accept bytes only from that upstream.
     pub(crate) fn pass_through_reason(&self, reason: PassThroughReason) -> PassThroughReason {
         if self.bound_origin.is_some() { PassThroughReason::Unproven } else { reason }
     }
 
-    /// Returns whether this download was meant to prove that an untrusted upstream has the blob, but ended without
-    /// storing it.
+    /// Returns whether this was a download from an untrusted upstream that ended without storing the blob.
     ///
-    /// Its readers must then not be served from the local store. Any bytes there came from another source, and prove
-    /// nothing about this upstream.
+    /// Such an upstream must send the blob to prove that it has it. So the readers must not fall back to a copy in the
+    /// local store. That copy came from elsewhere, and proves nothing.
     pub(crate) fn is_abandoned_proof(&self) -> bool {
         self.bound_origin.is_some()
             && matches!(*self.stage.borrow(), FillStage::PassThrough(_) | FillStage::Failed(_) | FillStage::Paused)
@@ -437,9 +443,10 @@ impl Fill {
         }
     }
 
-    /// Returns the error that this failed download got from the upstream repository `origin`.
+    /// Returns the error that this failed download got from the upstream repository `origin`. Without an `origin`, the
+    /// error is `NotFound`.
     ///
-    /// `None` means that the download never tried `origin`, so the caller should retry.
+    /// Returns `None` if the download never tried `origin`. The caller should then retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::NotFound(self.digest)) };
         self.lock().sources.iter().find_map(|(known, status)| match status {

@@ -14,8 +14,8 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Downloading a blob from an untrusted host, as proof that the host has it. Nodes know this variant only if they
-    /// support cluster version 6.
+    /// Downloading a blob from an untrusted host, to verify that the host really has it. Only nodes that support
+    /// cluster version 6 or later can decode this variant.
     Delivery(String, Digest),
 }
 
@@ -61,9 +61,8 @@ pub trait LeaseGuard: Send + Sync {
         None
     }
 
-    /// Marks the work under this lease as finished. The next node that claims the lease can then use this node's result
-    /// instead of repeating the work. It learns of this from the voting nodes, which are told when the lease is
-    /// released.
+    /// Marks the work under this lease as finished, so that other nodes need not repeat it. The next node that gets the
+    /// lease is told that it can fetch the result from this node.
     fn mark_done(&self) {}
 }
 

@@ -1,5 +1,5 @@
-//! Opens blobs, fetches each missing blob once per cluster, and streams it to clients while it arrives. This crate
-//! knows nothing about repositories, permissions or HTTP.
+//! Opens blobs, fetches each missing blob once per cluster, and streams it to clients while it arrives. Permissions,
+//! local repositories and HTTP are left to other crates.
 //!
 //! Terms:
 //! - A *fill* is the download of a blob into this node's store.
@@ -11,9 +11,11 @@
 //! Invariants, numbered as in `docs/invariants.md`:
 //! - There is at most one fill per digest (invariant 1).
 //! - A blob's digest must match before the blob counts as complete, and before its last byte is sent (invariant 2).
-//! - Until a repository is recorded as having a blob, it only gets bytes from its own origin (invariant 6).
+//! - A caller can demand bytes from its own origin only. It does so while it is unproven that this origin has the blob,
+//!   because knowing a digest must not give access to another origin's blob (invariant 6).
 //! - Memory use is bounded by the number of fills and readers (invariant 12).
-//! - A blob is reported as missing only if the requester's own origin said so (invariant 13).
+//! - A caller that names an origin gets "not found" only if that origin said so. Another origin's answer does not count
+//!   (invariant 13).
 //! - A single upstream cannot take all of the allowed concurrent fills.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]

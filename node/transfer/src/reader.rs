@@ -69,10 +69,10 @@ pub struct FillCompletion {
 }
 
 impl FillCompletion {
-    /// Waits for this download, and returns whether its bytes matched the digest.
+    /// Waits for this download, and returns whether its bytes matched the digest. Returns `false` if this download
+    /// fails, even if a later one would succeed.
     ///
-    /// Even after `true`, the blob may be missing from the store, because writing it to disk can still fail. If this
-    /// download fails, the result is `false`; it does not wait for a later download of the blob.
+    /// `true` does not mean that the blob is stored, because writing it to disk can still fail.
     pub async fn matched(mut self) -> bool {
         if let Some(matched) = self.matched
             && matched.await
@@ -189,8 +189,8 @@ impl Reader {
                         self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // The download was stopped because another request needs the blob from a different source. This
-                        // reader may switch to a new download only if it has returned no bytes yet. Otherwise the
+                        // The download was stopped because another request needs the blob from a different source.
+                        // Switch to a new download, but only if this reader has returned no bytes yet. Otherwise the
                         // client would get a mix of unverified bytes from two downloads.
                         if reader.position() == self.position
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
@@ -209,8 +209,8 @@ impl Reader {
                     Ok(body) => self.source = ReadSource::PassThrough { body, passed: 0 },
                     Err(error) => return self.fail(error),
                 },
-                // The whole requested range has been returned, so end the stream. This does not skip the digest check:
-                // the stream yields a blob's last byte only after the digest has matched.
+                // The requested range is complete, so stop without waiting for the end of `body`. No digest error can
+                // be missed that way, because `body` holds back a blob's last byte until the digest has matched.
                 ReadSource::PassThrough { .. } if self.position >= self.end => self.source = ReadSource::Ended,
                 ReadSource::PassThrough { body, passed } => match ready!(body.poll_chunk(cx)) {
                     Some(Ok(bytes)) => {
@@ -238,7 +238,8 @@ impl Reader {
 
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
         self.source = ReadSource::Ended;
-        // Prefer the download's own error, which is more informative than "the writer was dropped".
+        // If the blob's download failed, the store reports only that the blob was abandoned. Return the download's own
+        // error instead, because it gives the cause.
         let why = self.follow.as_ref().and_then(|follow| match (&error, &self.fallback.origin) {
             (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
                 follow.fill().failure_for(Some(origin))

@@ -31,8 +31,8 @@ pub struct SimulatedParts {
 /// A lease rule that the simulator makes a node break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A node grants leases as soon as it starts or becomes a voter. It should first wait until any leases that it does
-    /// not know about have expired.
+    /// A node votes to grant a lease right after it has started, or has become responsible for that lease. A correct
+    /// node waits first, because an earlier lease that it knows nothing about may still be valid.
     NoWarming,
     /// A node claims a lease with an id that it has used before. It should use a new id once a lease has been released
     /// or has expired.

@@ -97,7 +97,7 @@ pub type OnDelivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pub len: Option<ByteLen>,
-    /// Whether the host's confirmation is believed. If not, the host must send the blob to prove that it has it.
+    /// Whether the upstream's word is enough. If `false`, the upstream must also send the blob to prove that it has it.
     pub trusted: bool,
 }
 
@@ -181,8 +181,8 @@ impl Transfer {
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
-    /// Returns the cluster-wide lock that lets only one node ask an upstream for a blob. Callers can use it for tags
-    /// and manifests too.
+    /// Returns the source of leases. A lease is a cluster-wide lock that lets only one node ask an upstream for a given
+    /// blob, tag or manifest.
     pub fn lease(&self) -> &Arc<dyn Lease> {
         &self.core.lease
     }
@@ -235,10 +235,10 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Returns whether the blob is being downloaded, and the request `wanted` can share that download.
+    /// Returns whether a download of the blob is running that the request `wanted` can share.
     ///
     /// Some downloads accept bytes from only one upstream repository. A request for another repository cannot share
-    /// such a download, because it would have to be restarted.
+    /// such a download. The download would have to start over for it.
     fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
@@ -247,17 +247,16 @@ impl Transfer {
         })
     }
 
-    /// Opens a blob for a repository that must first prove that its upstream, `wanted.origin`, has the blob. Cancel
-    /// safe.
+    /// Opens a blob, and uses its download to verify that the upstream `wanted.origin` has it. Cancel safe.
     ///
-    /// The download itself serves as the proof. An untrusted upstream must send the bytes. A trusted one only has to
-    /// confirm that it has the blob, and the bytes may come from anywhere.
+    /// An untrusted upstream must send the bytes itself. A trusted one only has to confirm that it has the blob, and
+    /// the bytes may come from anywhere.
     ///
-    /// Returns `None` if no download can serve as the proof. That is the case if the blob is already stored, is being
-    /// fetched from another source, or cannot be stored. The caller must then use [`Transfer::prove`].
+    /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
+    /// caller must then verify the upstream with [`Transfer::prove`].
     ///
-    /// `done` is only used if the blob is streamed without being stored. It is called once the digest has matched.
-    /// Other requests may raise `shared_priority` during this call.
+    /// If the blob is streamed without being stored, `done` is called once the digest has matched. Other requests may
+    /// raise `shared_priority` during this call.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -294,8 +293,9 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // Keep all waiting clients from downloading from the untrusted upstream at once. They cannot share one
-            // download, because the blob cannot be stored here. `None` makes the caller let a single client go first.
+            // The blob cannot be stored on this node, so the waiting clients cannot share one download. They would all
+            // download it from the untrusted upstream at once. To prevent that, return `None`. The caller then lets one
+            // client go first.
             if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
@@ -358,8 +358,8 @@ impl Transfer {
 
     /// Removes the rate limit from the running download of `digest`, if there is one.
     ///
-    /// Call this before you wait for a download without reading from it. For example, an upload has to wait for a
-    /// running download of the same blob.
+    /// Call this before waiting for a download that you do not read from, or the wait could be long. For example, an
+    /// upload cannot finish until a download of the same blob has ended.
     pub fn lift_rate_limit(&self, digest: &Digest) {
         if let Some(fill) = self.core.fill_of(digest)
             && fill.rate().is_some()
@@ -395,12 +395,13 @@ impl Transfer {
         matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
-    /// Returns whether the upstream is believed when it says that it has the blob. Any other upstream must prove that
-    /// by sending the blob.
+    /// Returns whether to believe the upstream when it says that it has the blob. An upstream that is not believed must
+    /// prove its claim by sending the blob.
     ///
-    /// Two kinds of upstream are believed:
+    /// The proof stops an upstream from gaining access to a cached blob just by naming its digest. Two kinds of
+    /// upstream need no proof:
     /// - A well-known public registry from this program's built-in list.
-    /// - A host that has sent this blob before. It already knows the bytes, so it has nothing to gain from lying.
+    /// - A host that has sent this blob before, and so already knows its content.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -481,9 +482,9 @@ impl Transfer {
 
     /// Waits until the download `joined` can serve the blob.
     ///
-    /// If the blob cannot be stored, this only reports that, whereas [`Transfer::follow`] starts streaming it. Such a
-    /// stream may come from another node. That would be wrong for a caller that needs the upstream's own bytes as proof
-    /// that the upstream has the blob.
+    /// If the blob cannot be stored, this only tells the caller so. [`Transfer::follow`] would go on to stream the
+    /// blob, possibly from another node. Use this function instead when the bytes must come from the upstream, as proof
+    /// that it has the blob.
     async fn wait_for_outcome(
         &self,
         joined: JoinedFill,
@@ -499,9 +500,9 @@ impl Transfer {
                 }
                 BlobLookup::Absent => Ok(None),
             },
-            // Leave `follow` out of the result, so that it is dropped here. The caller may have to wait a long time
-            // before it can stream from the upstream. Holding `follow` would keep the shared download alive meanwhile,
-            // including any upstream response that it has open.
+            // Do not return `follow`, this request's handle on the shared download. The handle keeps that download
+            // alive, along with any open upstream response. The caller may wait a long time for its turn at the
+            // upstream, and should not hold on to these meanwhile.
             Some(FillStage::PassThrough(reason)) => {
                 let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
                 Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
@@ -520,8 +521,10 @@ impl Transfer {
 #[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
-    /// The blob cannot be stored, so it is streamed straight to the client. `opened` is an unread response from this
-    /// request's upstream, if the shared download already got one. Using it saves a second request.
+    /// The blob cannot be stored, so it is streamed straight to the client.
+    ///
+    /// The shared download may already have requested the blob from this client's upstream. `opened` then holds the
+    /// unread response, which saves a second request.
     PassThrough {
         reason: PassThroughReason,
         opened: Option<Download>,

@@ -29,8 +29,9 @@ pub struct UpstreamConfig {
     pub connect_timeout: Duration,
     /// `head_timeout_seconds`: time limit from sending a request to receiving its response headers. Default 10.
     ///
-    /// For manifest requests, the same limit also applies to waiting for a free `concurrency` slot, and to the time in
-    /// which retries may start.
+    /// For manifest requests, the same value sets two more limits:
+    /// - A request waits at most this long for its turn under the `concurrency` limit.
+    /// - A failed request is no longer retried once this much time has passed since the first attempt.
     #[serde(rename = "head_timeout_seconds", deserialize_with = "seconds")]
     pub head_timeout: Duration,
     /// `progress_timeout_seconds`: how long a body may deliver no bytes before it is aborted and resumed. Default 10.

@@ -48,7 +48,8 @@ pub enum UpstreamError {
     /// The response has a status that is not expected for this request.
     #[error("{host} answered with the unexpected status {status}")]
     Status { host: Arc<str>, status: u16 },
-    /// The content does not match its digest or an earlier response.
+    /// The content does not match its digest, or it contradicts an earlier response. For example, a resumed download
+    /// reports a different length.
     #[error("{host} sent unexpected content: {reason}")]
     Mismatch { host: Arc<str>, reason: &'static str },
     #[error("{host} sent more than the limit of {limit}")]

@@ -42,7 +42,7 @@ const MAX_CHALLENGES: usize = 1024;
 /// Time limit for reading a response body into memory. It is enough for 4 MiB on a link as slow as 70 kB/s.
 const READ_BODY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A blocked destination is logged at most once per interval, however many pulls hit it.
+/// Minimum time between two warnings about the same forbidden destination, however many pulls try to reach it.
 const BLOCK_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_LOGGED_BLOCKS: usize = 256;
 
@@ -86,7 +86,7 @@ impl SharedState {
         })
     }
 
-    /// Returns a new number, unique among this node's upstreams and accounts.
+    /// Returns a new id for an upstream or an account. It is unique within this process.
     pub(crate) fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::Relaxed)
     }
@@ -110,7 +110,8 @@ pub(crate) struct HostState {
 pub(crate) struct Session {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) site: Arc<HostState>,
-    /// The key that separates this account's cached tokens from those of others.
+    /// A number that identifies this session in the shared token cache, so that one account never gets another's
+    /// tokens.
     number: u64,
     credential: Option<Credential>,
     challenges: Mutex<Challenges>,
@@ -140,7 +141,7 @@ pub(crate) struct Challenges {
 pub(crate) struct CachedChallenge {
     pub(crate) challenge: Challenge,
     pub(crate) from_loopback: bool,
-    /// The scope to request, if it is not the repository's usual one.
+    /// The scope to ask the token service for. `None` means the usual `repository:<name>:pull`.
     pub(crate) scope: Option<String>,
 }
 
@@ -189,8 +190,10 @@ impl Session {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Records whether the upstream accepted the credential, and logs when that changes. Call this only with a verdict
-    /// on the credential itself. An outage, or an error about one repository, is no such verdict.
+    /// Records whether the upstream accepted the credential, and logs when that changes.
+    ///
+    /// Call this only if the upstream accepted or rejected the credential itself. Do not call it for an outage, or for
+    /// an error about one repository.
     pub(crate) fn set_credential_accepted(&self, accepted: bool) {
         if self.credential.is_some() && self.refused.swap(!accepted, Ordering::Relaxed) == accepted {
             let host = &self.site.name;
@@ -210,8 +213,8 @@ impl Session {
         self.credential.clone()
     }
 
-    /// Returns the authentication challenge that the upstream is expected to send for the repository `name`. This is
-    /// the one remembered for that repository, or else the upstream's latest one.
+    /// Predicts the `WWW-Authenticate` challenge that the upstream will send for the repository `name`. Returns the
+    /// challenge remembered for that repository. If there is none, returns the latest one for any repository.
     pub(crate) fn learned(&self, name: Option<&Name>) -> Option<CachedChallenge> {
         let mut challenges = self.challenges();
         let own = name.and_then(|name| challenges.by_name.get(name)).cloned();
@@ -298,7 +301,8 @@ impl Session {
         })
     }
 
-    /// Reads a JSON body like [`Session::read_body`], and decompresses it if it is labelled as gzip and really is.
+    /// Reads a JSON body like [`Session::read_body`], and decompresses it if necessary. A body counts as compressed if
+    /// the headers say gzip and it also starts with gzip's magic bytes.
     pub(crate) async fn read_decoded_body(
         &self,
         headers: &HeaderMap,
@@ -363,7 +367,7 @@ impl Session {
     }
 
     pub(crate) fn challenges(&self) -> MutexGuard<'_, Challenges> {
-        // The map stays valid after a panic: entries are replaced whole, and a lost one is learned again.
+        // Ignore poisoning. A panic cannot leave an entry half-written, and the upstream sends a lost challenge again.
         self.challenges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -77,7 +77,8 @@ impl Clients {
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct AccountKey {
     host: String,
-    /// The user name and a hash of its secret, to avoid another copy of the secret.
+    /// The user name and a hash of the password. A hash is enough to tell credentials apart, and avoids keeping another
+    /// copy of the password in memory.
     credential: Option<(String, Vec<u8>)>,
 }
 
@@ -168,7 +169,8 @@ impl Upstreams {
         Webhooks::new(shared.clone(), profile)
     }
 
-    /// Drops an unused account with its credential and tokens. Requests in flight continue.
+    /// Removes an account's credential and tokens from memory. Call it when the account is no longer used. Requests
+    /// that are already running continue.
     pub fn forget(&self, account: &Account) {
         let key = AccountKey::of(account);
         let forgotten = self.lock().accounts.remove(&key);

@@ -20,7 +20,8 @@ use crate::{
     session::SharedState,
 };
 
-/// The signature header: `t=<Unix seconds>,v1=<hex HMAC-SHA256>`, computed over the seconds, a dot and the body.
+/// The header that carries a delivery's signature, as `t=<Unix seconds>,v1=<hex HMAC-SHA256>`. The signed text is
+/// `<Unix seconds>.<body>`.
 const SIGNATURE: &str = "flotilla-signature";
 const EVENT_ID: &str = "flotilla-event-id";
 

@@ -14,8 +14,8 @@ use super::Cluster;
 pub struct ReplicaBacklog {
     /// Progress of the urgent repairs. These copy the blobs that are down to a single copy.
     pub repair: CopyProgress,
-    /// Progress of the other copies: blobs that have enough copies, but on nodes that are no longer responsible for
-    /// them.
+    /// Progress of moving blobs to the nodes that are now responsible for them. This is less urgent than a repair,
+    /// because these blobs already have enough copies.
     pub rebalance: CopyProgress,
     /// Number of blobs that must be kept permanently, such as pushed ones, but that no node has.
     pub lost_blobs: u64,
@@ -42,7 +42,8 @@ impl Cluster {
         let _ = self.work.set(source);
     }
 
-    /// Returns this node's backlog, or `None` if no source is registered.
+    /// Returns how much repair and rebalancing this node still has to do. Returns `None` until `set_backlog_source` has
+    /// been called.
     pub(super) fn own_backlog(&self) -> Option<ReplicaBacklog> {
         self.work.get().map(|source| source())
     }

@@ -40,7 +40,8 @@ pub struct Evict;
 impl Protocol for Evict {
     const KIND: Kind = Kind(0x0331);
     const CLASS: Class = Class::Control;
-    /// Far longer than the eviction's time limit, because the last batch may hit a slow disk.
+    /// The eviction stops at its own time limit, but first finishes its current batch of blobs. That can take long on a
+    /// slow disk, so this deadline is much longer than that limit.
     const DEADLINE: Duration = Duration::from_secs(60);
     type Request = EvictCacheRequest;
     type Response = EvictionOutcome;

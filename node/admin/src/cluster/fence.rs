@@ -27,7 +27,8 @@ const SYNC_COPIES: usize = 2;
 pub enum Fence {
     /// The operator confirms that the lost nodes are shut down.
     Operator,
-    /// A node stops acknowledging changes once it has not heard from the disaster recovery regions for this long.
+    /// The lost nodes stop by themselves. A node acknowledges no more changes once it has been out of contact with the
+    /// disaster recovery regions for this long.
     Lease(Duration),
 }
 
@@ -39,8 +40,9 @@ pub struct RecoveryUpdate {
     pub sync: Option<bool>,
     /// Whether to change the settings even if the disaster recovery nodes are unreachable.
     ///
-    /// A node that missed the change must not be promoted afterwards. A promoted node waits for the other nodes' leases
-    /// to expire, and with the old lease duration it might not wait long enough.
+    /// A node that misses the change must not take over the cluster afterwards. Before a takeover, a node waits until
+    /// the other nodes' leases have expired, so that they accept no more changes. With outdated settings, it might not
+    /// wait long enough.
     pub by_force: bool,
 }
 

@@ -1,5 +1,7 @@
-//! Collects each node's report of its scrub (the verification of all stored blobs) and its damaged copies. This crate
-//! cannot depend on the jobs that produce the reports, so they are passed in at startup.
+//! Collects each node's report on its damaged blobs, and on its *scrub*, which verifies all stored blobs.
+//!
+//! The reports come from background jobs, in a crate that this one cannot depend on. So the node passes in an
+//! [`Integrity`] at startup, which gives access to those jobs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -37,8 +39,8 @@ pub struct IntegrityReport {
     pub unrepaired: u64,
     /// Number of blobs that must be kept permanently, but of which no node has a good copy.
     pub unrecoverable: u64,
-    /// Whether the node is still repairing a damaged copy, and has not failed at it repeatedly. While this is true, the
-    /// warning about `unrepaired` copies is held back.
+    /// Whether a repair is in progress and has not yet failed several times. While this is true, `unrepaired` copies
+    /// cause no warning.
     pub is_repairing: bool,
     /// A sample of the damaged blobs, the unrecoverable ones first.
     pub blobs: Vec<DamagedBlob>,

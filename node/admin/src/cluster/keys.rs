@@ -26,8 +26,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The pause between attempts to get a missing key from the other nodes.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How often the keyring is compared with those of the other nodes. If this node missed the request to drop an old key,
-/// it keeps that key for at most this long.
+/// How often this node compares its keyring with those of the other nodes. The comparison catches up on missed changes.
+/// For example, it drops an old key that the others have already dropped.
 const SYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Peer request that changes a node's keyring.
@@ -148,8 +148,8 @@ impl Cluster {
         }
     }
 
-    /// Updates this node's keyring with `keys`, which another node sent. Does nothing if those keys are outdated. The
-    /// sender will then catch up from this node later.
+    /// Updates this node's keyring with `keys`, which another node sent. Ignores them if they are outdated. In that
+    /// case it is the sender that is behind, and it will get the current keys later.
     async fn adopt_keys(&self, keys: ExportedKeys) -> Result<(), ServiceError> {
         let view = self.view.load();
         if !newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key)) {
@@ -172,8 +172,9 @@ fn newest(view: &View) -> Option<&Authority> {
 
 /// Returns whether this node missed a rotation of the cluster's encryption key.
 ///
-/// Every rotation ends by creating a new certificate authority, and encrypting its private key with the new cluster
-/// key. So a node has missed a rotation if it cannot decrypt the newest authority, or still encrypts with an older key.
+/// The newest certificate authority shows which key is current. Every rotation creates a new authority, and stores it
+/// encrypted with the new key. So this node is out of date if it cannot decrypt that authority, or if it still encrypts
+/// with an older key.
 fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view).is_some_and(|newest| {
         keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()

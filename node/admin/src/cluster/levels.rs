@@ -11,8 +11,8 @@ use super::Cluster;
 pub struct ClusterLevels {
     /// The current version of the cluster's state format.
     pub level: u16,
-    /// The highest level to which the cluster can be raised: all current members reported support for it when they last
-    /// started.
+    /// The highest level that all members support, so the cluster could be raised to it. Each member reports what it
+    /// supports when it starts.
     pub possible: u16,
     /// The highest level that any member supports.
     pub highest: u16,

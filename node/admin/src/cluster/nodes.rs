@@ -1,4 +1,5 @@
-//! Lists the nodes of the cluster, and lets an operator drain, remove, reweight or put a node into maintenance.
+//! Lists the nodes of the cluster. Also lets an operator drain or remove a node, change its weight, or put it into
+//! maintenance.
 
 use std::{sync::Arc, time::Duration};
 
@@ -130,8 +131,8 @@ impl Cluster {
         Ok((self.node_view(node)?, self.departure_warnings(node)))
     }
 
-    /// Removes a compromised node and rotates the keys that it had. The work continues if the client disconnects. If it
-    /// was interrupted, it can be repeated with the same node name.
+    /// Removes a compromised node, and replaces the keys that the node had. The work continues if the client
+    /// disconnects. If the work is interrupted, call this again with the same node name.
     ///
     /// # Errors
     /// As [`Cluster::remove`].

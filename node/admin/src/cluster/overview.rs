@@ -9,8 +9,8 @@ use flotilla_service::Permit;
 
 use super::{Cluster, NodeIntegrity, NodeView, ReplicaBacklog, integrity, report::name_of};
 
-/// Warn about a certificate that expires within this duration. Renewal starts a month before expiry, so the renewal of
-/// such a certificate must have failed.
+/// Warn if a certificate expires within this time. Nodes renew their certificates a month before expiry, so the warning
+/// means that renewal has failed.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// Warn about a node whose clock is off by more than this. If such a node is the leader, it stops updating the current

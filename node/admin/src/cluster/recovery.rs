@@ -23,8 +23,8 @@ const PAGE_SIZE: usize = 1_000;
 /// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
 /// trips or more. If there are more blobs, the status is marked as incomplete.
 const MAX_SURVEYED_BLOBS: u64 = 100_000;
-/// Maximum number of pages of repository-to-blob links that are scanned to find out which repositories contain the
-/// missing blobs.
+/// Limits the search for the repositories that contain the missing blobs. The search reads at most this many pages of
+/// the table that says which repository has which blob.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
 const MAX_LISTED_REPOSITORIES: usize = 20;
@@ -44,7 +44,8 @@ pub struct RecoveryStatus {
     pub cluster_epoch: u64,
     /// Number of log entries that this node has applied.
     pub applied: u64,
-    /// How many log entries this node is behind the nodes that are now unreachable, going by what they last reported.
+    /// Number of log entries that the unreachable nodes have and this node lacks. It is based on the last reports from
+    /// those nodes.
     pub missing_entries: u64,
     /// Whether there is a leader that a majority still follows.
     pub has_leader: bool,
@@ -140,9 +141,9 @@ impl Cluster {
     /// # Errors
     /// Fails if the state cannot be read.
     pub async fn recovery_status(&self, permit: Permit<'_>) -> Result<RecoveryStatus, ServiceError> {
-        // Hearing from a leader does not prove that it has a majority, because the leader may be cut off together with
-        // this node. A read barrier succeeds only with a majority. Skip it if this node knows that it is isolated,
-        // because it would only time out.
+        // Check that the leader still has a majority. Hearing from it is not enough, because it may be cut off together
+        // with this node. A read barrier is a real test, because it succeeds only with a majority. Skip the barrier if
+        // this node is known to be isolated, since it would only time out.
         let has_leader = !self.consensus.is_isolated() && self.consensus.read_barrier().await.is_ok();
         // Take the snapshot of the state before asking the other nodes for their progress. In the opposite order,
         // entries committed in between would make those nodes appear behind.
@@ -324,11 +325,11 @@ impl Cluster {
         }
     }
 
-    /// Asks the other surviving nodes to agree that this node takes over the cluster. On failure, releases them from
-    /// their promises.
+    /// Asks the other surviving nodes to promise that this node may take over the cluster. If that fails, any promises
+    /// already given are withdrawn.
     ///
-    /// With `options.by_lease`, also waits until the lost nodes can no longer acknowledge changes. They need a lease
-    /// for that, and this waits for the lease to expire.
+    /// With `options.by_lease`, also waits until the leases of the lost nodes have expired. Without a lease, those
+    /// nodes can no longer acknowledge changes.
     async fn collect_promises(
         &self,
         view: &View,
@@ -349,8 +350,9 @@ impl Cluster {
             tracing::info!(?left, "waiting for the lease of the lost nodes to expire before the promotion");
             tokio::select! {
                 () = drain.begun() => {
-                    // This node is stopping, so it will not be promoted. The other nodes have promised to support it,
-                    // and stay out of Raft meanwhile. Release them now, while the connections are still open.
+                    // This node is shutting down, so cancel its attempt to take over the cluster. The nodes that
+                    // support the attempt have paused Raft for it. Tell them to resume now, while the connections are
+                    // still open.
                     if self.consensus.promised_to() == Some(self.node.node) {
                         let _ = self.consensus.withdraw_promise().await;
                     }

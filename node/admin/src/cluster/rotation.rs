@@ -3,10 +3,10 @@
 //! Rotating the encryption key has four steps:
 //! 1. The new key is sent to every reachable node, before any node encrypts with it.
 //! 2. All secrets in the state are re-encrypted.
-//! 3. A new certificate authority is created. The existing authority's private key is encrypted with the old key, and
-//!    cannot be re-encrypted.
-//! 4. The old key is dropped. From then on, tokens made with it are rejected, so a stolen copy of it is useless for
-//!    signing in.
+//! 3. A new certificate authority is created. This is needed because the existing authority's private key cannot be
+//!    re-encrypted.
+//! 4. The old encryption key is dropped, which invalidates all tokens made with it. Someone who has stolen the old key
+//!    can then no longer use it to sign in.
 
 use std::{sync::Arc, time::Duration};
 
@@ -126,7 +126,8 @@ impl Cluster {
         let mut exposed = self.exposed()?;
         self.revoke_pending_joins(permit, &mut exposed).await?;
         let rotation = self.replace_key(permit, true).await?;
-        // Revoke again: a token that the compromised node had just created may have been committed in the meantime.
+        // Revoke the join tokens a second time. The compromised node may have created one just before its removal, and
+        // that token may have been committed only after the first call.
         self.revoke_pending_joins(permit, &mut exposed).await?;
         Ok((rotation, exposed))
     }

@@ -12,7 +12,8 @@ pub(super) enum EnrolOutcome {
     Refused,
     /// The secret matches no token: it was guessed, or the token was revoked.
     UnknownToken,
-    /// The sender did not prove that it holds the required key pair, or that it is a member.
+    /// The sender could not prove its identity. For example, it did not hold the key that its request names, or it sent
+    /// a request that only members may send.
     Unproven,
     Malformed,
     Failed,

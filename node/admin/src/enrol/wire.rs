@@ -22,16 +22,16 @@ const MAX_MESSAGE_SIZE: ByteLen = ByteLen::kib(64);
 pub enum EnrolRequest {
     /// A request to join. The node repeats it after a lost response, and while it waits for approval.
     Join(Box<JoinParams>),
-    /// A member's request for a new certificate, even if the old one has expired. The certificate request may be for a
-    /// new key.
+    /// A member's request for a new certificate. It is accepted even if the old certificate has expired. The member may
+    /// also switch to a new key with it.
     Renew { certificate_request: Bytes },
     /// A member's request to join again, with a new id but the same key. It is sent by a member that has lost its Raft
     /// log, or that the cluster has declared lost.
     Rejoin(Box<RejoinParams>),
-    /// Like `Rejoin`, but sent by a member after another node told it that it has been declared lost.
+    /// Like `Rejoin`, but used when the sender has heard from another node that the cluster declared it lost.
     ///
-    /// The receiver refuses if its own state still lists the sender as a member. Such a receiver is out of date,
-    /// because it was cut off from the cluster too.
+    /// The receiver refuses if it still lists the sender as a member. That shows that the receiver was cut off from the
+    /// cluster too, and that its state is out of date.
     Return(Box<RejoinParams>),
     /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
     /// receiver (see `docs/protocols.md#losing-the-majority`).
@@ -75,7 +75,8 @@ pub enum EnrolAnswer {
         fingerprint: [u8; 32],
     },
     Refused(Refusal),
-    /// The sender did not prove on this connection that it holds the required key pair, or that it is a member.
+    /// The sender failed to prove its identity on this connection. Depending on the request, it must hold a certain
+    /// private key or be a member of the cluster.
     Unproven,
     /// The answer to a `Promoted` request. The node accepts that the cluster has continued without it, and will rejoin
     /// under a new id.
@@ -129,6 +130,8 @@ impl EnrolAnswer {
         encode(self)
     }
 
+    /// Decodes a message that another node sent.
+    ///
     /// # Errors
     /// Fails if the message is too long, is malformed, or has an unknown format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {

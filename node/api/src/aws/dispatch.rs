@@ -1,7 +1,7 @@
 //! The steps that every operation goes through: decode, validate, authorize, handle and encode.
 //!
-//! Generic code is compiled once for each of the more than 200 operations. Every step that does not need an operation's
-//! types is therefore kept non-generic.
+//! Keep these steps non-generic where possible. Generic code would be compiled again for each of the more than 200
+//! operations.
 
 use flotilla_aws::{ErrorCode, Service, json, query};
 use flotilla_registry::{

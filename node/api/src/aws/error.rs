@@ -90,7 +90,7 @@ impl AwsError {
             E::Denied { action, .. } => {
                 Self::new(ErrorCode::ACCESS_DENIED, format!("not authorized to perform: {}", action.0))
             }
-            // As in AWS, a caller without permission to import is only told that the content is not here.
+            // If the caller may not import the content from its upstream, report it as not found. AWS does the same.
             E::ImportDenied { absence, .. } => Self::from_service(absence, account_id),
             E::Invalid { member, why } => InvalidParameter::new(*member, why.as_str()).into(),
             E::Push(error) => from_push(error),

@@ -43,7 +43,7 @@ pub(super) enum OpenTo {
     Permitted,
     /// Any caller with a valid signature. The operation needs no permission, or its handler checks one itself.
     Signers,
-    /// Even callers without a signature. The handler authenticates them by other means.
+    /// Any caller, even without a signature. The handler authenticates the caller in another way.
     Unsigned,
 }
 
@@ -136,8 +136,10 @@ impl<'a> Call<'a> {
 
 /// Implements [`Handle`] for operations whose handler is a plain function.
 ///
-/// Each operation requires the permission that has its name. For the operations under `registry`, it is checked on the
-/// whole registry. For those under `repository`, it is checked on the repository named in the input.
+/// Each operation requires the permission of the same name. The block that lists the operation decides where the caller
+/// needs that permission:
+/// - `registry`: on the whole registry.
+/// - `repository`: on the repository named in the input.
 macro_rules! calls {
     ($service:literal registry { $($on_registry:ident: $registry_handler:path,)* } repository { $($on_repository:ident: $repository_handler:path,)* }) => {
         $(impl $crate::aws::Handle for $on_registry {

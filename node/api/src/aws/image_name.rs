@@ -12,7 +12,8 @@ use super::{Call, Failure, repository};
 
 /// An image reference without its tag or digest.
 pub(super) struct ImageName {
-    /// The canonical host of the other registry that `name` belongs to; `None` if `name` is a repository of this cluster.
+    /// The registry's host in canonical form, if the image belongs to another registry. `None` if `name` is a
+    /// repository of this cluster.
     registry: Option<String>,
     pub(super) name: Name,
 }

@@ -90,7 +90,7 @@ impl Protocol {
     pub(super) fn failure(self, error: &AwsError, request: RequestId) -> Response<Body> {
         let body = match self {
             Self::Json => error.body(),
-            // Clients read only the error code, so STS's XML namespace also works for IAM errors.
+            // Use STS's XML namespace even for IAM errors. That is harmless, because clients read only the error code.
             Self::Query => query::error(Service::Sts, error.code(), error.message(), &request.to_string()).into_bytes(),
         };
         let status = match self {

@@ -1,4 +1,5 @@
-//! Conversions between AWS's wire types (shapes) and Flotilla's types that several operations share.
+//! Converts between the types of the AWS API ("shapes") and Flotilla's own types. This module has the conversions that
+//! several operations need.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -107,8 +108,8 @@ pub(super) fn distinct<T, K: Ord>(mut items: Vec<T>, key: impl Fn(&T) -> K) -> V
 }
 
 impl Call<'_> {
-    /// Returns the address used in image URIs in replies: the entry of `http.ecr_hosts` for the caller's region, or
-    /// else this node's address.
+    /// Returns the registry address to show in the image URIs of a reply. If `http.ecr_hosts` is configured, this is
+    /// the entry that best matches the caller's region. Otherwise it is this node's address.
     pub(super) fn registry_origin(&self) -> Origin {
         self.context.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.context.origin.clone())
     }

@@ -10,8 +10,9 @@ use tokio::sync::Semaphore;
 
 use super::TlsConfig;
 
-/// The `[http]` section of the configuration. No setting uses 0 to mean "unlimited"; 0 is rejected where the server
-/// could not work with it.
+/// The `[http]` section of the configuration.
+///
+/// A value of 0 never means "unlimited". Settings that cannot work with 0 reject it.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct HttpConfig {
@@ -32,8 +33,8 @@ pub struct HttpConfig {
     /// The URLs at which clients can reach this node. Other nodes pass them on to clients and operators. Default:
     /// derived from `listen`.
     pub advertise: Vec<String>,
-    /// Additional names that clients use in Host, as `name` or `name:port`. Loopback listeners reject any other name.
-    /// Default: none.
+    /// Additional host names by which clients may address this node, as `name` or `name:port`. A listener on a loopback
+    /// address rejects requests whose Host header has an unknown name. Default: none.
     pub allowed_hosts: Vec<String>,
     /// Amazon ECR host names whose traffic is sent to this cluster instead of AWS. Each has the form
     /// `<account>.dkr.ecr.<region>.amazonaws.com`. Default: none.
@@ -107,7 +108,8 @@ pub struct ListenersConfig {
 }
 
 const MAX_CONNECTIONS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
-/// Default connection limit per client address. High enough for a fleet behind one NAT, where each host opens a few.
+/// Default connection limit per client address. It is high, because many machines can share one address through NAT,
+/// and each opens a few connections.
 const MAX_CONNECTIONS_PER_CLIENT: NonZeroU32 = NonZeroU32::new(1024).expect("it is not zero");
 const WRITE_STALL_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("it is not zero");
 const HEADER_READ_TIMEOUT: NonZeroU64 = NonZeroU64::new(10).expect("it is not zero");

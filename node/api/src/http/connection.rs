@@ -29,7 +29,8 @@ pub(super) struct Activity {
     in_flight: AtomicU64,
     /// When the connection became idle, in milliseconds since `opened_at`.
     idle_since_ms: AtomicU64,
-    /// When the request head being received began, in milliseconds since `opened_at`; `NEVER` if there is none.
+    /// When the headers of the current request began to arrive, in milliseconds since `opened_at`. `NEVER` if no
+    /// headers are being received.
     head_since_ms: AtomicU64,
     /// When writes began to block because the client is not reading, in milliseconds since `opened_at`; `NEVER` if they
     /// do not block.

@@ -20,8 +20,8 @@ use super::{BoundListeners, shared::ACCEPT_PAUSE};
 
 /// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 64;
-/// How long a starting node waits before it answers requests with 503. Most nodes are ready sooner. Their first clients
-/// then wait briefly in the kernel's queue, and get a real answer.
+/// How long a starting node leaves requests unanswered before it begins to answer them with 503. Most nodes are ready
+/// within this time, so early clients get a real answer after a short wait instead of an error.
 const INITIAL_DELAY: Duration = Duration::from_secs(2);
 /// Time limit for one connection and its single request.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);

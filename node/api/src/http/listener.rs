@@ -22,7 +22,8 @@ use super::{
 /// Length of the kernel's accept queue. Large enough that a fleet restarting at once sees no refused connections.
 const BACKLOG: i32 = 1024;
 
-/// Bound listeners with a validated configuration, which do not accept connections yet.
+/// The HTTP listeners during startup: their configuration is validated and their sockets are bound, but they do not
+/// accept connections yet.
 pub struct BoundListeners {
     pub(super) config: HttpConfig,
     pub(super) settings: ReloadableSettings,
@@ -41,7 +42,7 @@ pub(super) struct BoundListener {
 }
 
 impl BoundListeners {
-    /// Binds all configured addresses, or none.
+    /// Binds all configured addresses. If one of them fails, none stays bound.
     ///
     /// # Errors
     /// Fails if the configuration is invalid or an address cannot be bound.
@@ -49,8 +50,9 @@ impl BoundListeners {
         Self::take_over(config, Vec::new())
     }
 
-    /// Like [`Self::bind`], but reuses the sockets from [`Server::hand_over`](crate::Server::hand_over) with their
-    /// queued connections. Sockets whose addresses are no longer configured are closed.
+    /// Like [`Self::bind`], but reuses the listening `sockets` of an earlier server, so that clients that are waiting
+    /// to connect are not dropped. The sockets come from [`Server::hand_over`](crate::Server::hand_over). Those whose
+    /// addresses are no longer configured are closed.
     ///
     /// # Errors
     /// Same as [`Self::bind`].
@@ -92,8 +94,8 @@ impl BoundListeners {
 
     /// Starts issuing this node's own TLS certificate, if `http.tls` is `"internal"`.
     ///
-    /// The first attempt fails if the cluster has no certificate authority for HTTPS yet, and no leader to create one.
-    /// This still returns normally, and the attempt is repeated in the background.
+    /// Returns even if no certificate can be issued yet, and keeps trying in the background. That happens if the
+    /// cluster's certificate authority for HTTPS must first be created, and there is no leader to do so.
     pub(crate) async fn with_internal_certificate(mut self, authorities: &Authorities, host: &Host) -> Self {
         if let Some((certificates, _)) = &self.tls
             && certificates.are_issued()
@@ -106,8 +108,8 @@ impl BoundListeners {
         self
     }
 
-    /// Also listens on the Unix socket at `path`, in a folder private to this node. A failure is only logged, because
-    /// the node can serve without the socket.
+    /// Adds a listener on the Unix socket at `path`, which should be in a folder that is private to this node. A
+    /// failure is only logged, because the node can serve without the socket.
     #[must_use]
     pub fn with_socket(self, path: &Path) -> Self {
         let listener = socket::listen(path).inspect_err(|error| {
@@ -140,7 +142,7 @@ impl BoundListeners {
 fn listen(address: SocketAddr) -> io::Result<net::TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     if address.is_ipv6() {
-        // Otherwise `[::]` would also take the port on `0.0.0.0` on some machines.
+        // Listen on IPv6 only. On some machines, binding `[::]` would otherwise occupy the same port on `0.0.0.0` too.
         socket.set_only_v6(true)?;
     }
     // A restart must not wait for the previous process's connections to time out.

@@ -65,7 +65,8 @@ pub(crate) struct HostPolicy {
     pub(super) ecr_hosts: EcrHosts,
 }
 
-/// The entries of `http.ecr_hosts`, which API replies use in image URIs.
+/// The Amazon ECR host names under which clients can reach this cluster (`http.ecr_hosts`). They also appear in the
+/// image URIs that the API returns.
 #[derive(Clone, Debug)]
 pub(crate) struct EcrHosts(Arc<[Authority]>);
 
@@ -74,7 +75,8 @@ impl EcrHosts {
         self.0.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(host))
     }
 
-    /// Returns the first entry that has `region` as one of its labels, or else the first entry.
+    /// Returns the configured ECR host for `region`, such as `<account>.dkr.ecr.<region>.amazonaws.com`. If no host
+    /// name contains that region, returns the first host.
     pub(crate) fn of_region(&self, region: &str) -> Option<Origin> {
         let has_region = |host: &&Authority| host.host().split('.').any(|label| label.eq_ignore_ascii_case(region));
         let host = self.0.iter().find(has_region).or(self.0.first())?;
@@ -106,7 +108,8 @@ impl HostPolicy {
         if named.next().is_some() {
             return Err(HostRefused::Malformed);
         }
-        // An authority in the request target overrides the Host header (RFC 9112, 3.2.2). HTTP/2 has only the former.
+        // If the request's URI includes a host, that host overrides the Host header (RFC 9112, 3.2.2). In HTTP/2 the
+        // host is always in the URI.
         if let Some(authority) = uri.authority() {
             return parse_authority(authority.as_str()).ok_or(HostRefused::Malformed);
         }
@@ -120,8 +123,8 @@ impl HostPolicy {
         Ok(())
     }
 
-    /// Returns whether to treat a request as one to the registry or to the registry mirror. This normally depends on
-    /// the `listener` that received it. A request to the main listener is also a mirror request if its `Host` header is
+    /// Decides whether a request is meant for the registry or for the registry mirror. This normally depends on the
+    /// `listener` that received it. A request to the main listener is also a mirror request if its `Host` header is
     /// listed in `mirror.hosts`.
     pub(crate) fn listener_kind(&self, host: &Authority, listener: ListenerKind) -> ListenerKind {
         match listener {
@@ -136,8 +139,8 @@ impl HostPolicy {
 
     /// Returns the scheme, host and port for URLs that point back to this node.
     ///
-    /// The setting `public_url` is the registry's address, so it is not used for mirror requests. A mirror's client
-    /// must keep using the port or host name that selects the mirror.
+    /// The setting `public_url` is ignored for clients that use this node as a registry mirror. The node acts as a
+    /// mirror only on certain ports and host names, so those clients must stay on the address that they used.
     pub(crate) fn origin(
         &self,
         host: Option<&Authority>,
@@ -173,8 +176,10 @@ impl HostPolicy {
         listed.chain(bound).chain(loopback).collect()
     }
 
-    /// Returns whether the registry name `name` refers to this node: it is configured, equals this request's Host, or
-    /// is a loopback name with this listener's port.
+    /// Returns whether the host name `name` refers to this node. It does in any of these cases:
+    /// - It is one of the node's configured names.
+    /// - It equals `host`, the request's Host header.
+    /// - It is a loopback name or address, with the port of the listener `local`.
     pub(super) fn is_own_name(&self, name: &Authority, host: &Authority, local: SocketAddr) -> bool {
         let is_host = bare_name(name).eq_ignore_ascii_case(bare_name(host)) && name.port_u16() == host.port_u16();
         let is_loopback = bare_name(name).eq_ignore_ascii_case("localhost")

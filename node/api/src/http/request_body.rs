@@ -35,8 +35,8 @@ pub(crate) enum CollectError {
     Truncated,
 }
 
-/// The memory shared by the bodies that are being collected, in bytes. A body that does not fit is rejected instead of
-/// waiting, so that a slow body cannot hold up others.
+/// Limits the total bytes of the request bodies that are being read into memory. A body that does not fit is rejected
+/// at once. If it waited for room, one slow client could hold up the others.
 #[derive(Clone)]
 pub(crate) struct MemoryBudget(Arc<Mutex<usize>>);
 

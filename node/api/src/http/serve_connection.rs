@@ -29,8 +29,8 @@ use super::{
     shared::{ConnectionInfo, ServerState, ShutdownStage, wait_for_stage},
 };
 
-/// A connection is dropped if the client accepts no data for this long. That covers a client that has vanished and one
-/// that has stopped reading. Clients do stop reading while they unpack a layer, but for a shorter time.
+/// A connection is dropped if the client accepts no data for this long, because it has vanished or has stopped reading.
+/// The time is long enough for a healthy client that pauses to unpack a layer.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
@@ -77,8 +77,10 @@ pub(super) async fn connection<A: RequestHandler>(
     }
 }
 
-/// Returns the client's address, from the PROXY header if one is required. Returns `None` if that header is missing or
-/// invalid, or the peer is not a trusted proxy.
+/// Returns the client's address. Normally that is `peer`.
+///
+/// If the listener uses the PROXY protocol, the address is read from the PROXY header instead. The result is then
+/// `None` if `peer` is not a trusted proxy, or if the header is missing or invalid.
 async fn client<A>(
     shared: &ServerState<A>,
     settings: &ReloadableSettings,
@@ -168,7 +170,8 @@ pub(super) async fn serve<A: RequestHandler, S>(
     }
 }
 
-/// Returns the metric label for a request head that hyper rejected before any handler saw it.
+/// Returns the metric label that says why hyper could not parse a request's first line or headers. Such a request never
+/// reaches a handler. Returns `None` for other errors.
 fn parse_error_reason(error: &(dyn std::error::Error + 'static)) -> Option<&'static str> {
     let error = error.downcast_ref::<hyper::Error>()?;
     match error {

@@ -28,8 +28,8 @@ use super::{
     tls::Certificates,
 };
 
-/// Maximum concurrent streams per HTTP/2 connection. More than any client opens, and it bounds the cost of one
-/// connection.
+/// Maximum number of concurrent streams per HTTP/2 connection. It limits the resources that one connection can use.
+/// Real clients open fewer streams than this.
 const MAX_STREAMS: u32 = 32;
 /// Ping interval of an idle HTTP/2 connection, to detect a peer that has vanished.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
@@ -47,8 +47,8 @@ pub struct Server {
     stage: watch::Sender<ShutdownStage>,
     ended: watch::Receiver<bool>,
     drain: Box<dyn Fn() + Send + Sync>,
-    /// Duplicate descriptors of the listeners. While they are open, the kernel keeps queueing connections, even after
-    /// accepting has stopped.
+    /// Duplicates of the listening sockets, for handing them over to a new server. They keep the ports open after this
+    /// server stops accepting, so new connections wait instead of being refused.
     sockets: Mutex<Vec<TcpListener>>,
     addresses: Vec<SocketAddr>,
     mirror_addresses: Vec<SocketAddr>,

@@ -55,8 +55,8 @@ pub(super) struct ServerState<A> {
     pub(super) stage: watch::Receiver<ShutdownStage>,
 }
 
-/// Waits until shutdown reaches the stage `wanted`. Never returns if the server was dropped without a shutdown, so that
-/// its connections keep running.
+/// Waits until shutdown reaches the stage `wanted`. If the server is dropped without a shutdown, this waits forever.
+/// Dropping the server therefore does not close its connections.
 pub(super) async fn wait_for_stage(stage: &mut watch::Receiver<ShutdownStage>, wanted: ShutdownStage) {
     if stage.wait_for(|stage| *stage >= wanted).await.is_err() {
         std::future::pending::<()>().await;
@@ -66,7 +66,8 @@ pub(super) async fn wait_for_stage(stage: &mut watch::Receiver<ShutdownStage>, w
 /// The addresses and properties of one connection.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionInfo {
-    /// The canonical address of the other end, or of the client named in a trusted proxy's PROXY header.
+    /// The client's IP address. If a trusted proxy sent a PROXY header, the address comes from that header. IPv4-mapped
+    /// IPv6 addresses are converted to IPv4.
     pub(super) client: IpAddr,
     pub(super) local: SocketAddr,
     pub(super) tls: bool,

@@ -56,8 +56,9 @@ struct WatchedFiles {
     seen: FileStamps,
 }
 
-/// Inode, length, mtime and ctime of both files. All are compared, because a renewal may keep the length and a copy may
-/// keep the mtime.
+/// Metadata for detecting that the certificate file or the key file has changed: inode, length, mtime and ctime. No
+/// single value would be enough. A renewed certificate may have the same length, and a copied file may have the same
+/// mtime.
 type FileStamps = [Option<(u64, u64, i64, i64, i64, i64)>; 2];
 
 impl Certificates {
@@ -97,11 +98,11 @@ impl Certificates {
         Ok(())
     }
 
-    /// Reloads the files of `config`, and uses them for new connections.
+    /// Reloads the certificate files named in `config`, and uses them for new connections.
     ///
     /// # Errors
-    /// Fails like [`Certificates::read`], or if `config` switches between files and `"internal"`. The old certificate
-    /// then stays in use.
+    /// Fails like [`Certificates::read`]. Also fails on a change from certificate files to `"internal"`, or the
+    /// reverse. After any error, the old certificate stays in use.
     pub(super) async fn replace(&self, config: &TlsConfig, host: &Host) -> Result<(), BindError> {
         match (config, &self.files) {
             (TlsConfig::Files(config), Some(files)) => self.reload_files(config, files, host).await,
@@ -206,10 +207,10 @@ fn pair(config: &TlsFiles) -> Result<CertifiedKey, BindError> {
 }
 
 impl TlsFiles {
-    /// Reads the files as a node does when it starts.
+    /// Checks that the certificate and key files are usable, by reading them as a starting node would.
     ///
     /// # Errors
-    /// If a file cannot be read, or the key does not belong to the certificate.
+    /// Fails if a file cannot be read, or if the key does not belong to the certificate.
     pub fn check(&self) -> Result<(), BindError> {
         pair(self).map(drop)
     }

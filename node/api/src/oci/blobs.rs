@@ -23,8 +23,8 @@ use crate::{
     },
 };
 
-/// The content type of every blob, whatever its manifest says, so that browsers never render a blob under this host's
-/// name.
+/// The content type with which every blob is served, whatever its manifest says. Otherwise a browser could display a
+/// blob as a web page of this host.
 const MEDIA_TYPE: &str = "application/octet-stream";
 
 /// Why a blob is not served.
@@ -121,8 +121,10 @@ pub(super) async fn get(
     }
 }
 
-/// Adds a `Location` header with the blob's own URL to a 200 response. Ollama downloads from that URL even after a 200,
-/// and fails without the header. Other clients ignore it, because they follow `Location` only after a 3xx.
+/// Adds a `Location` header to a 200 response, pointing back to the requested URL.
+///
+/// This is a workaround for Ollama, which always downloads a blob from the URL in that header and fails without it.
+/// Other clients ignore the header unless the response is a redirect.
 pub(super) fn with_location(mut response: Response<Body>, uri: &Uri) -> Response<Body> {
     let own = uri.path_and_query().and_then(|own| HeaderValue::from_str(own.as_str()).ok());
     if let Some(own) = own.filter(|_| response.status() == StatusCode::OK) {

@@ -75,15 +75,16 @@ pub(crate) const LIST_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
 /// also have to import the image and create its repository.
 const PULL_MANIFEST: [Action; 3] =
     [Action("ecr:BatchGetImage"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// The actions for listing tags through a cache rule. The upstream is asked for its tags only if the caller would be
-/// allowed to import them.
+/// The permissions involved in listing tags through a cache rule. The first is always needed. The upstream's tags are
+/// included only if the caller also has the permissions to import images.
 const LIST_TAGS: [Action; 3] =
     [Action("ecr:ListImages"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 const PULL_BLOB: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
-/// The permissions for a HEAD request for a blob through a cache rule. They include `CreateRepository`, because even a
-/// HEAD can create the repository. If the upstream has the blob, the node records it in the local repository, which
-/// must then exist.
+/// The permissions for a HEAD request for a blob through a cache rule.
+///
+/// They include `CreateRepository`, because even a HEAD can create the repository. That happens when the upstream has
+/// the blob, and the node needs a repository to record it in.
 const HEAD_BLOB: [Action; 3] =
     [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 

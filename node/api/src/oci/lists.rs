@@ -108,8 +108,8 @@ pub(super) async fn tags(
 
 /// Lists the repositories that the caller may see.
 ///
-/// The cursor for the next page is the name of the last repository examined. That may be a repository that was left out
-/// because the caller may not see it. The cursor is then encrypted, to keep the name secret.
+/// The link to the next page names the repository at which the search stopped. If the caller may not see that
+/// repository, its name is encrypted.
 pub(super) async fn catalog(
     app: &AppState,
     permit: Permit<'_>,
@@ -159,8 +159,8 @@ pub(super) async fn referrers(
     let last = url::form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "last");
     let last: Option<Digest> = last.and_then(|(_, last)| last.parse().ok());
     let types = artifact_type.iter().map(ToString::to_string).collect();
-    // Include archived referrers in the local lookup, although the response must not show them. The upstream may still
-    // list them, and `merge_referrers` needs to know which entries to remove from its list.
+    // Look up archived referrers too, so that they can be hidden. The upstream's list may still contain them, and
+    // `merge_referrers` must know which entries to remove from that list.
     let filter = ReferrerFilter { types, archived: None };
     let (images, repository) = (&app.services.images, &target.repository);
     // The upstream's referrers are added to the first page.
@@ -195,11 +195,12 @@ pub(super) async fn referrers(
     Ok(response)
 }
 
-/// Builds one page of referrers from the `local` ones and those in the upstream's `index`. Archived referrers are left
-/// out.
+/// Builds one page of referrers by merging two lists: `local` is stored here, and `index` comes from the upstream.
+/// Archived referrers are left out.
 ///
-/// An upstream referrer is skipped if it is also stored locally, so that it is not listed twice. `comes_later` says
-/// whether a referrer is stored locally but appears on a later page.
+/// A referrer that is both stored here and listed by the upstream must appear only once, so the upstream's entry is
+/// dropped. `local` holds only the current page. For the later pages, `comes_later` tells whether they contain a given
+/// digest.
 fn merge_referrers(index: &[u8], local: &[Referrer], comes_later: impl Fn(&Digest) -> bool) -> Bytes {
     let mut seen: BTreeSet<String> = local.iter().map(|referrer| referrer.digest.to_string()).collect();
     let active = local.iter().filter(|referrer| !referrer.is_archived);

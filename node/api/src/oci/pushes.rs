@@ -16,7 +16,8 @@ use crate::{
     },
 };
 
-/// Maximum number of `?tag=` parameters, in addition to the tag in the path.
+/// Maximum number of extra tags that a manifest push may set with `?tag=` parameters. The tag in the path is not
+/// counted.
 const MAX_TAGS: usize = 16;
 
 /// A write request whose caller is authenticated and whose token scope covers it.

@@ -95,15 +95,18 @@ fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> St
     challenge
 }
 
-/// Returns the error for a valid token with the wrong scope. It makes clients request a new token (RFC 6750, section
-/// 3.1). The challenge is always Bearer, because a client would take a Basic challenge to mean a wrong password.
+/// Returns the error for a token that is valid but does not cover this request. The error makes clients ask for a new
+/// token (RFC 6750, section 3.1).
+///
+/// It always asks for Bearer authentication. If it asked for Basic, the client would conclude that its password is
+/// wrong.
 pub(super) fn insufficient_scope(context: &RequestContext, required: RequiredScope<'_>) -> OciError {
     let challenge = format!("{},error=\"insufficient_scope\"", bearer_challenge(context, required));
     OciError::unauthorized("the token's scope does not cover this request", challenge)
 }
 
-/// Ignores another registry's credentials in a request to the registry mirror, because dockerd sends its Docker Hub
-/// login to every mirror. Such credentials are not checked or logged, and the client counts as anonymous.
+/// Treats a client as anonymous if it sends this mirror a login that is meant for another registry. This is needed
+/// because dockerd sends its Docker Hub login to every mirror. Such a login is neither checked nor logged.
 ///
 /// # Errors
 /// Fails if the node cannot determine whether the user name is one of this cluster's access key ids.

@@ -108,7 +108,8 @@ impl WriteRequest<'_> {
         }
     }
 
-    /// Converts an upload error. An out-of-order chunk also gets the `Location` at which to continue.
+    /// Converts an upload error to an OCI error response. If a chunk arrived out of order, adds a `Location` header
+    /// with the URL at which the client can continue.
     fn upload_error(&self, error: &ServiceError, name: &Name, upload: &str) -> OciError {
         let mapped = self.service_error(error);
         match error {

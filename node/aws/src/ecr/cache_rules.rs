@@ -63,8 +63,8 @@ pub struct CreatePullThroughCacheRuleOutput {
     pub credential_arn: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. If a default were returned instead, tools such as Terraform would see a
-    /// change and replace the rule.
+    /// Present only if the client set it. If the reply contained a default value, tools such as Terraform would see a
+    /// difference from their configuration, and would recreate the rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_repository_prefix: Option<String>,
 }

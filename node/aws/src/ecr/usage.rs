@@ -1,4 +1,5 @@
-//! Operations that archive images, and that choose whose pulls do not update an image's last pull time.
+//! Operations for archiving images, and for managing *pull time update exclusions*. An exclusion names a principal.
+//! Pulls by that principal leave an image's last pull time unchanged.
 
 use super::common::{ImageIdentifier, check_one_image};
 use crate::{

@@ -15,7 +15,7 @@ operation!(
     Flotilla::DescribeCache(DescribeCacheInput) -> DescribeCacheOutput
 );
 operation!(
-    /// Evicts cached blobs on one node. One call works for a few seconds at most.
+    /// Evicts cached blobs on one node. Each call runs for at most a few seconds.
     ///
     /// Blobs that other nodes also keep are evicted first. The least recently used blobs come next. The next pull of an
     /// evicted blob fetches it again. Pushed blobs are never evicted.
@@ -33,7 +33,8 @@ operation!(
 pub enum EvictionEnd {
     #[default]
     Reached,
-    /// The target was not reached, but the remaining blobs are pushed, in use, too recent, or cannot be fetched again.
+    /// The target was not reached, because no more blobs may be evicted. Each remaining blob was pushed, is in use, is
+    /// too recent, or could not be fetched again.
     NothingLeft,
     /// The call's time ran out. Calling again continues the eviction.
     Unfinished,
@@ -104,14 +105,16 @@ shapes! {
         +
         /// Evict until at most this percentage of the node's blob capacity is used.
         ///
-        /// If neither this nor `bytes` is set, the node evicts all blobs of the rule in `ecr_repository_prefix`. If
-        /// that is not set either, it evicts down to its low watermark.
+        /// If neither this nor `bytes` is set, the goal depends on `ecr_repository_prefix`:
+        /// - If it names a rule, the node evicts all of that rule's blobs.
+        /// - Otherwise the node evicts down to its low watermark.
         to_percent: u8,
         +
         /// Evict until this many bytes have been freed.
         bytes: u64,
         +
-        /// Evict only blobs of the repositories that this rule covers, even if other repositories share them.
+        /// Evict only blobs that belong to the repositories of this cache rule. That includes blobs that other
+        /// repositories use too.
         ecr_repository_prefix: String,
     }
 

@@ -142,7 +142,7 @@ pub struct ListEventsInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ListEventsOutput {
     pub events: Vec<NumberedEvent>,
-    /// The `from_number` for the next call. That event may not exist yet.
+    /// Pass this as `from_number` to continue the listing. An event with this number may not exist yet.
     pub next_number: u64,
     /// The number of requested events that have already been discarded.
     pub missed: u64,

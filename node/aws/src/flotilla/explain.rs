@@ -29,8 +29,7 @@ pub struct ExplainImageInput {
     /// registry as a mirror. containerd sends it as `?ns=`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
-    /// Whether the client uses this registry as a Docker registry mirror, through the port or host name that is
-    /// configured for that.
+    /// Whether the client connects to the port or host name on which this registry acts as a Docker registry mirror.
     pub mirror: bool,
     /// Whether to also send a HEAD request for the manifest to the upstream, with the rule's credential.
     pub live: bool,

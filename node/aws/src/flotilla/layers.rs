@@ -19,8 +19,8 @@ operation!(
     }
 );
 operation!(
-    /// Adds a layer that is already on some node's disk to a repository without uploading it, so that a manifest can
-    /// refer to it. Available only through the node's admin socket.
+    /// Adds a layer to a repository without an upload, so that a manifest can refer to it. The layer must already be on
+    /// the disk of some node. Available only through the node's admin socket.
     Flotilla::AdoptLayer(AdoptLayerInput) -> AdoptLayerOutput, check = |input| {
         validate::repository_name("repositoryName", &input.repository_name)?;
         check_digest("layerDigest", &input.layer_digest)

@@ -184,8 +184,8 @@ pub struct RemoveNodeInput {
 pub struct RemoveNodeOutput {
     pub node: ClusterNode,
     pub warnings: Vec<String>,
-    /// The names of the secrets that the node could decrypt, which must be replaced at their upstreams. Only set with
-    /// `compromised`.
+    /// The names of the upstream credentials that the removed node could decrypt. The operator must replace them at the
+    /// upstream registries. Only set if the node was removed as `compromised`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub secrets_to_replace: Vec<String>,
     /// The ids of the access keys whose secrets the node could decrypt. Only set with `compromised`.

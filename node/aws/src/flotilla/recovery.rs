@@ -63,8 +63,8 @@ pub struct GetRecoveryStatusOutput {
     pub complete: bool,
     /// One entry per region, sorted by name.
     pub regions: Vec<RegionRecovery>,
-    /// Set while the node that answers this call has agreed to let a node take over the cluster (`PromoteNode`). The
-    /// value names the node that takes over. Meanwhile the answering node takes no part in Raft.
+    /// The node that is trying to take over the cluster with `PromoteNode`. Present only if the answering node has
+    /// promised to support that attempt. While the promise stands, the answering node takes no part in Raft.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub promised_to: Option<String>,
     /// The most recent takeover of the cluster by `PromoteNode`; absent if there was none.
@@ -122,7 +122,7 @@ pub struct PutRecoverySettingsOutput {
     pub settings: RecoverySettings,
 }
 
-/// What one region would have if all other regions were lost.
+/// How up to date one region's data is. This shows what would survive if all other regions were lost.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RegionRecovery {
@@ -132,15 +132,16 @@ pub struct RegionRecovery {
     pub nodes: u64,
     /// The number of the region's nodes that answered.
     pub answering: u64,
-    /// The number of changes that have not reached two of the region's nodes yet; absent if too few nodes answered.
+    /// The number of changes that the region does not have safely yet. A change is safe once two of the region's nodes
+    /// have it, or its only node. Absent if too few nodes answered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub changes_behind: Option<u64>,
     /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
     pub blobs_behind: u64,
     /// The total size of the blobs counted in `blobs_behind`.
     pub bytes_behind: u64,
-    /// Since when the oldest pending image has been waiting for replication to this region, in seconds since the Unix
-    /// epoch; absent if none is pending.
+    /// When the oldest image in this region's replication queue began to wait, in seconds since the Unix epoch; absent
+    /// if the queue is empty.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_at: Option<f64>,
     /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own region.

@@ -27,8 +27,8 @@ pub struct RotateAuthorityInput {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct RotateAuthorityOutput {
-    /// The SHA-256 of the new authority's certificate. Join tokens that were created before this call still name the
-    /// old authority.
+    /// The SHA-256 of the new authority's certificate. Each join token contains such a fingerprint. Tokens that were
+    /// created before this call still contain the old one.
     pub fingerprint: String,
     /// The names of the nodes whose certificates were issued by an older authority.
     pub nodes_to_renew: Vec<String>,

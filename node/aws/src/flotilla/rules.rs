@@ -69,7 +69,8 @@ pub struct CacheRuleOptions {
     pub ecr_repository_prefix: String,
     /// The upstream's canonical host, such as `registry-1.docker.io` for Docker Hub.
     pub upstream_host: String,
-    /// The prefix of all names at the upstream, whether it was given in the URL or as `upstreamRepositoryPrefix`.
+    /// The prefix that the rule puts before every repository name when it asks the upstream. It comes from the path of
+    /// the upstream's URL, or from `upstreamRepositoryPrefix`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upstream_prefix: Option<String>,
     pub mirror: bool,

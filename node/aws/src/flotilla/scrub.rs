@@ -1,4 +1,5 @@
-//! The operation that starts a scrub, which verifies all stored blobs, and the reports of the damage found.
+//! The operation that starts a scrub, and the types that report its results. A *scrub* checks all stored blobs for
+//! damage.
 
 use crate::{operation::operation, shape::shapes};
 
@@ -29,8 +30,8 @@ shapes! {
         unrecoverable_blobs: u64,
         /// The number of blobs that the last scrub could not open for a reason other than damage.
         skipped_blobs: u64,
-        /// Whether the node has only just begun to repair some damaged copy. While this is `true`, `unrepaired_blobs`
-        /// causes no warning.
+        /// Whether the node is still repairing a damaged copy, and has not failed at it repeatedly. While this is
+        /// `true`, `unrepaired_blobs` causes no warning, because the repair is expected to succeed.
         repairing: bool,
         /// Up to 20 of the damaged blobs, the unrecoverable ones first.
         blobs: Vec<DamagedBlob>,

@@ -6,8 +6,8 @@ use super::{ClusterNode, NodeIntegrity};
 use crate::operation::operation;
 
 operation!(
-    /// Returns the status of the answering node and the cluster. The other nodes are queried with a short deadline, and
-    /// are marked if they do not answer.
+    /// Returns the status of the cluster and of the node that answers. That node waits only briefly for reports from
+    /// the other nodes. The output shows which ones did not answer.
     Flotilla::GetStatus(GetStatusInput) -> GetStatusOutput
 );
 
@@ -76,8 +76,8 @@ pub struct ClusterStatus {
     /// The versions (epochs) of the hash ring that are not settled yet, newest first. A version is settled once every
     /// node has fetched its share of the blobs.
     pub unsettled_epochs: Vec<u64>,
-    /// The nodes that have not finished fetching their blobs since the hash ring last changed. Each entry is a sentence
-    /// that says why.
+    /// One sentence for each node that is holding up a change of the hash ring. Such a node has not yet fetched all
+    /// blobs that are assigned to it, and the sentence says why.
     pub ring_waits_for: Vec<String>,
     /// The number of blob downloads running on all nodes that answered.
     pub fills_in_flight: u64,
@@ -97,7 +97,8 @@ pub struct MoveProgress {
     pub blobs_left: u64,
     pub bytes_left: u64,
     pub bytes_moved: u64,
-    /// The remaining time at the rate of the last few minutes; absent if no rate is known.
+    /// The estimated seconds until all blobs are moved, based on the speed of the last few minutes. Absent if there is
+    /// no estimate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seconds_left: Option<u64>,
 }

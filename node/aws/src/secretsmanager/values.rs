@@ -7,7 +7,8 @@ use crate::{
 };
 
 operation!(
-    /// Adds a version to a secret. If the version becomes `AWSCURRENT`, it is in use by the time the call returns.
+    /// Adds a version to a secret. If it becomes the current version (`AWSCURRENT`), the cluster already uses the new
+    /// value when the call returns.
     SecretsManager::PutSecretValue(PutSecretValueInput) -> PutSecretValueOutput, check = check_put
 );
 

@@ -64,8 +64,11 @@ fn header_value(text: &mut Vec<u8>, head: &request::Parts, name: &str) -> Option
     Some(())
 }
 
-/// Canonicalizes a path: removes dot segments and double slashes, then percent-encodes the already encoded path again.
-/// AWS does this for all services except S3.
+/// Returns a path in the form that is signed. Resolves `.` and `..`, removes double slashes, and percent-encodes the
+/// result.
+///
+/// `raw` is already percent-encoded, so `%20` becomes `%2520`. AWS requires this double encoding for all services
+/// except S3.
 fn path(raw: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in raw.split('/') {

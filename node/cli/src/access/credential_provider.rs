@@ -33,7 +33,7 @@ pub struct CredentialProviderOptions {
     #[arg(value_enum)]
     pub action: Option<DockerAction>,
 
-    /// Further host of the registry besides the endpoint's host, as HOST or HOST:PORT (repeatable)
+    /// Also provide logins for this host, in addition to the endpoint's host; HOST or HOST:PORT (repeatable)
     #[arg(long = "host", value_name = "HOST", env = "FLOTILLA_REGISTRY_HOSTS", value_delimiter = ',')]
     pub hosts: Vec<String>,
 }

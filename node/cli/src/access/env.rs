@@ -18,8 +18,8 @@ use crate::{
     settings::{DATA_FOLDER, Environment},
 };
 
-/// How long to wait for the node to become ready. A new node needs a second or two, but ten times as long on a busy
-/// laptop.
+/// How long to wait for the node to become ready. Starting usually takes a second or two, but can take ten times as
+/// long on a busy laptop.
 const READY_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -43,7 +43,7 @@ pub struct EnvCommand {
     /// Data folder of the node
     #[arg(long, value_name = "DIR", default_value = DATA_FOLDER)]
     pub data: PathBuf,
-    /// Print a section for ~/.aws/config with this name, keys included, instead of shell exports
+    /// Instead of shell exports, print a profile called NAME for ~/.aws/config; it includes the keys
     #[arg(long, value_name = "NAME")]
     pub profile: Option<String>,
 }

@@ -26,13 +26,13 @@ use super::{
 /// Delimits a placeholder for a value that is not known yet. Unicode reserves this code point for a program's internal
 /// use, so templates do not contain it.
 const PLACEHOLDER: char = '\u{fdd0}';
-/// Maximum total size of the function results of one stack. Without a limit, nested functions could exhaust memory by
-/// doubling a string at each level.
+/// Maximum total size of the values that template functions, such as `Fn::Join`, produce for one stack. Without a
+/// limit, nested functions could exhaust memory by doubling a string at each level.
 const RESULTS_LIMIT: ByteLen = ByteLen::mib(32);
 /// The memory overhead of one value. It counts towards [`RESULTS_LIMIT`] in addition to the value's text.
 const NODE_BYTES: usize = size_of::<Value>();
-/// Maximum nesting depth of values, functions and the conditions that they name. Evaluation is recursive, so deeper
-/// nesting could overflow the stack.
+/// Maximum nesting depth of an expression, including any conditions that it refers to. Evaluation is recursive, so
+/// deeper nesting could overflow the stack.
 const DEPTH_MAX: usize = 200;
 
 /// The known attribute values of a resource, by name (`Ref`, `Arn`, …).

@@ -266,7 +266,8 @@ fn resolved_steps(plan: &StackPlan, at: usize, scope: &Scope<'_>) -> Result<Vec<
     waiting.map(|(at, step)| Ok((at, evaluate(plan, step, scope)?))).collect()
 }
 
-/// Evaluates the properties of a step with the attributes that are known by now.
+/// Evaluates the properties of a step's resource again. They may refer to attributes of other resources, which become
+/// known only as those resources are created.
 fn evaluate(plan: &StackPlan, step: &PlanStep, scope: &Scope<'_>) -> Result<Properties, TemplateError> {
     let stack = &plan.stack;
     let within = |error: TemplateError| error.within(format!("{} of stack {}", step.resource.logical_id, stack.name));

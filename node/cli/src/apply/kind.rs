@@ -103,7 +103,8 @@ pub(super) type Pending<'a, T> = BoxFuture<'a, Result<T, CliError>>;
 
 /// The API calls that read and change the resources of one kind.
 pub(super) trait ResourceHandler: Sync {
-    /// Lists all existing resources of this kind by physical id, using the largest page size.
+    /// Returns all existing resources of this kind, keyed by their id in the cluster. Implementations should request
+    /// the largest pages that the API allows.
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>>;
 
     /// Fetches the properties of an existing resource that `list` does not return, and adds them to the resource. Only
@@ -123,10 +124,11 @@ pub(super) trait ResourceHandler: Sync {
         only_ref(&resource.id)
     }
 
-    /// Expands a template resource into the cluster resources that it stands for, such as a role and its policies.
+    /// Splits one resource of the template into the separate resources that the cluster stores. For example, a role
+    /// becomes the role itself plus one child resource per policy.
     ///
     /// # Errors
-    /// Fails if the owner or name of a child resource is missing or not known yet.
+    /// Fails if a child's name, or the name of the resource that it belongs to, is missing or not known yet.
     fn expand(&self, _: &DeployContext, resource: DesiredResource) -> Result<Vec<DesiredResource>, TemplateError> {
         Ok(vec![resource])
     }
@@ -215,7 +217,8 @@ fn text(properties: &Properties, name: &str) -> Option<String> {
     properties.get(name).and_then(Value::as_str).map(str::to_owned)
 }
 
-/// Returns a JSON document property as the string that the API expects.
+/// Serializes the property `name` as JSON text. A template holds documents such as policies as JSON objects, but the
+/// API expects them as strings.
 fn document(properties: &Properties, name: &str) -> Option<String> {
     properties.get(name).filter(|value| !value.is_null()).map(Value::to_string)
 }
@@ -243,7 +246,8 @@ fn renamed(value: &Value, case: fn(&char) -> char) -> Value {
     }
 }
 
-/// Returns the attributes for a resource without any `Fn::GetAtt` attributes: just `Ref`, with the value `id`.
+/// Returns an attribute map whose only entry is `Ref`, with the value `id`. Use it for a resource that does not support
+/// `Fn::GetAtt`.
 fn only_ref(id: &str) -> Attributes {
     [("Ref".to_owned(), id.to_owned())].into()
 }

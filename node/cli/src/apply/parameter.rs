@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::{TemplateError, evaluate::plain, pattern, template::Parameter};
 
-/// The prefix of the types whose value AWS looks up in its parameter store.
+/// If a template parameter's `Type` starts with this text, AWS would look up its value in the SSM Parameter Store.
 const PARAMETER_STORE_PREFIX: &str = "AWS::SSM::Parameter::Value<";
 
 /// Returns the value of `Ref` for a parameter: a string, or a list of strings. [`check`] checks the constraints.
@@ -15,8 +15,8 @@ pub(super) fn value(name: &str, parameter: &Parameter, given: Option<&str>) -> R
     let kind = parameter.kind.as_str();
     let text = match (given, &parameter.default) {
         (Some(given), _) => given.to_owned(),
-        // For a parameter-store type, `Default` is the name of an entry in AWS's store, so it cannot serve as the
-        // value.
+        // On AWS, a parameter of this type is looked up in the Parameter Store. Its `Default` is only the name to look
+        // up, so it cannot be used as the value.
         (None, _) if kind.starts_with(PARAMETER_STORE_PREFIX) => return Err(TemplateError::Stored(name.to_owned())),
         (None, Some(default)) => plain(default),
         (None, None) => return Err(TemplateError::NoValue(name.to_owned())),
@@ -41,8 +41,9 @@ pub(super) fn check(name: &str, parameter: &Parameter, given: Option<&str>) -> R
         return Err(must("have strings as its Default and AllowedValues, not lists or functions".to_owned()));
     }
     let value = value(name, parameter, given)?;
-    // Skip the constraints for a Parameter Store type. They are written for the name of a Parameter Store entry, which
-    // is what AWS expects as input. Here the user gives the entry's value instead.
+    // Do not check the constraints of a parameter that refers to AWS Parameter Store. On AWS, the user passes the name
+    // of a stored entry, and the constraints apply to that name. Here the user passes the entry's value, which need not
+    // meet them.
     if kind.starts_with(PARAMETER_STORE_PREFIX) {
         return Ok(());
     }

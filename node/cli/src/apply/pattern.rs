@@ -8,7 +8,8 @@ const POSIX_CLASSES: [&str; 13] = [
     "XDigit",
 ];
 
-/// Compiles a pattern that must match the whole value. `fancy_regex` limits backtracking, so matching cannot hang.
+/// Compiles a regular expression so that it matches only a whole value, not a part of one. A badly written expression
+/// cannot make matching hang, because `fancy_regex` limits backtracking.
 pub(super) fn compile(pattern: &str) -> Result<Regex, Box<fancy_regex::Error>> {
     let pattern = from_java(pattern);
     // Check the pattern's syntax on its own first. An invalid pattern such as `a)(b` would become valid once it is

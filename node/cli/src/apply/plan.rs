@@ -40,7 +40,7 @@ pub(super) struct StackPlan {
 /// The planned action for one resource of the template.
 pub(super) struct PlanStep {
     pub(super) kind: &'static ResourceKind,
-    /// The resource's entry in the list of this stack's resources, which the cluster stores.
+    /// The record that the cluster stores to remember that this resource belongs to the stack.
     pub(super) resource: StackResource,
     pub(super) wanted: Properties,
     pub(super) live: Option<LiveResource>,
@@ -66,8 +66,8 @@ pub(super) struct Orphan {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum OrphanAction {
-    /// Delete the resource. This normally needs `--prune`. The exception is a policy that the template no longer lists
-    /// under its parent resource, such as a role.
+    /// Delete the resource. This normally needs `--prune`. But a policy that was removed from its user or role in the
+    /// template is deleted even without that flag.
     Delete,
     /// Remove the resource from the stack without deleting it. This applies if its `DeletionPolicy` retains it, if it
     /// existed before the stack took it over, or if another stack has it now.
@@ -76,11 +76,13 @@ pub(super) enum OrphanAction {
     AwaitPrune,
 }
 
-/// The existing resources of the kinds that the templates use, by type name and physical id.
+/// The resources that exist in the cluster, by type name and then by id. Only types that appear in the templates are
+/// included.
 type LiveResources = BTreeMap<&'static str, BTreeMap<String, LiveResource>>;
 
 impl Plan {
-    /// Restricts the plan to resources that were applied before and are still in the template, for `--drift`.
+    /// Reduces the plan to what `--drift` checks: the resources that an earlier apply recorded and that are still in
+    /// the template.
     pub(super) fn keep_only_known(&mut self) {
         for StackPlan { groups, known, orphans, .. } in &mut self.stacks {
             orphans.clear();
@@ -173,7 +175,8 @@ async fn read_cluster(
     Ok(cluster)
 }
 
-/// Keeps resources that have moved to another stack from being deleted. They are only removed from their old stack.
+/// Prevents the deletion of resources that have moved from one stack to another. The old stack only stops listing such
+/// a resource.
 async fn release_moved_resources(plans: &mut [StackPlan], session: &Session) -> Result<(), CliError> {
     if plans.iter().flat_map(|plan| &plan.orphans).all(|gone| gone.action != OrphanAction::Delete) {
         return Ok(());
@@ -209,7 +212,8 @@ impl Planner<'_> {
         if problems.is_empty() { Ok(()) } else { Err(TemplateError::Unsupported(problems)) }
     }
 
-    /// Validates the template and returns the kinds of the resources whose conditions hold, by logical id.
+    /// Validates the template, and returns a map from each resource's logical id to its kind. A resource is left out if
+    /// its `Condition` is false.
     fn enabled_resources(&mut self, stack: &Stack) -> Result<BTreeMap<String, &'static ResourceKind>, TemplateError> {
         let scope = Scope {
             context: self.context,
@@ -347,10 +351,10 @@ impl Planner<'_> {
     }
 }
 
-/// Plans the steps that apply the template's resource `name`. If a step's resource already exists in `cluster`, the
-/// step includes its current state.
+/// Plans the steps that apply the template's resource `name`. A step for a resource that already exists includes that
+/// resource's current state, taken from `cluster`.
 ///
-/// Also returns those attributes of the resource that are known before the plan runs.
+/// Also returns the resource's attributes, such as its ARN, as far as they are known before the plan runs.
 ///
 /// # Errors
 /// `Unsupported` if the template sets a property that this kind of resource does not have.
@@ -384,7 +388,8 @@ fn steps(
     Ok((steps, attributes))
 }
 
-/// Returns the recorded resources that the template no longer contains, each with the action to take.
+/// Returns the resources that belong to the stack but are no longer in its template. Each comes with what to do about
+/// it.
 fn gone(
     known: &[StackResource],
     groups: &[Vec<PlanStep>],

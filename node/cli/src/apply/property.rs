@@ -35,8 +35,8 @@ pub(super) enum Shape {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     InPlace,
-    /// The property can be changed in place, but the API cannot unset it. To unset it, the resource is deleted and
-    /// recreated.
+    /// The API can change the property's value, but cannot remove it. Removing the property therefore deletes and
+    /// recreates the resource.
     OnlySet,
     /// Changing the property deletes and recreates the resource. This is used only where no data is lost that way.
     Replaces,

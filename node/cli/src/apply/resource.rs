@@ -30,7 +30,10 @@ pub(super) fn evaluate_resource(
     Ok(DesiredResource { kind, id, wanted })
 }
 
-/// Returns the physical id of a resource: the value of its identity property, a generated name, or the registry's id.
+/// Returns the id that the resource has in the cluster, which CloudFormation calls its physical id.
+///
+/// This is normally the name that the template gives it. Some kinds get a generated name if there is none. A setting of
+/// the whole registry has no name, and uses the account id.
 fn identify(
     kind: &ResourceKind,
     wanted: &Properties,

@@ -39,7 +39,8 @@ pub(super) struct ChangeReport {
     /// Whether the resource existed before the stack took it over. Pruning does not delete an adopted resource.
     adopted: bool,
     differences: Vec<Difference>,
-    /// Whether the change was made; absent if the plan was only shown or the entry needs no call.
+    /// Whether the change was made. Absent if the plan was only shown. Also absent for a resource that has left the
+    /// template but is not being deleted.
     #[serde(skip_serializing_if = "Option::is_none")]
     done: Option<bool>,
 }

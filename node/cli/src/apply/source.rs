@@ -13,7 +13,8 @@ use crate::{error::CliError, files::input, settings::Environment};
 
 /// Maximum size of a template file. It is well above CloudFormation's own limit of 1 MB.
 const TEMPLATE_LIMIT: ByteLen = ByteLen::mib(8);
-/// Maximum nesting depth of cloud assemblies, since a CDK stage may contain further stages.
+/// Maximum nesting depth of the output folders of `cdk synth`. Each CDK stage gets a folder of its own, and stages can
+/// be nested.
 const DEPTH_MAX: usize = 8;
 
 #[derive(Clone, Debug)]

@@ -11,8 +11,8 @@ use serde_json::{Map, Value};
 use super::{TemplateError, short_form};
 use crate::files::yaml;
 
-/// The only supported transform. It enables functions that are evaluated locally, whereas all other transforms rewrite
-/// the template at AWS.
+/// The only supported value of a template's `Transform`. It just enables some extra functions, which can be evaluated
+/// locally. Any other transform needs AWS to rewrite the template.
 const LANGUAGE_EXTENSIONS: &str = "AWS::LanguageExtensions";
 
 #[derive(Clone, Debug, Deserialize)]
@@ -131,10 +131,10 @@ impl OneOrMore {
 }
 
 impl Template {
-    /// Parses a template from JSON, or from YAML with short forms of functions.
+    /// Parses a CloudFormation template from JSON or YAML. The YAML may use shorthand such as `!Ref` and `!GetAtt`.
     ///
     /// # Errors
-    /// Fails if the text is not a template, or uses a transform that is only available on AWS.
+    /// Fails if the text is not a template, or uses a transform (a macro) that only AWS can run.
     pub(super) fn parse(text: &str) -> Result<Self, TemplateError> {
         // JSON is valid YAML, but the JSON parser is faster and accepts tabs, so try it first.
         let value = match serde_json::from_str(text) {

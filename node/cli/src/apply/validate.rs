@@ -1,12 +1,14 @@
-//! The checks that CloudFormation makes before it creates anything. They also cover the parts of a template that no
-//! resource uses.
+//! Validates a template as CloudFormation does before it creates anything. Even unused parts are checked, such as a
+//! condition that no resource refers to.
 
 use serde_json::Value;
 
 use super::{TemplateError, evaluate::Scope, parameter, template::Rule};
 
+/// Checks a template's parameters, conditions, rules and resource attributes such as `DependsOn`.
+///
 /// # Errors
-/// Fails for the first parameter, condition, rule or resource attribute that is not valid.
+/// Returns the first problem found.
 pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     let template = scope.template;
     for (name, declared) in &template.parameters {
@@ -34,8 +36,8 @@ pub(super) fn validate(scope: &Scope<'_>) -> Result<(), TemplateError> {
     Ok(())
 }
 
-/// Lets a template pass validation although a parameter that comes from AWS's parameter store has no value. Every CDK
-/// template has a rule that checks such a parameter, so no CDK template would pass otherwise.
+/// Ignores the error that a parameter has no value, if that value would come from AWS's parameter store. Every CDK
+/// template has a validation rule that reads such a parameter, so all of them would fail otherwise.
 ///
 /// The value is still required if a resource or an output uses it.
 fn ignore_parameter_store(result: Result<(), TemplateError>) -> Result<(), TemplateError> {

@@ -80,8 +80,8 @@ impl FromStr for Endpoint {
         let invalid = || InvalidEndpoint(text.to_owned());
         let uri: Uri = text.trim().parse().map_err(|_| invalid())?;
         let known = matches!(uri.scheme_str(), Some("http" | "https"));
-        // Reject a URL with `user@` before the host. That part would be included in the signed host but not sent, so
-        // the signature would not match.
+        // Reject a URL with `user@` before the host. The request's signature would cover `user@host`, but the node
+        // would receive only `host`, so the signature would not match.
         let plain = uri.authority().is_some_and(|authority| !authority.as_str().contains('@'));
         if known && plain && uri.query().is_none() { Ok(Self(Arc::new(uri))) } else { Err(invalid()) }
     }
@@ -254,7 +254,8 @@ async fn by_socket(path: &Path, request: Request<Full<Bytes>>) -> Result<Respons
     let mut exchange = pin!(exchange);
     let reply = tokio::select! {
         reply = &mut exchange => reply,
-        // If the connection ends first, the request's future still yields the received response or the error.
+        // The connection closed first. Still await `exchange`, which returns the response if one arrived, or else the
+        // error.
         _ = connection => exchange.await,
     };
     reply.map_err(|error| failed(error.into()))

@@ -41,7 +41,7 @@ pub enum NodeCommand {
     /// Prepare a node to leave: other nodes take over its blobs and its Raft vote. To undo this, the node must join
     /// again
     Drain(DrainOptions),
-    /// Remove a node for good; its certificate is void from now on
+    /// Remove a node permanently; its certificate is no longer accepted
     Remove {
         /// Name or id
         node: String,

@@ -61,7 +61,8 @@ pub(crate) async fn watch(
     let every = every.clamp(SHORTEST_INTERVAL, LONGEST_INTERVAL);
     loop {
         session.now = crate::client::now();
-        // Omit the largest repositories and rules. They change slowly and are expensive to find in a large registry.
+        // Pass `false` to skip the report on the largest repositories and rules. It changes slowly, and is expensive to
+        // compute for a large registry.
         let text = match status_report(session, false).await {
             Ok(report) => report.text,
             Err(error) if error.code() == 2 => return Err(error),

@@ -12,12 +12,13 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// How cut-off nodes are kept from accepting changes after `dr promote`. With `operator`, you shut them down
-    /// yourself. With a time (10s to 10m), a node stops accepting changes once it has not reached the disaster recovery
-    /// regions for that long
+    /// What stops unreachable nodes from accepting changes after `dr promote`. With `operator`, you shut them down
+    /// yourself. With a time (10s to 10m), they stop accepting changes after that long without contact to the disaster
+    /// recovery regions
     #[arg(long, value_name = "operator|TIME")]
     pub fence: Option<String>,
-    /// Acknowledge a change only after it has reached the disaster recovery regions, including an image's layers
+    /// Acknowledge a change only after the disaster recovery regions have it; for a push, they must also have the
+    /// layers
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub sync: Option<bool>,
     /// Apply the setting even if too few disaster recovery nodes answer. Use this only if those nodes are shut down or

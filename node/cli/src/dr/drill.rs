@@ -12,11 +12,12 @@ pub struct DrillOptions {
     /// File with the passphrase that the backup was made with
     #[arg(long, value_name = "FILE", requires = "from")]
     pub passphrase_file: Option<PathBuf>,
-    /// Folder for the drill's temporary files, with room for all restored data; default: the system's temporary folder
+    /// Folder for the drill's temporary files, which must have room for all restored data; default: the system's
+    /// temporary folder
     #[arg(long, value_name = "DIR")]
     pub scratch: Option<PathBuf>,
-    /// Back up the local node that uses this data folder, through its admin socket; needs no access keys. Not with
-    /// --from
+    /// Data folder of the local node to back up. Connects through its admin socket, so no access keys are needed.
+    /// Cannot be used with --from
     #[arg(long, value_name = "DIR", conflicts_with = "from")]
     pub data: Option<PathBuf>,
 }

@@ -3,7 +3,8 @@
 //! Invariants:
 //! - The tree is never deeper than [`DEPTH_MAX`].
 //! - A small text cannot produce a huge tree, because aliases of lists and maps are not expanded.
-//! - Aliases of scalars are limited in number and total size. They share their text in the tree, but callers copy it.
+//! - Aliases of scalars are limited in number and total size. They take little memory in the tree, but callers make a
+//!   full copy of each.
 //! - [`Scalar::raw`] lies within the text, on character boundaries.
 
 use std::{collections::HashMap, ops::Range, sync::Arc};
@@ -169,7 +170,8 @@ struct OpenCollection {
 struct TreeBuilder {
     documents: Vec<Node>,
     open: Vec<OpenCollection>,
-    /// The scalars that have an anchor, with their tags, by anchor id.
+    /// The scalars that have an anchor (`&name`), kept so that later aliases can be resolved. Maps the anchor's id to
+    /// the scalar and its YAML tag.
     scalars: HashMap<usize, (Scalar, Option<String>)>,
     aliases: usize,
     alias_bytes: usize,

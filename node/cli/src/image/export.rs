@@ -36,7 +36,7 @@ use crate::{
     settings::Environment,
 };
 
-/// How many retries in a row may bring no new bytes before a blob download is given up.
+/// A blob download is given up after this many retries in a row without progress.
 const MAX_RETRIES: u32 = 5;
 
 #[derive(Args, Clone, Debug)]

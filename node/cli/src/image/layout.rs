@@ -68,7 +68,8 @@ pub(super) struct Index<'a> {
     pub(super) manifests: &'a [Descriptor],
 }
 
-/// One entry of the `manifest.json` that `docker load` requires before version 25.
+/// One image in the archive's `manifest.json`. Before Docker 25, `docker load` cannot load an archive without that
+/// file.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct DockerImage {
@@ -105,8 +106,8 @@ impl Manifest {
 }
 
 impl DockerImage {
-    /// Builds the entry for a manifest. Returns `None` for indexes and non-image artifacts, which `manifest.json`
-    /// cannot list.
+    /// Builds an image's entry in `manifest.json`, the list that `docker load` reads. Returns `None` for an index or a
+    /// non-image artifact, because that file cannot list them.
     pub(super) fn of(manifest: &Manifest, name: &str) -> Option<Self> {
         let config = manifest.config.as_ref().filter(|config| IMAGE_CONFIGS.contains(&config.media_type.as_str()))?;
         let path = |blob: &Descriptor| blob.digest().map(|digest| digest.path());

@@ -10,7 +10,8 @@ pub(super) struct ImageName {
 }
 
 impl ImageName {
-    /// Parses a name as `docker pull` accepts it. A leading `authority`, the node's own address, is removed.
+    /// Parses an image name in the form that `docker pull` accepts. `authority` is the node's own host and port. If the
+    /// name begins with it, that part is removed.
     pub(super) fn parse(text: &str, authority: &str) -> Result<Self, CliError> {
         let name = text.strip_prefix(authority).and_then(|rest| rest.strip_prefix('/')).unwrap_or(text);
         Self::read(name).ok_or_else(|| CliError::Usage(format!("'{text}' is not an image: REPOSITORY[:TAG|@DIGEST]")))

@@ -1,5 +1,6 @@
-//! Generates the configuration of containerd, which nerdctl and Kubernetes also use: `certs.d/HOST/hosts.toml`, or one
-//! `_default` file for all registries.
+//! Generates the mirror configuration for containerd. It also applies to nerdctl and Kubernetes, which use containerd.
+//!
+//! The result is either one `certs.d/HOST/hosts.toml` per registry, or a single `_default` file for all registries.
 
 use std::{fs, path::Path};
 
@@ -68,9 +69,8 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
     if !config.fail_closed || !config.registries.is_empty() {
         return None;
     }
-    // Returns whether this command wrote the file for `--fail-closed` or `--ecr-hosts`, so that pulls never fall back
-    // to the upstream. Only such a file has a `capabilities` line that is not indented, that is, outside the `[host]`
-    // tables.
+    // Recognizes a file that never lets pulls fall back to the upstream. This command writes such files for
+    // `--fail-closed` and `--ecr-hosts`. Only they have an unindented `capabilities` line, outside the `[host]` tables.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());

@@ -48,9 +48,11 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
 
 /// Returns the text of daemon.json with a new mirror list: first `mirrors`, then the user's own mirrors.
 ///
-/// `existing` is the current file. `before` is a backup of the user's original file, if this command has changed it
-/// before. The user's mirrors are then taken from the backup, so that mirrors from earlier runs are not mistaken for
-/// theirs.
+/// - `existing` is the file's current text.
+/// - `before` is the user's original text, if an earlier run of this command has changed the file.
+///
+/// The user's mirrors are read from `before` if it is given, because `existing` then also lists the mirrors that the
+/// earlier run added.
 pub(super) fn merge(
     existing: Option<&str>,
     before: Option<&str>,

@@ -22,7 +22,8 @@ pub(super) enum Engine {
 }
 
 impl Engine {
-    /// Returns the engine's default configuration folder. The path is only printed, never written to.
+    /// Returns the container engine's default configuration folder. It is only shown to the user: files are written
+    /// only to the folder given with `--write`.
     pub(super) const fn folder(self) -> &'static str {
         match self {
             Self::Docker => "/etc/docker",

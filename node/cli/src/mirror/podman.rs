@@ -18,7 +18,8 @@ pub(super) const FILE: &str = "90-flotilla-mirror.conf";
 /// A mapping from an upstream registry to the prefix of the cache rule that mirrors it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Route {
-    /// The upstream host, followed by the rule's upstream prefix if it has one.
+    /// The upstream's host, such as `quay.io`. If the rule covers only one path of that registry, the path follows, as
+    /// in `quay.io/prometheus`.
     pub(super) registry: String,
     /// The cache rule's prefix. It is empty for the `ROOT` rule, which covers names without a prefix.
     pub(super) prefix: String,
@@ -97,7 +98,8 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
         text.push_str(&registry(config, route, config.fail_closed));
     }
     for host in &config.ecr_hosts {
-        // Images of the `--ecr-hosts` are stored only on the nodes, so these entries never fall back to the real host.
+        // For a host in `--ecr-hosts`, podman must never fall back to AWS (hence `true`). Only the nodes have that
+        // host's images.
         text.push_str(&registry(config, &Route { registry: host.clone(), prefix: String::new() }, true));
     }
     let mut notes = Vec::new();
@@ -126,8 +128,10 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
     MirrorPlan { files: vec![File { name: FILE.to_owned(), content: Content::Text(text), private: false }], notes }
 }
 
-/// Returns the endpoint's host as it must be written at the start of an image name. If the host has no dot or port, the
-/// default port is added. Otherwise the engine would read the host as part of the repository name.
+/// Returns the endpoint's host in the form needed at the start of an image name.
+///
+/// A bare host such as `cache` gets its default port, as in `cache:443`. Without a dot or a port, the container engine
+/// would take it for part of the repository name.
 fn registry_host(endpoint: &crate::Endpoint) -> String {
     match endpoint.authority() {
         host if host.contains(['.', ':']) || host == "localhost" => host.to_owned(),
@@ -136,8 +140,9 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
 }
 
 fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
-    // If all mirrors fail, the container engine falls back to the `location` setting, normally the upstream registry.
-    // `closed` forbids contacting the upstream. In that case, the last node becomes the `location` instead of a mirror.
+    // The container engine tries the mirrors first, and then the address in its `location` setting. That is normally
+    // the upstream registry. With `closed`, the upstream must never be contacted, so the last node is written as the
+    // `location` instead.
     let (mirrors, last) = match config.endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
         _ => (config.endpoints.as_slice(), None),

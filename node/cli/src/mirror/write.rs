@@ -48,8 +48,8 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<FileChange, CliError
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(|source| CliError::WriteFile { path: parent.to_owned(), source })?;
     }
-    // Back up a file that a person or another tool wrote, even if that overwrites an earlier backup. Such a file lacks
-    // the header comment that this command writes.
+    // Detect a file that a person or another tool wrote: it lacks the header comment that this command adds. Such a
+    // file is always backed up, even if that overwrites an earlier backup.
     let foreign = existing
         .as_deref()
         .filter(|text| matches!(file.content, Content::Text(_)) && !text.starts_with(HEADER_COMMENT));
@@ -62,7 +62,8 @@ pub(super) fn install(folder: &Path, file: &File) -> Result<FileChange, CliError
     Ok(FileChange { outcome: if existing.is_some() { "replaced" } else { "wrote" }, path })
 }
 
-/// Restores the files below `folder` to their state before they were installed.
+/// Undoes the changes that this command made to the engine's configuration files in `folder`. It uses the backups that
+/// were saved when the files were written.
 pub(super) fn remove(engine: Engine, folder: &Path) -> Result<Vec<FileChange>, CliError> {
     let mut names = match engine {
         Engine::Docker => vec![docker::FILE.to_owned()],

@@ -197,8 +197,8 @@ async fn evict(options: &EvictOptions, session: &Session) -> Result<Report, CliE
         let mut done = NodeEviction { node_name: name, ..NodeEviction::default() };
         let outcome = evict_on(id, options, session, &mut done, &mut progress).await;
         if let Err(error) = outcome {
-            // Normally, note the failure and go on to the next node. Fail at once if only this node was requested, or
-            // if the input is invalid and would fail on every node.
+            // Stop if the user named just this node. Also stop on invalid input, which every node would reject.
+            // Otherwise note the failure and go on to the next node.
             if options.node.is_some() || matches!(error, CliError::Invalid(_)) {
                 progress.end();
                 return Err(error);

@@ -27,7 +27,7 @@ pub struct ExplainCommand {
     /// Registry that the client wants when it uses the node as a mirror, such as docker.io (the `ns` parameter)
     #[arg(long, value_name = "HOST")]
     ns: Option<String>,
-    /// Simulate docker using the node as a mirror: the pull goes to an address or host name in the `[mirror]` section
+    /// Treat the pull as a mirror request from docker, sent to an address under `[mirror]` in the node's configuration
     #[arg(long)]
     mirror: bool,
     /// Also contact the upstream registry

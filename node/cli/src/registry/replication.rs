@@ -1,5 +1,6 @@
-//! `flotilla replication`: shows pending replication to other regions, and starts backfills, which copy the images that
-//! existed before their replication rule.
+//! `flotilla replication`: shows which images are waiting to be copied to other regions, and starts backfills.
+//!
+//! A new replication rule applies only to new images. A backfill also copies the images that already existed.
 
 use clap::Subcommand;
 use flotilla_aws::{

@@ -61,7 +61,7 @@ pub enum RuleCommand {
         prefix: String,
         /// Host of the upstream registry; may be left out for a well-known prefix
         upstream: Option<String>,
-        /// Prefix of the repository names at the upstream; it takes the place of the rule's prefix
+        /// Replace the rule's prefix with this one to form the repository's name at the upstream
         #[arg(long, value_name = "PREFIX")]
         upstream_prefix: Option<String>,
         /// Credential for signing in to the upstream, stored with `flotilla secret put`

@@ -57,7 +57,7 @@ pub struct TemplateFields {
     /// Whether tags may move
     #[arg(long)]
     pub mutability: Option<Mutability>,
-    /// Tags to which the mutability does not apply, with `*` as wildcard (repeatable, at most 5)
+    /// Exempt matching image tags from --mutability; `*` matches any text (repeatable, at most 5)
     #[arg(long, value_name = "PATTERN", requires = "mutability")]
     pub exclude_tag: Vec<String>,
     /// Resource tag to put on each created repository; not an image tag (repeatable)

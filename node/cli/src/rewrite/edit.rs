@@ -113,7 +113,7 @@ pub(super) fn edit(
         }
         edited.references.push(Rewritten { line, from: original, to });
     }
-    // A reference with a YAML anchor is found again for each of its aliases.
+    // Remove duplicates. If an image reference has a YAML anchor, it was found once more for each alias of that anchor.
     edited.references.dedup();
     let changes: Vec<_> = edits.0.into_values().filter(|(range, to)| text[range.clone()] != *to).collect();
     edited.bytes = text::replace(bytes, &changes).map_err(SkipReason::Encoding)?;
@@ -142,10 +142,10 @@ impl Edits {
         self.claim(range, if needs_quotes { format!("\"{to}\"") } else { to.to_owned() }, line)
     }
 
-    /// Records that the text of the image reference `mention` must stay unchanged.
+    /// Protects the text of the image reference `mention` from being rewritten.
     ///
-    /// This matters because a YAML alias lets several references share one piece of text. Fails with
-    /// `SkipReason::Shared` if another reference needs to change that text.
+    /// Through a YAML alias, several references can share one piece of text. Rewriting one of them would change the
+    /// others too. Fails with `SkipReason::Shared` if another reference needs this text changed.
     fn keep(&mut self, text: &str, mention: &Mention) -> Result<(), SkipReason> {
         for range in mention.registry.iter().chain([&mention.name]).filter_map(|field| field.range.clone()) {
             self.claim(range.clone(), text[range].to_owned(), mention.line)?;

@@ -6,7 +6,7 @@ use crate::files::yaml::Scalar;
 
 pub(super) struct Mention {
     pub(super) line: usize,
-    /// The host, if it is in a field of its own.
+    /// The registry host, if the file gives it separately from the image name, as in `registry: docker.io`.
     pub(super) registry: Option<Field>,
     /// The whole reference, or the part that follows the host.
     pub(super) name: Field,

@@ -13,10 +13,11 @@ pub(super) struct ImageFields<'a> {
     pub(super) name: &'a Scalar,
 }
 
-/// Keys whose values are not searched, because text that looks like an image there is not pulled.
+/// YAML keys that are skipped in the search for images. A value below them may look like an image name, but nothing
+/// pulls it.
 const SKIPPED_KEYS: [&str; 7] = ["metadata", "labels", "annotations", "environment", "status", "data", "stringData"];
-/// Keys that show that a map describes a container image. A `repository` key alone is not enough, because it may name a
-/// Git or chart repository.
+/// A map with a `repository` key counts as a container image if it also has one of these keys. `repository` alone is
+/// not enough, because it may name a Git or chart repository.
 const IMAGE_PART_KEYS: [&str; 5] = ["tag", "registry", "digest", "pullPolicy", "imagePullPolicy"];
 
 pub(super) fn image_fields(document: &Node) -> Vec<ImageFields<'_>> {
@@ -53,15 +54,17 @@ impl<'a> Walk<'a> {
     fn entry(&mut self, map: &'a Node, key: &str, name: &str, value: &'a Node) {
         let Content::Scalar(scalar) = &value.content else { return };
         let is_image = match name {
-            // In a custom resource, `image` can also name a virtual machine image. Take it for a container image if it
-            // contains `:`, `/` or `@`. Also do so if it has a `name` field beside it, as in a container spec.
+            // In Kubernetes, `image` is not always a container image: a custom resource may use it for a virtual
+            // machine image. Treat it as a container image if the value contains `:`, `/` or `@`, or if the same map
+            // has a `name` field, as a container spec does.
             "image" if self.is_kubernetes => scalar.text.contains([':', '/', '@']) || map.get("name").is_some(),
-            // In a compose service with `build`, `image` names the result and is not pulled.
+            // If a Compose service has a `build` key, `image` is the name for the image that it builds. That image is
+            // not pulled.
             "image" => map.get("build").is_none(),
             // An image volume has its image in `image.reference`.
             "reference" => key == "image",
-            // Kustomize matches its `images` entries against the image names in other files. Those names are rewritten,
-            // so the entries must be rewritten too.
+            // Also rewrite the names in Kustomize's `images` list. Otherwise they would no longer match the rewritten
+            // image names in the other files.
             "name" | "newName" => key == "images" && self.is_kubernetes,
             _ => false,
         };

@@ -9,7 +9,8 @@ use flotilla_base::Secret;
 use super::{DATA_FOLDER, Environment, ini};
 use crate::files::input;
 
-/// Access keys and their source. Errors name the source, because rejected keys usually come from the wrong file.
+/// Access keys, and where they were found. Error messages mention that place, because a common reason for rejected keys
+/// is that the wrong file was read.
 #[derive(Clone, Debug)]
 pub(crate) struct FoundCredentials {
     pub(crate) credentials: Credentials,
@@ -23,7 +24,7 @@ pub(crate) enum CredentialsSource {
         path: PathBuf,
         profile: String,
     },
-    /// The credentials file in the data folder of `flotilla dev`, which the AWS tools do not read by default.
+    /// The credentials file in the data folder of `flotilla dev`. The AWS tools do not read this file by default.
     Data(PathBuf),
     /// No keys are used: any process that can open a node's admin socket acts as root.
     Socket(PathBuf),

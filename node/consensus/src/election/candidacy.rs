@@ -1,13 +1,13 @@
 //! Decides when this node starts an election.
 //!
-//! The node first holds a pre-vote. It starts the election only if a majority of the voters hear no leader and have no
-//! newer log than this node.
+//! The node first asks the voters whether they would vote for it (a *pre-vote*), and needs a majority. A voter agrees
+//! if it has no contact with a leader, and its log is not newer than this node's.
 //!
 //! This replaces openraft's own election timer, which has two problems:
-//! - One voter that hears no leader can start an election. That raises the term and deposes the leader, even if all
-//!   other nodes still follow it.
-//! - A node that once lost an election because its log was shorter waits two extra timeouts before its next one. That
-//!   delay applies even much later.
+//! - A single voter that has lost contact with the leader can start an election. That raises the term and deposes the
+//!   leader, even if all other nodes still follow it.
+//! - If a node loses an election because its log is too short, its next election is delayed by two extra timeouts. This
+//!   happens even if the next election is much later.
 
 use std::{
     collections::BTreeSet,
@@ -37,9 +37,8 @@ use crate::{
 
 /// Maximum wait between two election attempts, as a multiple of the election timeout.
 ///
-/// The wait grows with each attempt, so that this node does not keep disrupting the election of a node with a longer
-/// log. This matters if that node runs an older release. A current release simply stops this node's attempts by
-/// rejecting its pre-vote.
+/// The wait grows with each attempt, which gives a node with a longer log the time to win. Only nodes of older releases
+/// need this help. A current one rejects this node's pre-vote, so this node never starts a competing election.
 const MAX_BACKOFF: u32 = 3;
 
 pub(crate) struct Candidacy {
@@ -139,8 +138,8 @@ impl Candidacy {
         // During a membership change, there is an old and a new set of voters. A majority of each set is required.
         let is_majority =
             |granted: &BTreeSet<NodeId>| voters.iter().all(|set| set.intersection(granted).count() * 2 > set.len());
-        // Use a deadline that is shorter than the timeout of the requests. Otherwise, waiting for one dead node would
-        // delay the next attempt to start an election.
+        // Stop waiting before the requests themselves time out. Otherwise a single dead node would delay the next
+        // attempt to start an election.
         let mut deadline = std::pin::pin!(sleep(self.leader_client.writer.quorum_timeout / 2));
         while !is_majority(&granted) {
             let answer = tokio::select! {

@@ -12,7 +12,7 @@ use crate::{
     proposal::{leader_client::LeaderClient, writer::LeaderWriter},
 };
 
-/// Maximum number of nodes that are asked, one after another, to take over.
+/// Maximum number of nodes that the leader asks, one after another, to become the new leader.
 const MAX_SUCCESSORS: usize = 3;
 /// Number of elections that the chosen successor starts. The first may fail, because the other nodes refuse to vote for
 /// a short time after hearing from the old leader.

@@ -1,9 +1,9 @@
-//! A file next to the Raft log that records the last entry this node has applied. It keeps the node from serving an
-//! older state after a crash.
+//! A file that records the last Raft log entry that this node has applied. It keeps the node from serving an older
+//! state after a crash.
 //!
-//! A crash loses the state store's latest writes. The log still has the entries, but only committed ones may be
-//! applied, and the node may have no leader to ask which those are. All entries up to the recorded one are committed,
-//! so the node applies them again at startup.
+//! A crash loses the latest writes to the state. The node can redo them from its log, but may apply only committed
+//! entries. If there is no leader, nobody can tell it which entries those are. This file, which lies next to the log,
+//! gives the answer: an entry that was applied once must be committed.
 
 use std::{io, path::Path, sync::Arc};
 
@@ -21,8 +21,10 @@ const FILE_BYTES: usize = 96;
 pub(crate) struct AppliedMark(Arc<dyn File>);
 
 impl AppliedMark {
-    /// Opens or creates the file in `log_dir`, the folder of the Raft log. A node that rejoins under a new id moves
-    /// that folder away, and this file must go with it.
+    /// Opens or creates the file in `log_dir`, the folder of the Raft log.
+    ///
+    /// The file is kept there because it is valid only for that log. When a node rejoins the cluster under a new id, it
+    /// moves the whole folder aside and starts a new log.
     pub(crate) fn open(disk: &dyn Disk, log_dir: &Path) -> io::Result<Self> {
         let path = log_dir.join("applied");
         match disk.open(&path) {

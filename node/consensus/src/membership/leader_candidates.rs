@@ -12,11 +12,11 @@ use tokio::time::Instant;
 
 use crate::clocks::{MAX_CLOCK_SKEW, clock_of};
 
-/// How long the leader must have seen a node healthy before it hands leadership over to that node. A new leader
-/// restarts the count for all nodes, so these handovers are at least this far apart.
+/// How long a node must have been healthy before the leader may hand leadership over to it. Each new leader measures
+/// this time from zero. So leadership cannot move in this way more often than once per period.
 const MIN_ELIGIBLE_TIME: Duration = Duration::from_secs(300);
-/// The leader only hands over to a node that is at least this far away, measured as round-trip time. Moving leadership
-/// to a closer node would gain almost nothing.
+/// Minimum round-trip time from the leader to a node that it hands over to. A handover is meant to move the leader to a
+/// better location. A node closer than this is practically in the same place.
 const MIN_RTT: Duration = Duration::from_millis(10);
 
 /// The nodes that are eligible to lead, each with the time since which it has been eligible.

@@ -20,13 +20,13 @@ pub(crate) struct MembershipSnapshot {
     pub group: BTreeSet<NodeId>,
     /// Whether this node may try to hand over leadership. False for a while after an attempt.
     pub may_hand_over: bool,
-    /// The nodes that have been healthy for long enough to take over leadership. Nodes close to this one are left out,
-    /// because moving leadership to them would gain almost nothing.
+    /// The nodes to which this leader may hand over. They have been healthy for long enough, and are some distance
+    /// away. A handover is meant to move the leader to a better location, so a nearby node would gain almost nothing.
     pub leader_candidates: BTreeSet<NodeId>,
     pub nodes: Vec<NodeInfo>,
     pub desired: DesiredVoters,
-    /// Whether joining nodes must wait to be activated, because blobs are still being moved for too many earlier
-    /// changes of the hash ring.
+    /// Whether too many changes of the hash ring are unfinished, because their blobs are still being moved. Joining
+    /// nodes must then wait, since activating one would change the ring again.
     pub is_ring_busy: bool,
     /// The cluster version to upgrade to. It is set once all nodes have supported that version for long enough.
     pub raise_to: Option<u16>,
@@ -41,8 +41,10 @@ pub(crate) struct NodeInfo {
     pub zone: String,
     pub is_home: bool,
     pub dr: bool,
-    /// Whether this joining node must wait before it becomes active. Only disaster recovery nodes have to wait, because
-    /// they are added or removed one at a time. A majority of them must learn of one change before the next begins.
+    /// Whether this joining node must wait before it becomes active.
+    ///
+    /// Only disaster recovery nodes ever wait, because they must be added or removed one at a time. The next such
+    /// change is allowed once a majority of these nodes knows about the previous one.
     pub must_wait: bool,
     pub is_alive: bool,
     /// Whether the node has been silent for long enough to be declared lost.
@@ -85,7 +87,8 @@ const MIN_LEVEL: u16 = 3;
 /// Returns the next step from the actual membership towards the desired one, if any.
 pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let [voters] = snapshot.voters.as_slice() else {
-        // The last set is the target of the change in progress.
+        // There are two sets of voters, the old and the new one, so a change is still in progress. Complete the change
+        // to the new set, which comes last.
         return snapshot.voters.last().cloned().map(MembershipStep::Finish);
     };
     let present = || snapshot.nodes.iter().filter(|node| !node.state.is_gone());
@@ -107,8 +110,8 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let target = choose_voters(&candidates, voters, MAX_VOTERS);
     if target != *voters && !target.is_empty() {
         let is_gone = |id: &NodeId| snapshot.nodes.iter().any(|node| node.node == *id && node.state.is_gone());
-        // Record `target` as the desired voters, unless it includes a node that is gone. Such a node stays a voter only
-        // until a replacement is available, so the set would be temporary.
+        // Record `target` as the desired voters, but only if none of them was removed or declared lost. Such a node is
+        // in `target` only until a replacement is available, so that set would be temporary.
         if target != snapshot.desired.set && !target.iter().any(is_gone) {
             return Some(MembershipStep::SetDesiredVoters { set: target, base_version: snapshot.desired.version });
         }

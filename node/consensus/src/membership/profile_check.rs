@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_peer::{Health, PeerHealth};
 
-/// Warns if a node does not suit the leader's Raft timeouts (`raft.profile`). Either the node is too far away for them,
-/// or it is configured with another profile. Each warning is logged only once while the problem lasts.
+/// Warns when the leader's Raft timeouts (`raft.profile`) do not fit another node. There are two causes: the node is
+/// too far away to answer in time, or it is configured with different timeouts. Each problem is logged only once.
 pub(crate) struct ProfileCheck {
     heartbeat: Duration,
     reported: BTreeMap<NodeId, ProfileMismatch>,
@@ -18,7 +18,7 @@ pub(crate) struct ProfileCheck {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ProfileMismatch {
-    /// Two round trips to the node take longer than a heartbeat interval.
+    /// The node is too far away for the configured Raft timers: two round trips take longer than a heartbeat interval.
     TooFar,
     /// The node uses a different profile than this node.
     OtherProfile,

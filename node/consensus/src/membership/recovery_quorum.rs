@@ -1,17 +1,17 @@
-//! Limits how fast the set of disaster recovery (DR) nodes may change, so that a takeover cannot leave two working
+//! Limits how fast disaster recovery (DR) nodes are added and removed, so that a takeover cannot leave two working
 //! clusters.
 //!
 //! Two things need the consent of a majority of the DR nodes:
-//! - A node's permission to acknowledge changes (see `promotion::lease`).
-//! - A takeover of the cluster by one node (a forced promotion).
+//! - Acknowledging changes (see `promotion::lease`).
+//! - Taking over the cluster (a forced promotion).
 //!
-//! The two majorities must share a node. Otherwise the old cluster could still acknowledge changes after a takeover. If
-//! the set changed quickly, the two sides could count their majorities from quite different sets, with no node in
-//! common.
+//! Two majorities of the same set always have a node in common. That node keeps the old cluster from acknowledging
+//! changes after a takeover. But if the set changed quickly, the old cluster and the new one could count with quite
+//! different sets. Each could then find its own majority.
 //!
 //! Therefore only one DR node is added or removed at a time, and only after a majority knows about the previous change.
-//! A node that has missed several changes cannot take over. When it asks for consent, it meets a node with a longer log
-//! and gives up.
+//! A node that has missed several changes cannot take over. It gives up, because one of the nodes that it asks for
+//! consent has a longer log.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,8 @@ use flotilla_base::NodeId;
 pub(crate) struct RecoveryQuorum {
     /// The disaster recovery nodes, each with its region.
     nodes: BTreeMap<NodeId, String>,
-    /// The length of the log when the leader first saw this set.
+    /// The length of the Raft log when the leader first saw the current `nodes`. A node whose log is at least this long
+    /// knows about them.
     seen_at: u64,
 }
 
@@ -35,11 +36,11 @@ impl RecoveryQuorum {
         }
     }
 
-    /// Returns whether another disaster recovery (DR) node may be added or removed now. The previous such change must
-    /// first have reached the logs of a majority of the DR nodes.
+    /// Returns whether a disaster recovery (DR) node may be added or removed now. Such changes are made one at a time:
+    /// a majority of the DR nodes must first have the previous change in their logs.
     ///
-    /// If `region` is given, the change must also have reached a majority of that region's DR nodes. The setting
-    /// `dr.sync` needs this, because it lets a single region take over the cluster without asking other regions.
+    /// With `region`, a majority of the DR nodes in that region must have it too. Pass a region if `dr.sync` is on,
+    /// because a single region can then take over the cluster on its own.
     ///
     /// `applied` is the number of log entries that this node has applied. `entries_on` returns the number of log
     /// entries that a reachable node has.
@@ -52,12 +53,13 @@ impl RecoveryQuorum {
             }
             all == 0 || knowing * 2 > all
         };
-        // Also wait until this node has applied the first `seen_at` log entries. An entry that is not applied yet could
-        // hide another change to the set of nodes.
+        // This node must also have applied its log up to `seen_at`. Otherwise one of those entries could still add or
+        // remove a DR node, and `self.nodes` would not show that yet.
         applied >= self.seen_at && majority_knows(None) && majority_knows(region)
     }
 
-    /// Forgets the current set of disaster recovery nodes. Call this just before one is added or removed.
+    /// Forgets the recorded nodes, so that the wait for a majority starts over. Call this just before a disaster
+    /// recovery node is added or removed.
     pub(crate) fn reset(&mut self) {
         *self = Self::default();
     }

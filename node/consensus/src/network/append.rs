@@ -25,10 +25,10 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<AppendEntriesResponse<NodeId>, PeerError>;
 
-/// Sends log entries to one member, and avoids resending entries that are already on their way.
+/// Sends log entries to one other node, and avoids resending entries that are already on their way.
 ///
-/// It recognizes such entries by their log ids. That is enough, because an `Appender` lasts for only one term of one
-/// leader.
+/// Entries are compared only by their log ids. Equal ids mean equal entries here, because a new `Appender` is created
+/// whenever the leader or the term changes.
 pub(super) struct Appender {
     network: Network,
     target: NodeId,
@@ -40,8 +40,8 @@ pub(super) struct Appender {
 struct InFlight {
     prev: Option<LogId>,
     last: LogId,
-    /// The background task that sends the entries. It runs on when openraft's own timeout cancels the append. The
-    /// `JoinSet` holds only this task, and is empty once the other node has accepted the entries.
+    /// The background task that sends the entries. It keeps running even if openraft times out and stops waiting for
+    /// it. The `JoinSet` holds only this task, and is empty once the other node has accepted the entries.
     exchange: JoinSet<Outcome>,
 }
 
@@ -88,16 +88,16 @@ impl InFlight {
         }
     }
 
-    /// Avoids sending the same entries twice when openraft retries an append. Sends only a heartbeat, whose answer
-    /// confirms which entries the member has. Cancel safe.
+    /// Handles openraft's retry of an append whose entries have already been sent. Sends a heartbeat instead of sending
+    /// them again. The answer to the heartbeat shows which entries the other node has. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
         let arrived = match self.prev {
-            // Wait a little for the entries to arrive, so that heartbeats are not sent too often. Waiting for a quarter
-            // of `allowed` is safe, because the heartbeat afterwards needs at most half of it.
+            // Give the entries some time to arrive, so that heartbeats are not sent too often. `allowed` is the time
+            // limit of this call. Spend only a quarter of it here, because the heartbeat below may need half.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
-            // Wait without a timeout until the entries have arrived. A heartbeat cannot be sent before that. Its result
-            // must name the last entry that the member has, or openraft rejects it. These are the first entries of the
-            // log, so there is none to name yet.
+            // These are the first entries of the log, so wait without a timeout until they have arrived. After a
+            // heartbeat, this function must report the last entry that the member has. So far the member has none, and
+            // openraft would reject a report without an entry.
             None => Some(self.outcome(target).await),
         };
         let matched = match arrived.transpose()? {
@@ -107,8 +107,9 @@ impl InFlight {
         };
         match send(network, target, Request { prev_log_id: matched, entries: Vec::new(), ..request }).await? {
             AppendEntriesResponse::Success => Ok(AppendEntriesResponse::PartialSuccess(matched)),
-            // The member lacks the entries that it has just accepted. Do not pass this conflict on to openraft, which
-            // would take it to mean that the member lacks the earlier entry `prev`.
+            // The other node accepted the entries, but now says that it lacks them. Report it as unreachable. If
+            // openraft saw the conflict, it would wrongly conclude that the node also lacks `prev`, the entry before
+            // them.
             AppendEntriesResponse::Conflict if matched != self.prev => {
                 Err(PeerError::unreachable(target, "the member lost entries that it had accepted"))
             }

@@ -108,8 +108,9 @@ protocol!(
     AskPromise = 0x010b, Control, Duration::from_secs(5), PromiseRequest => PromiseResponse, after_seen false
 );
 protocol!(
-    /// Tells the receiver that the requester has given up its forced promotion to this epoch. The receiver drops its
-    /// promise to support it, and takes part in Raft again.
+    /// Tells the receiver that the requester has given up its attempt to take over the cluster. The request names the
+    /// cluster epoch that the takeover would have started. The receiver drops its promise of support, and takes part in
+    /// Raft again.
     ReturnPromise = 0x010c, Control, Duration::from_secs(2), Epoch => (), after_seen false
 );
 
@@ -121,10 +122,10 @@ protocol!(
 );
 
 protocol!(
-    /// Asks a node whether it still needs the sender's promise to support its takeover of the cluster. If not, the
-    /// sender can drop that promise.
+    /// Asks whether the sender must still keep a promise. The sender has promised to support the receiver in taking
+    /// over the cluster after a disaster. If the answer is `false`, the sender may drop that promise.
     ///
-    /// The request identifies the takeover by its number, the cluster epoch.
+    /// The request holds the cluster epoch, a number that identifies the takeover.
     NeedsPromise = 0x010f, Control, Duration::from_secs(2), Epoch => bool, after_seen false
 );
 
@@ -143,8 +144,8 @@ pub(crate) enum PromiseResponse {
         /// The last entry in the responding node's log. The log cannot grow past it, because a node accepts no entries
         /// once it has promised to support a takeover.
         last: Option<LogId>,
-        /// How long the unreachable nodes may still acknowledge changes. They may do so until the leases that they got
-        /// from the responding node expire.
+        /// The time until all leases that the responding node has granted expire. A lease allows a node to acknowledge
+        /// changes, so unreachable nodes might keep doing that for this long.
         ///
         /// `None` if the cluster uses no leases. An operator must then confirm that the unreachable nodes are shut
         /// down.
@@ -186,7 +187,7 @@ pub(crate) enum ReadIndexResponse {
 }
 
 const REPLIES_FORMAT: u8 = 1;
-/// Maximum size of the encoded replies. This is the largest record that the codec decodes.
+/// Maximum size of the encoded replies. The codec cannot decode anything larger.
 const REPLIES_LIMIT: ByteLen = ByteLen::mib(8);
 
 #[derive(Debug, thiserror::Error)]

@@ -38,24 +38,26 @@ const LIMIT: ByteLen = ByteLen::kib(256);
 /// pile up.
 const MAX_NODES: usize = 1024;
 
-/// A node's vote and how far its log reaches. A node reports this when it connects. The receiver compares the report
-/// with what it has recorded from that node's earlier Raft messages.
+/// A node's Raft vote and the end of its log. Used to detect that a node has lost data.
+///
+/// Each node reports its position when it connects. The receiver checks that the position is not behind what that
+/// node's earlier messages showed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct RaftPosition {
     /// The node's latest known vote.
     vote: Option<Vote>,
-    /// A log entry that the node has. Which one depends on who created this value:
-    /// - The node itself reports the last entry of its log.
-    /// - Another node records the last committed entry that the node acknowledged. It ignores uncommitted entries,
-    ///   because Raft may remove those again.
+    /// How far the node's log reaches.
+    /// - When a node reports its own position, this is its last entry.
+    /// - When a node tracks another node's position, this is the last committed entry that the other node has
+    ///   acknowledged. Uncommitted entries do not count here, because Raft may remove them again.
     log: Option<LogId>,
 }
 
-/// How old a record of a node's log position must be before it counts as evidence that the node's disk was rolled back.
+/// Prevents false alarms when checking whether a node's disk was rolled back. The check ignores what was learned about
+/// the node within this time.
 ///
-/// A node reports its log position when it connects. A position behind the recorded one indicates a rollback. But the
-/// report may be delayed, while newer messages on another connection advance the record. Ignoring recent records avoids
-/// that false alarm.
+/// A node reports the end of its log when it connects. If it was known to have more entries, its disk was rolled back.
+/// But a delayed report looks the same, because newer messages can overtake it on another connection.
 ///
 /// No real rollback is missed, because restarting from a rolled-back disk takes longer than this.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
@@ -76,10 +78,10 @@ impl PositionHistory {
         Self { latest: position, older: position, settled: position, since: Instant::now() }
     }
 
-    /// Returns the position that was recorded for the node at least [`SETTLED_AFTER`] ago.
+    /// Returns a position that the node had already reached [`SETTLED_AFTER`] ago.
     ///
-    /// As time passes, this also moves positions from `latest` to `older`, and from there to `settled`. Call it before
-    /// changing `latest`, or the new position could be mistaken for an old one.
+    /// Also ages the history: over time, a position moves from `latest` to `older`, and then to `settled`. Call this
+    /// before changing `latest`. Otherwise the new position could be aged at once, as if it were old.
     fn settled(&mut self) -> RaftPosition {
         let elapsed = self.since.elapsed();
         if elapsed >= 2 * SETTLED_AFTER {
@@ -221,8 +223,8 @@ impl Consensus {
         })
     }
 
-    /// Checks that a connecting node has not lost Raft data. `greeting` contains the node's vote and last log id.
-    /// Neither may be older than what the node acknowledged earlier.
+    /// Checks that a connecting node has not lost Raft data. In `greeting`, the node reports its current vote and the
+    /// id of its last log entry. Both must be at least as new as the ones that it confirmed earlier.
     ///
     /// # Errors
     /// Fails with an explanation if the node's disk was rolled back or lost. The node must then not take part in Raft

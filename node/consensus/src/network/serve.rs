@@ -71,7 +71,8 @@ impl Consensus {
     }
 }
 
-/// Checks that `vote` names the authenticated sender, so that no node can act for another in Raft.
+/// Prevents a node from acting for another one in Raft. Checks that the leader or candidate named in `vote` is `from`,
+/// the authenticated sender.
 fn check_vote_sender(from: Peer, vote: &RaftVote) -> Result<(), Fault> {
     if vote.leader_id().voted_for() == Some(from.node) {
         return Ok(());
@@ -282,10 +283,11 @@ impl Serve<NeedsPromise> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, epoch: Epoch, _: ByteStream) -> Result<Answer<bool>, Fault> {
         let held = self.promises.current();
         let is_needed = held.is_some_and(|promise| (promise.epoch, promise.to) == (epoch, self.node));
-        // Also answer yes if the promotion has already happened, so that the requester keeps its promise.
+        // The requester has promised to support this node's takeover of the cluster, and asks whether it must keep that
+        // promise. Answer yes also if the takeover has already happened.
         //
-        // Such a late request is normally rejected before it gets here, because the requester's epoch is outdated. That
-        // check does not catch a requester that has lost its state, for example through disk damage.
+        // After a takeover, the request normally never gets here: it is rejected because it carries the old cluster
+        // epoch. But a requester that has lost its state, for example through disk damage, gets past that check.
         let has_begun = self.view.load().meta.cluster_epoch >= epoch;
         Ok(Answer::head(is_needed || has_begun))
     }
@@ -293,16 +295,16 @@ impl Serve<NeedsPromise> for Consensus {
 
 impl Serve<RenewLease> for Consensus {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<()>, Fault> {
-        // A node that takes over the cluster after a disaster must wait until all leases have expired. So grant no more
-        // leases once this node has promised to support such a takeover.
+        // Grant no lease if this node has promised to support a disaster recovery takeover. The takeover has to wait
+        // until all leases have expired.
         //
-        // Check before recording the grant, because even recording one delays the takeover. Check again afterwards, in
-        // case the promise was made in between.
+        // The first check avoids recording a grant, which would already prolong that wait. The second check catches a
+        // promise that was made in between.
         self.check_promise()?;
         self.lease.record_grant();
         self.check_promise()?;
-        // A halted node grants no leases. This check also stops a node that was excluded by a disaster recovery,
-        // because such a node is halted.
+        // Grant no lease if consensus has stopped on this node. One reason for such a stop is that a disaster recovery
+        // has excluded this node from the cluster.
         if self.halt.reason().is_some() {
             return Err(Fault::new(FaultKind::Failed, "consensus has stopped on this node"));
         }

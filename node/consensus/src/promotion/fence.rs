@@ -42,20 +42,21 @@ impl Fence {
         Self { node, view, halt, reason: Arc::default() }
     }
 
-    /// Halts this node if `error` shows that the cluster has continued without it, as reported by the node `from`.
+    /// Checks an error that the node `from` returned. Halts this node if the error says that the cluster has continued
+    /// without this node.
     pub(crate) fn check_error(&self, from: NodeId, error: &PeerError) {
         if error.fault() == Some(FaultKind::Fenced) {
             self.left_behind(from);
         }
     }
 
-    /// Halts this node after the node `by` has reported that the cluster continued without it. This node then
-    /// acknowledges no more changes (invariant 15 in `docs/invariants.md`), but keeps serving what it has stored.
+    /// Halts this node, because the cluster has moved on without it. `by` is the node that reported this. The halted
+    /// node acknowledges no more changes (invariant 15 in `docs/invariants.md`), but keeps serving what it has stored.
     ///
     /// Returns whether it halted. A node that is still joining the cluster does not halt.
     pub(crate) fn left_behind(&self, by: NodeId) -> bool {
-        // A node that is not in its own state yet is still joining the cluster. It only looks left behind, because it
-        // has not yet replayed the log up to the latest disaster recovery.
+        // If the replicated state does not list this node yet, the node is still joining. The report is then a false
+        // alarm: the node simply has not replayed the log as far as the latest disaster recovery.
         if self.view.load().cluster.get(self.node).is_none() {
             return false;
         }
@@ -89,8 +90,10 @@ impl Fence {
         }
     }
 
-    /// Shuts Raft down when this node learns that the cluster has continued without it. Otherwise the node could help
-    /// commit entries that the cluster will discard. Also returns when the node stops or must restart.
+    /// Waits until this node learns that the cluster has continued without it, and then shuts Raft down. Otherwise this
+    /// node could help commit entries that the cluster will discard.
+    ///
+    /// If the node stops, or must restart for another reason, this returns without touching Raft.
     pub(crate) async fn run(self, raft: Raft, mut stopping: watch::Receiver<bool>) {
         let stopped = async { stopping.wait_for(|stopping| *stopping).await.is_ok() };
         let reason = tokio::select! {

@@ -56,8 +56,9 @@ impl FormerLog {
         Ok(Self { reader, entries: Vec::new().into_iter(), last_common: promotion.map(last_log_id_of), purged })
     }
 
-    /// Detects that the list of lost changes is incomplete, because Raft had already purged some of them from this log.
-    /// In that case, returns the index of the last purged entry. Returns `None` if no lost change was purged.
+    /// Returns `Some` if this log no longer contains all the changes that the disaster recovery discarded. Raft
+    /// regularly purges old entries, which may have included some of those changes. The value is the index of the last
+    /// purged entry.
     pub fn missing_up_to(&self) -> Option<LogIndex> {
         let purged = self.purged.filter(|purged| self.last_common.is_some_and(|last_common| *purged > last_common))?;
         Some(LogIndex(purged.index))
@@ -74,11 +75,12 @@ impl FormerLog {
     }
 }
 
-/// Returns the id of the last log entry that survived `promotion`, a forced takeover of the cluster. The takeover
-/// discarded all entries with a higher id.
+/// Returns the id of the last log entry that survived `promotion`, a forced takeover of the cluster. Entries with a
+/// higher id were lost in the takeover.
 ///
-/// Ids compare by term and leader first, then by index. So an entry that an earlier leader never committed does not
-/// count as discarded by the takeover, even if its index is higher.
+/// An index alone would not identify those entries. An earlier leader may have left an uncommitted entry with a higher
+/// index, which the takeover is not to blame for. That entry has a lower id, because ids compare by term and leader
+/// first.
 fn last_log_id_of(promotion: &Promotion) -> LogId {
     let (term, leader) = promotion.last_made;
     LogId::new(CommittedLeaderId::new(term, leader), promotion.last.0)

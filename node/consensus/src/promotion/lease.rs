@@ -42,16 +42,16 @@ use crate::{
 const SAFETY_MARGIN: Duration = Duration::from_secs(10);
 /// How often the lease is renewed. Several renewals fit into the shortest lease.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a change waits for this node to get its lease. The wait is needed because a node has no lease right after
-/// it starts, or right after leases are turned on.
+/// How long to hold back the acknowledgement of a change while this node has no lease. Waiting helps right after the
+/// node starts or leases are turned on, when the first lease has not arrived yet.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(crate) struct RecoveryLease {
     leader_client: LeaderClient,
     /// When this node last heard from the leader.
     leader_contact: LastContact,
-    /// When each disaster recovery node last renewed this node's lease. A renewal counts from the moment at which this
-    /// node sent its request.
+    /// When each disaster recovery node last renewed this node's lease. The time stored is when the request was sent,
+    /// so that a slow reply cannot lengthen the lease.
     renewed: watch::Sender<BTreeMap<NodeId, DualTimestamp>>,
     /// When this node last renewed another node's lease.
     last_grant: LastContact,
@@ -78,7 +78,8 @@ impl DualTimestamp {
 
 impl RecoveryLease {
     pub(crate) fn new(leader_client: LeaderClient, leader_contact: LastContact, metrics: Metrics) -> Arc<Self> {
-        // This node may have granted a lease just before it restarted. To be safe, set `last_grant` to now.
+        // Act as if this node had just granted a lease, because it may have done so right before it restarted. A
+        // takeover of the cluster then waits for that lease to expire.
         Arc::new(Self {
             leader_client,
             leader_contact,
@@ -107,9 +108,9 @@ impl RecoveryLease {
         if view.recovery().lease.is_none() || writer.promises.is_given() {
             return;
         }
-        // Let the lease expire if there is no leader with a majority. The lease permits this node to acknowledge
-        // changes, which it cannot do without such a leader anyway. Renewing would only delay disaster recovery, which
-        // must wait for the lease to expire.
+        // Do not renew the lease while the cluster has no working leader. The lease permits this node to acknowledge
+        // changes, but without a leader there are none to acknowledge. Renewing would only delay a disaster recovery,
+        // which must wait for the lease to expire.
         if !writer.has_leader(&writer.raft.metrics().borrow(), &self.leader_contact) {
             return;
         }
@@ -168,29 +169,30 @@ impl RecoveryLease {
         };
         let mut left: Vec<Duration> = view.cluster.for_recovery().map(|node| left_of(node.id())).collect();
         left.sort_unstable();
-        // Each disaster recovery node renews the lease separately, and `left` holds the time left on each renewal. The
-        // lease ends when fewer than a majority of the renewals are valid. For example, with 2 s, 5 s and 9 s left, it
-        // ends in 5 s.
+        // Each disaster recovery node grants the lease separately, and `left` holds the time left on each grant. The
+        // lease lasts while a majority of the grants are valid. For example, with 2 s, 5 s and 9 s left, it ends in 5
+        // s.
         //
-        // Without disaster recovery nodes, no takeover can rely on the lease, so it never runs out.
+        // The lease only guards against a takeover by disaster recovery nodes. If there are none, it never runs out.
         let majority_index = left.len().saturating_sub(1) / 2;
         Some(left.get(majority_index).copied().unwrap_or(lease))
     }
 
-    /// Records that this node is renewing another node's lease. A later takeover of the cluster (a promotion) will wait
-    /// for that lease to expire.
+    /// Records that this node is renewing another node's lease. A later takeover of the cluster will wait for that
+    /// lease to expire.
     ///
-    /// The caller must also check that this node has not promised to support a promotion. It must do so after this
-    /// call. Otherwise a promotion could start between the check and this call, and would not wait for the lease.
+    /// Call this first, and only then check that this node has not promised to support a takeover. In the opposite
+    /// order, a takeover could start between the two steps, and would not wait for the lease.
     pub(crate) fn record_grant(&self) {
         self.last_grant.record();
     }
 
-    /// Returns how long to wait until all leases that this node granted have expired, including a safety margin. Call
-    /// this only after the node has stopped granting leases, because a new lease would expire later.
+    /// Returns how long it takes until all leases granted by this node have expired, plus a safety margin. A lease lets
+    /// a node acknowledge changes for a limited time. Stop granting leases before calling this, or the result is too
+    /// short.
     ///
-    /// Returns `None` if the cluster uses no leases. Cut-off nodes then do not stop by themselves, so an operator must
-    /// confirm that they are off before another node takes over.
+    /// Returns `None` if the cluster uses no leases. In that case unreachable nodes never stop acknowledging changes by
+    /// themselves. An operator must confirm that they are switched off before another node takes over the cluster.
     pub(crate) fn grants_expire_in(&self) -> Option<Duration> {
         let recovery = self.leader_client.writer.view.load().recovery();
         let lease = recovery.lease.filter(|_| !recovery.is_ending)?;

@@ -1,10 +1,11 @@
-//! Stores this node's promise to support a forced promotion. In such a promotion, one node (the *candidate*) takes over
-//! the cluster after a disaster. Each takeover starts a new numbered period, an *epoch*. See
-//! `docs/protocols.md#losing-the-majority`.
+//! Stores this node's promise to let a certain node take over the cluster after a disaster. Such a takeover is called a
+//! *promotion*, and the node that takes over is the *candidate*. See `docs/protocols.md#losing-the-majority`.
 //!
-//! After promising, this node no longer takes part in Raft in any earlier epoch.
+//! Each takeover starts a new numbered period, an *epoch*. After promising, this node no longer takes part in Raft in
+//! the epochs before the promised one.
 //!
-//! The promise is a file next to the state. If the node rejoins under a new id, both are moved away together.
+//! The promise is stored as a file in the state's folder. If the node rejoins under a new id, it moves that folder
+//! aside, including the promise.
 //!
 //! Invariants:
 //! - A promise is on disk before any other node learns of it.
@@ -36,12 +37,13 @@ pub(crate) struct Promise {
     pub epoch: Epoch,
     /// The node that is to be promoted, which can be this node.
     pub to: NodeId,
-    /// Set only on the node that is being promoted, once its promotion is final. The promotion can then no longer be
-    /// withdrawn, and is carried out at the next start.
+    /// The promotion, once it is final. It can then no longer be withdrawn, and this node carries it out at its next
+    /// start. Always `None` on a node that only supports another node's promotion.
     pub decided: Option<Promotion>,
 }
 
-/// This node's promise to support a forced promotion, if any, backed by a file. Clones share the same state.
+/// Stores whether this node has promised to let a node take over the cluster after a disaster (a forced promotion). The
+/// promise is also saved in a file. Clones share the same state.
 #[derive(Clone)]
 pub(crate) struct PromiseStore(Arc<PromiseStoreInner>);
 
@@ -85,8 +87,8 @@ impl PromiseStore {
         self.lock().clone()
     }
 
-    /// Returns how many times this node has been asked to support a promotion since it started. Repeated requests from
-    /// the same node count too.
+    /// Returns how often this node has been asked to consent to a takeover of the cluster. The count starts at zero
+    /// with each process, and includes repeated requests from the same node.
     pub(crate) fn request_count(&self) -> u64 {
         self.0.request_count.load(Ordering::Relaxed)
     }
@@ -94,8 +96,8 @@ impl PromiseStore {
     /// Records this node's promise to support node `to` in taking over the cluster. `epoch` is the cluster epoch that
     /// the takeover would start.
     ///
-    /// Returns `None` on success, or if the same promise was already given. If an earlier promise conflicts with this
-    /// one, returns the node that has the earlier promise.
+    /// Returns `None` on success, or if the same promise was already given. If this node has already made a conflicting
+    /// promise, returns the node that it promised to support.
     pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
         let mut current = self.lock();
         self.0.request_count.fetch_add(1, Ordering::Relaxed);
@@ -110,10 +112,10 @@ impl PromiseStore {
         self.store(&mut current, Promise { epoch, to, decided: None }).map(|()| None)
     }
 
-    /// Records on disk that this node's promotion is final, so that it will take over the cluster.
+    /// Records on disk the final decision that this node takes over the cluster.
     ///
-    /// The stored promise must name the same node and epoch as `promotion`. If it does not, this records nothing and
-    /// returns `false`.
+    /// This node must already have stored its promise to support that takeover, with the same node and epoch as
+    /// `promotion`. Otherwise nothing is recorded, and the result is `false`.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
         let mut current = self.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
@@ -136,8 +138,8 @@ impl PromiseStore {
         self.clear(&mut current)
     }
 
-    /// Removes this node's promise to support a takeover once it is obsolete. Call it when the cluster has moved on to
-    /// `epoch`. A promise for that epoch or an earlier one is then obsolete.
+    /// Call this when the cluster has reached `epoch`. If this node has promised to support a takeover that starts this
+    /// epoch or an earlier one, the promise is obsolete and is removed.
     pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
         let mut current = self.lock();
         if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {

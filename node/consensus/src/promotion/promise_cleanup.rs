@@ -17,14 +17,14 @@ use tokio::sync::watch;
 
 use crate::{network::protocol::NeedsPromise, proposal::leader_client::LeaderClient, ticker::Ticker};
 
-/// How often to ask whether this node's promise to support a takeover is still needed. A few seconds of delay are
-/// harmless, because only an operator is waiting.
+/// How often to check whether another node is still trying to take over the cluster. Once it has given up, this node
+/// can return to Raft. Noticing that a few seconds late is harmless, because it only delays the operator.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Lets this node return to Raft after another node has given up its attempt to take over the cluster.
 ///
-/// A node that promises to support such a takeover stays out of Raft. This task periodically asks whether the promise
-/// is still needed, and releases it if not. Runs until the node stops.
+/// A node stays out of Raft once it has promised to support a takeover. This task periodically asks the node that is
+/// taking over whether it is still trying. If not, the task withdraws the promise. Runs until this node stops.
 pub(crate) async fn run(leader_client: LeaderClient, blocking: Blocking, stopping: watch::Receiver<bool>) {
     let mut ticker = Ticker::every(CHECK_INTERVAL, stopping);
     while ticker.tick().await {
@@ -42,8 +42,8 @@ async fn release_if_stale(leader_client: &LeaderClient, blocking: Blocking) {
         promises.current().filter(|promise| promise.decided.is_none() && promise.to != leader_client.writer.node);
     let Some(promise) = foreign_promise else { return };
     let (to, epoch) = (promise.to, promise.epoch);
-    // This node promised to support a takeover of the cluster by node `to`. Drop the promise only if `to` clearly
-    // answers that it no longer needs it. Without an answer, the takeover may still be in progress, or may have
+    // This node has promised to let node `to` take over the cluster. Ask `to` whether it still needs the promise, and
+    // drop the promise only if the answer is no. If there is no answer, the takeover may still be running or may have
     // succeeded.
     if !leader_client.peers.call::<NeedsPromise>(to, &epoch).await.is_ok_and(|answer| !answer.head) {
         return;

@@ -1,17 +1,17 @@
 //! Makes this node the only member of the Raft group, so that it can continue after the majority is lost. This is
 //! called a forced promotion, and is carried out at startup. See `docs/protocols.md#losing-the-majority`.
 //!
-//! The node appends two entries directly to its log:
+//! The node saves a vote for itself, and then appends two entries directly to its log:
 //! 1. A membership that contains only this node.
 //! 2. `Op::Promote`, which starts a new cluster epoch.
 //!
 //! Raft then starts with a group of one. The node elects itself and applies its whole log, including uncommitted
 //! entries. So nothing that it acknowledged is lost.
 //!
-//! After a crash, the next start can safely repeat these steps:
-//! - The Raft vote is saved before the entries. If only the vote was saved, a term goes unused, which is harmless.
-//! - A second `Op::Promote` for the same epoch is refused.
-//! - A file on disk, the promise file, triggers the steps. It is removed only after the new epoch has begun.
+//! These steps are triggered by a file on disk, the promise file, which is removed only after the new epoch has begun.
+//! So after a crash, the next start repeats them. That is safe:
+//! - If only the vote was saved, one Raft term goes unused.
+//! - If the entries were saved too, the second `Op::Promote` for the same epoch is refused.
 //!
 //! The log is kept on purpose. Replacing it with a snapshot would be harder to make crash-safe. It would also gain
 //! nothing, because all future followers start with an empty log.

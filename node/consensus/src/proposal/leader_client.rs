@@ -94,15 +94,15 @@ impl LeaderClient {
                     let mut view = self.view.clone();
                     let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
                     return match applied {
-                        // Report success only if this node has not halted. It may have halted because another node took
-                        // over the cluster in a disaster recovery. The cluster would then discard this change.
+                        // Do not report success if consensus has halted on this node. Another node may have taken over
+                        // the cluster in a disaster recovery, and this change would then be lost.
                         Ok(Some(_)) if self.halt.reason().is_none() => Ok(replies),
                         Ok(_) => Err(ProposeError::Stopped),
                         Err(_) => Err(unavailable()),
                     };
                 }
-                // Follow the redirect at once only if it came from the node that Raft names as the leader. After any
-                // other redirect, wait first. Two nodes that point at each other would otherwise cause a busy loop.
+                // Follow only the first redirect at once: the one from the node that Raft believes to be the leader.
+                // Wait after any further redirect, or two nodes that point at each other would cause a busy loop.
                 SendOutcome::Redirected(to) if leader == metrics.borrow().current_leader => redirected = Some(to),
                 SendOutcome::Redirected(_) | SendOutcome::Retry => {
                     if timeout_at(deadline, wait_before_retry(&mut metrics, followed)).await.is_err() {
@@ -162,8 +162,8 @@ impl LeaderClient {
         }
     }
 
-    /// Returns the log index that this node must apply before a read shows all changes acknowledged so far. Waits for a
-    /// leader if there is none.
+    /// Asks the leader how far this node must apply the log to be up to date. Once the returned index is applied, reads
+    /// show every change that was acknowledged before this call. Waits for a leader if there is none.
     pub(crate) async fn read_index(&self) -> LogIndex {
         let mut metrics = self.writer.raft.metrics();
         let mut redirected = None;
@@ -222,8 +222,9 @@ impl LeaderWriter {
             // A read must also wait for the entries that were in the log at startup, because they may have been
             // committed before the restart.
             //
-            // Compare whole log ids, not just indexes. A newer leader may have discarded those entries, and then there
-            // is no need to wait for them. The newer leader's ids always compare higher, even at a lower index.
+            // That wait is unnecessary if a newer leader has discarded those entries. Taking the maximum of the log
+            // ids, not of the indexes, handles this case: a newer leader's id is always higher, even if its index is
+            // lower.
             Ok((read, _)) => {
                 ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
             }

@@ -27,8 +27,8 @@ use crate::{
 const BATCH_DELAY: Duration = Duration::from_millis(1);
 /// Maximum number of operations in one entry. Larger batches save little and add latency.
 const MAX_BATCH_OPS: usize = 64;
-/// Maximum number of entries in flight. This keeps syncing and replication busy. A higher limit would only make the
-/// batches smaller.
+/// Maximum number of log entries that are proposed but not yet answered. This many are enough to keep the disk and the
+/// network busy. A higher limit would only spread the same operations over more, smaller entries.
 const MAX_IN_FLIGHT: usize = 4;
 /// How long a client is told to wait before retrying when there was no quorum. An election is over by then.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -13,12 +13,12 @@ use tokio::{
 
 use crate::network::protocol::CaughtUp;
 
-/// How long to wait for the other nodes. The change is acknowledged anyway after this, and a slower node applies it a
-/// moment later.
+/// How long to wait for the other nodes to apply a change. After this time, the change is acknowledged to the client
+/// anyway, and slower nodes apply it a moment later.
 pub(crate) const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Waits until all `nodes` have applied everything that this node has applied, skipping those that the failure detector
-/// suspects. Returns the nodes that did not confirm in time.
+/// Waits until all `nodes` have applied every log entry that this node has applied. Nodes that seem to be down are
+/// skipped. Returns the nodes that were asked, but did not confirm in time.
 pub(crate) async fn wait_until_applied_on(
     peers: &Peers,
     health: &Published<Health>,

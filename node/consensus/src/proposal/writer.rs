@@ -47,14 +47,13 @@ pub(crate) struct LeaderWriter {
     /// How long the leader may go without hearing from a majority. After that it stops writing, because it may have
     /// been replaced.
     pub quorum_timeout: Duration,
-    /// The newest timestamp that this leader has put on a log entry. The next entry must not get an earlier one. The
-    /// time in the state cannot be used for this, because the entry may not be applied yet.
+    /// The newest timestamp that this leader has put on a log entry. It keeps the next entry from getting an earlier
+    /// one. The replicated state records a time too, but that lags behind until the entries are applied.
     pub last_timestamp: Mutex<Timestamp>,
-    /// The id of the last log entry when this process started. Reads must wait until that entry is applied, or they
-    /// could miss a committed change.
+    /// The id of the last log entry when this process started. Reads must wait until that entry is applied.
     ///
-    /// The risk arises when a leader restarts. It leads again at once, before openraft has worked out which of its
-    /// entries were already committed.
+    /// A restarted leader resumes leadership at once, before openraft knows which entries were already committed.
+    /// Without the wait, a read could miss a committed change.
     pub last_log_at_start: Option<LogId>,
     /// Records whether this node has agreed to a takeover of the cluster in a disaster recovery. Once it has, it writes
     /// no more entries.
@@ -121,8 +120,9 @@ impl LeaderWriter {
         self.check_leadership(now).is_ok() || other().is_some_and(|leader| !self.has_lost_majority(leader))
     }
 
-    /// Returns whether `leader` reports that no majority has answered it for [`ISOLATED_AFTER`]. Its remaining
-    /// followers cannot detect this by themselves, because they still receive its heartbeats.
+    /// Returns whether `leader` reports that it has been cut off from the majority for at least [`ISOLATED_AFTER`].
+    ///
+    /// A follower needs this report to notice the problem, because it may still be receiving the leader's heartbeats.
     pub(crate) fn has_lost_majority(&self, leader: NodeId) -> bool {
         self.health.load().get(leader).is_some_and(|peer| {
             let led = Duration::from_millis(peer.sample.leader_heard_ms);
@@ -156,8 +156,10 @@ impl LeaderWriter {
         clocks::check_clock(self.node, now, &voters, &self.health.load())
     }
 
-    /// Moves the time that the replicated state records forward by a large step, from `from` to `to`. The clocks of a
-    /// majority of the nodes must confirm the new time. Returns `false` if they do not.
+    /// Moves the replicated state's clock forward by a large step, from `from` to `to`.
+    ///
+    /// A majority of the nodes must confirm the step: their own clocks must have reached `to`, or nearly so. Returns
+    /// `false` if too few nodes confirm it.
     async fn advance_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
         let health = self.health.load();
         let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
@@ -184,9 +186,9 @@ impl LeaderWriter {
     async fn submit(&self, batch: CommandBatch) -> Result<(LogIndex, Replies), WriteError> {
         let done = self.submit_now(batch).await;
         if done.is_err() {
-            // Forget this entry's timestamp, because the entry may never be applied. The jump in time to the next entry
-            // is measured from the remembered timestamp. Measured from one that the state never reached, a jump could
-            // look small enough here and yet be refused as too large.
+            // The write failed, so its timestamp may never become the time in the replicated state. Forget it.
+            // Otherwise `next_timestamp` would measure the next step in time from this timestamp and underestimate it.
+            // The state could then refuse the next entry for exceeding `MAX_TIME_STEP`.
             self.last_timestamp(|stamped| *stamped = Timestamp(0));
         }
         done
@@ -201,8 +203,8 @@ impl LeaderWriter {
         tokio::select! {
             biased;
             response = response => match response {
-                // The entry is committed, but this node has meanwhile agreed to let a node take over the cluster for
-                // disaster recovery. That node may lack the entry, which would then be lost. So do not report success.
+                // Do not report success, although the entry is committed. This node has meanwhile agreed to a takeover
+                // of the cluster for disaster recovery. The entry is lost if the node that takes over does not have it.
                 Ok(Ok(_)) if self.promises.is_given() => Err(WriteError::Unknown),
                 Ok(Ok(response)) => Ok((LogIndex(response.log_id.index), response.data)),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(WriteError::NotLeader(forward.leader_id)),

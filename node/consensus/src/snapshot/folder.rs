@@ -144,8 +144,8 @@ impl SnapshotFolder {
         let temp = self.temp_path();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
         let _guard = self.rename_lock();
-        // If a newer snapshot was installed while this one was written, keep the newer one. This one is useless,
-        // because the log entries that follow it are gone.
+        // Discard the snapshot just written if a newer one was installed in the meantime. The older snapshot is
+        // useless, because the log no longer has the entries that follow it.
         if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
             self.discard(&temp);
             return Ok(newer);

@@ -17,7 +17,7 @@ const FORMAT: u8 = 1;
 /// The target size of the rows in one frame. A frame may exceed it by one row, and still stays far below `FRAME_LIMIT`.
 const FRAME_BYTES: usize = 1 << 20;
 const FRAME_LIMIT: ByteLen = ByteLen::mib(8);
-/// Number of rows requested from the store at once. It is lower than the store allows, because a few rows are large.
+/// Number of rows read from the store at once. It is kept below the store's maximum, because some rows are large.
 const PAGE_ROWS: usize = 256;
 const HASH_BYTES: u64 = 32;
 

@@ -13,8 +13,8 @@ const FORMAT: u8 = 1;
 /// Maximum size of an encoded [`AppliedRecord`]. This is enough to list hundreds of nodes.
 const LIMIT: ByteLen = ByteLen::kib(64);
 
-/// The Raft metadata that is stored in the state with every batch: the last applied entry and the membership at that
-/// entry.
+/// Records how far the Raft log has been applied, and who the Raft members were at that point. Every write to the state
+/// also updates this record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AppliedRecord {
     pub applied: Option<LogId>,

@@ -48,7 +48,8 @@ pub struct PeerPort {
 impl PeerPort {
     /// Binds the port without serving it yet.
     ///
-    /// When the free disk space falls below `reserve`, this node tells the other nodes that its disk is full.
+    /// `reserve` is used later, for the status that this node reports to other nodes. The disk is reported as full
+    /// while less than `reserve` is free.
     ///
     /// # Errors
     /// Fails if the `[peer]` settings are invalid, an address cannot be bound, or the node's key or certificates are
@@ -107,10 +108,10 @@ impl PeerPort {
         self.draining.store(true, Ordering::Relaxed);
     }
 
-    /// Returns a function that creates the client through which consensus calls other nodes.
+    /// Returns a callback with which the consensus layer creates its client for calling other nodes.
     ///
-    /// The client makes no call until [`PeerPort::set_consensus`] has run. The reason is that every new connection
-    /// starts by reporting this node's log position, which only consensus knows.
+    /// That client holds back all calls until [`PeerPort::set_consensus`] has run. Every new connection must begin by
+    /// saying where this node's Raft log ends, and only the consensus layer knows that.
     pub fn connect(&self, node: NodeId) -> Box<dyn FnOnce(Published<View>) -> Peers + Send> {
         let (quic, seeds, consensus) = (self.quic.clone(), self.credentials.seed_peers.clone(), self.consensus.clone());
         let greeting = Arc::new(RollbackCheck { consensus: consensus.clone(), refused: self.refused.clone() });
@@ -152,13 +153,16 @@ impl PeerPort {
         self.detector.start(self.peers(view.clone()), view);
     }
 
-    /// Watches for a permanent refusal of this node by another node, which retrying cannot fix.
+    /// Returns a channel that reports when another node permanently refuses this node. Retrying does not help after
+    /// such a refusal.
     pub fn refused(&self) -> watch::Receiver<Option<PeerRefusal>> {
         self.refused.subscribe()
     }
 
-    /// Returns a sender with which other code can report that the cluster has refused this node, for example when
-    /// renewing its certificate. Refused connections need no report, because the port notices those itself.
+    /// Returns a channel for reporting that the cluster has refused this node.
+    ///
+    /// The port notices refused connections by itself. The channel is for refusals that arrive in other ways, such as
+    /// in the answer to a certificate renewal.
     pub(crate) fn refusals(&self) -> watch::Sender<Option<PeerRefusal>> {
         self.refused.clone()
     }

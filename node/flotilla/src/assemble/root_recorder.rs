@@ -17,8 +17,8 @@ use tokio::{
 
 /// Maximum number of blob hashes per proposal, which is the most that the state machine accepts.
 const MAX_BATCH: usize = 256;
-/// Maximum number of queued BLAKE3 hashes. Further ones are dropped, and those blobs are verified by their digest
-/// alone.
+/// Maximum number of BLAKE3 hashes that wait to be written to the replicated state. Further hashes are dropped. That
+/// does little harm, because a blob without a recorded hash is still verified by its digest.
 const MAX_QUEUED: usize = 4 * MAX_BATCH;
 /// How long to collect hashes for one batch. An image pull completes about a dozen blobs in this time.
 const BATCH_DELAY: Duration = Duration::from_millis(500);

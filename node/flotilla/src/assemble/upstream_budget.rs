@@ -12,9 +12,10 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_upstream::Upstreams;
 
-/// Spawns a task that makes the nodes stay within each upstream's limits together. It runs until this node shuts down.
+/// Spawns a task that shares each upstream's limits among the nodes, so that the cluster as a whole stays within them.
+/// The task runs until this node shuts down.
 ///
-/// Whenever there is new health data from the other nodes, it tells `upstreams` two things:
+/// Whenever the other nodes report their health, the task tells `upstreams` two things:
 /// - How many nodes are alive, so that this node uses only its share of each limit.
 /// - Which upstreams have told another node to back off, so that this node backs off too.
 pub(crate) fn share(

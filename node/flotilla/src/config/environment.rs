@@ -18,7 +18,7 @@ impl EnvironmentProxies {
     }
 
     fn read(variable: impl Fn(&str) -> Option<OsString>) -> Self {
-        // Empty values count as unset. So do values that are not UTF-8, which cannot be a URL or a host list.
+        // Ignore empty values. Also ignore values that are not UTF-8, because they cannot be a URL or a list of hosts.
         let text = |names: [&str; 2]| {
             let values = names.into_iter().filter_map(&variable).filter_map(|value| value.into_string().ok());
             values.map(|value| value.trim().to_owned()).find(|value| !value.is_empty())
@@ -26,8 +26,8 @@ impl EnvironmentProxies {
         let no_proxy = text(["no_proxy", "NO_PROXY"]);
         Self {
             https: text(["https_proxy", "HTTPS_PROXY"]).map(Secret::from),
-            // Some programs ignore `HTTP_PROXY`, because under CGI a request header can set it. That does not apply
-            // here.
+            // It is safe to accept upper-case `HTTP_PROXY`. Some programs ignore it because a request header can set it
+            // in a CGI script, but this program never runs as one.
             http: text(["http_proxy", "HTTP_PROXY"]).map(Secret::from),
             no_proxy: no_proxy.map(|list| {
                 let entries = list.split(|c: char| c == ',' || c.is_whitespace());

@@ -44,7 +44,7 @@ enum ReloadError {
     Level(#[from] InvalidLogLevel),
 }
 
-/// The effective value of every configuration key, by its full dotted name.
+/// Maps each configuration key, such as `log.level`, to its value. Keys that the file omits have their default value.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ConfigValues(BTreeMap<String, Value>);
 
@@ -79,7 +79,8 @@ fn flatten(keys: &mut BTreeMap<String, Value>, prefix: &str, table: Table) {
     }
 }
 
-/// Holds the configuration file's path, and the values that the node is currently running with.
+/// Reloads the configuration file while the node runs. It remembers the values in use, so that it can tell which ones
+/// have changed.
 pub struct Reloader {
     path: PathBuf,
     running: ConfigValues,

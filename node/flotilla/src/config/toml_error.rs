@@ -14,8 +14,10 @@ pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
-/// Extracts the key from `line_start`, the part of a line before the error. Returns only a bare key, so that no part of
-/// a value can leak.
+/// Returns the TOML key on the line that has an error. `line_start` is the text of that line before the error.
+///
+/// Only a plain, unquoted key is returned. Any other text might be part of a value, which must not appear in an error
+/// message.
 fn key(line_start: &str) -> Option<&str> {
     let key = line_start.split_once('=')?.0.trim();
     let is_bare = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.');

@@ -23,8 +23,8 @@ const MAX_RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// the operator may approve at once. Each later pause is twice as long.
 const MIN_APPROVAL_PAUSE: Duration = Duration::from_secs(2);
 const RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: MAX_RETRY_PAUSE };
-/// How long to wait for an answer from each address in `cluster.join`. A node asks them before it creates a cluster, to
-/// check that none exists yet.
+/// Timeout for checking whether a cluster already exists at one of the addresses in `cluster.join`. A node makes this
+/// check before it creates a cluster.
 const SEED_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of the token file. A token is one line of fewer than a hundred characters.
 const TOKEN_FILE_LIMIT: ByteLen = ByteLen::kib(4);
@@ -133,8 +133,8 @@ fn request(
 
 /// Saves what this node received when it joined: its node id, the list of members and its certificate.
 ///
-/// The certificate is saved last, because it marks the node as joined. After a crash, the node therefore never counts
-/// as joined with data missing.
+/// The certificate is saved last, because its presence marks the node as joined. So a crash cannot leave a joined node
+/// that lacks the other data.
 ///
 /// The cluster's encryption keys are not saved here. If the node already has a keyring, it fetches newer keys from the
 /// other nodes once it is connected.

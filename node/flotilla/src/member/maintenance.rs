@@ -32,10 +32,10 @@ pub(crate) async fn begin(host: &Host, consensus: &Consensus, node: NodeId) {
     }
 }
 
-/// Takes this node out of the maintenance mode that [`begin`] set at the last shutdown. This runs in a background task.
+/// Spawns a task that takes this node out of the maintenance mode that [`begin`] set at the last shutdown.
 ///
-/// Maintenance that an operator set must stay. So nothing is done in these cases:
-/// - The maintenance ends more than `MAINTENANCE_WINDOW` from now, which is later than `begin` would set.
+/// Maintenance that an operator set is left alone. It is recognized in two ways:
+/// - It ends more than `MAINTENANCE_WINDOW` from now. `begin` never sets such a late end.
 /// - Its end time changes while the task runs.
 pub(crate) fn end(host: &Host, consensus: &Arc<Consensus>, node: NodeId) {
     let own_window = maintenance_until(&consensus.view().load(), node)

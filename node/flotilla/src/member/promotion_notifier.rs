@@ -1,12 +1,12 @@
 //! Tells lost nodes that the cluster has continued without them. That happens in a forced *promotion*, in which one
 //! surviving node takes over the cluster (see `docs/protocols.md#losing-the-majority`).
 //!
-//! The lost nodes may still be running as a cluster of their own. Each side then considers the other lost, so normal
-//! connections fail even after the network heals. This task therefore uses the protocol for joining, which anyone may
-//! use. It sends a notice of the promotion, signed by the cluster's certificate authority.
+//! The lost nodes may still be running as a cluster of their own. The two sides then refuse each other's normal
+//! connections, even after the network heals. So the notice is sent through the protocol for joining, which is open to
+//! anyone. It is signed by the cluster's certificate authority.
 //!
-//! A lost node accepts the notice only from a node that it knows. It may not know the current leader, so the promoted
-//! node sends the notice too.
+//! Both the current leader and the promoted node send the notice. A lost node accepts it only from a node that it
+//! knows, and it may not know the leader.
 
 use std::{sync::Arc, time::Duration};
 

@@ -25,7 +25,8 @@ use super::{Addresses, MemberError, NodeCredentials, SeedPeer, joining, seed_pee
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
-/// The folders that are set aside together: the Raft log, and the state and snapshot derived from it.
+/// The folders that a node renames when it rejoins the cluster, so that it starts with empty ones. They hold the Raft
+/// log, and the state and snapshot that were built from it.
 const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
 /// Returns the other known members, in the order in which to contact them.
@@ -96,14 +97,17 @@ pub(super) async fn request_certificate(
     admitted(identity, &answer)
 }
 
-/// Rejoins the cluster under a new node id. Asks the nodes in `others` until one responds. Then moves the old Raft log
-/// aside and stores the new identity.
+/// Rejoins the cluster under a new node id. Asks the nodes in `others` until one responds. Then keeps the old Raft log
+/// in a separate folder, and stores the new identity.
 ///
-/// If `is_lost` is set, the cluster agrees only if it has declared this node lost. `epoch` is the last cluster epoch
-/// that this node knew, and is saved with the old log.
+/// Set `is_lost` if this node was told that the cluster has declared it lost. The cluster refuses the request if that
+/// is not true.
 ///
-/// The old id is invalid as soon as the cluster agrees. So after a crash before the new identity is stored, the
-/// operator must empty the data folder.
+/// `epoch` is the last cluster epoch that this node knew. The epoch rises with each disaster recovery, and is saved
+/// with the old log.
+///
+/// The old id becomes invalid as soon as the cluster agrees. If the node then crashes before storing the new identity,
+/// it has no valid id, and the operator must empty its data folder.
 ///
 /// # Errors
 /// Fails if the node has no certificate, the cluster refuses it, or the data folder cannot be read or written.
@@ -142,9 +146,9 @@ pub(crate) async fn rejoin(
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // The peer runs an older release that cannot decode `Return`, so fall back to `Rejoin`. The two requests
-            // differ only in a check that matters after a disaster recovery. That release has no disaster recovery, so
-            // skipping the check is safe.
+            // The other node runs an older release that does not understand the `Return` request, so send `Rejoin`
+            // instead. `Return` only adds a check that is needed after a disaster recovery. Skipping it is safe,
+            // because that release has no disaster recovery.
             Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
                 request = plain_rejoin.clone();
                 continue;

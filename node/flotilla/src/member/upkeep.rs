@@ -34,8 +34,8 @@ pub(crate) struct MembershipUpkeep {
 }
 
 impl MembershipUpkeep {
-    /// Spawns a task that records this node's addresses and its highest supported cluster version in the state, if they
-    /// have changed. It retries until it succeeds.
+    /// Spawns a task that updates this node's record in the replicated state, if it is out of date. The update covers
+    /// the node's addresses, and the highest cluster version that it supports. The task retries until it succeeds.
     pub(crate) fn announce(&self, addresses: Addresses) {
         let Self { host, node, consensus } = self;
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
@@ -65,8 +65,8 @@ impl MembershipUpkeep {
         });
     }
 
-    /// Spawns a task that renews the certificate before it expires, and follows changes of the trusted authorities,
-    /// without a restart.
+    /// Spawns a task that keeps this node's TLS credentials current while the node runs. The task renews the
+    /// certificate before it expires, and picks up changes to the trusted certificate authorities.
     pub(crate) fn maintain_credentials(&self, port: &PeerPort, authorities: Authorities, folder: PathBuf) {
         let Self { host, node, consensus } = self;
         let renewer = CredentialRenewer {
@@ -132,7 +132,8 @@ impl CredentialRenewer {
                 !Arc::ptr_eq(&view.cluster, &seen.cluster)
                     && (trusted(view).ne(trusted(&seen)) || seed_peers::from_view(view, self.node) != peers)
             });
-            // This also returns if the state's publisher is dropped, which happens only at shutdown.
+            // Wait for a change or for the timeout. The wait also ends early at shutdown, when the state is no longer
+            // published.
             let _ = timeout(wait, changed).await;
         }
     }
@@ -187,12 +188,14 @@ impl CredentialRenewer {
         Ok(())
     }
 
-    /// Tries to restore contact whenever this node is cut off from the leader, by asking the other nodes for a new
-    /// certificate.
+    /// Asks the other nodes for a new certificate whenever this node is cut off from the leader.
     ///
-    /// This helps if the node missed a change of the certificate authority. It then rejects the other nodes'
-    /// certificates, so all normal connections fail. It would not even learn that it was declared lost. A request for a
-    /// certificate still works, because it checks the nodes' known public keys instead of the authority.
+    /// This restores contact if the cluster replaced its certificate authority while this node was away. This node then
+    /// distrusts the other nodes' certificates, so all normal connections fail. It could not even learn that the
+    /// cluster has declared it lost.
+    ///
+    /// A certificate request still gets through, because it identifies the other nodes by their public keys instead of
+    /// by the authority.
     async fn recover_from_isolation(&self) {
         let mut pause = ISOLATION_CHECK_INTERVAL;
         loop {

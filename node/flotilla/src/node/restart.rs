@@ -21,7 +21,8 @@ pub(super) fn reexec(sockets: &[TcpListener]) -> io::Error {
         Err(error) => return error,
     };
     command.args(std::env::args_os().skip(1));
-    // If close-on-exec cannot be cleared on a socket, the new process binds that address again.
+    // Clear close-on-exec, so that the new process inherits the sockets. If that fails for a socket, the new process
+    // simply binds its address again.
     let kept = sockets.iter().filter(|socket| fcntl_setfd(socket, FdFlags::empty()).is_ok());
     let numbers: Vec<_> = kept.map(AsRawFd::as_raw_fd).collect();
     if let (Some(first), Some(last)) = (numbers.iter().min(), numbers.iter().max()) {

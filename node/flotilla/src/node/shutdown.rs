@@ -39,9 +39,10 @@ pub(super) enum StopOutcome {
     },
 }
 
-/// Decides what to do when the other nodes permanently refuse this node. It rejoins under a new id if its disk was
-/// rolled back, or if the cluster has declared it lost. Other refusals are fatal, unless this node has just taken over
-/// the cluster.
+/// Decides what this node does when the other nodes permanently refuse it:
+/// - If it has just taken over the cluster, it restarts.
+/// - If its disk was rolled back, or the cluster has declared it lost, it rejoins under a new id.
+/// - Otherwise it stops with an error.
 pub(super) fn after_refusal(
     refusal: PeerRefusal,
     consensus: &Consensus,
@@ -56,8 +57,8 @@ pub(super) fn after_refusal(
     }
 }
 
-/// Decides how to continue after a forced promotion. The promoted node restarts, and any other node rejoins under a new
-/// id.
+/// Decides what this node does after an operator has forced a node to take over the cluster. If this is that node, it
+/// restarts. Otherwise it joins the cluster again under a new id.
 pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
     match restart_reason {
         RestartReason::Promoted => {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use flotilla_runtime::Host;
 use sd_notify::NotifyState;
 
-/// The extra time to start that the node asks systemd for, in microseconds. The node keeps asking until it has started.
+/// How much longer the node asks systemd to wait for its startup, in microseconds. The node repeats this request until
+/// it has started.
 const TIMEOUT_EXTENSION_USEC: u32 = 120_000_000;
 
 pub fn ready() {

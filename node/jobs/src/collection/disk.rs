@@ -37,7 +37,7 @@ impl RemovalBarrier for DeletionBarrier<'_> {
 
 impl Collection {
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
-        // With a wrong clock, new files could be mistaken for old ones.
+        // Delete nothing while this node's clock is wrong. New files could look old enough to be deleted.
         if self.group.is_clock_wrong() {
             return Ok(());
         }

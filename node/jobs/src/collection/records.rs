@@ -27,8 +27,8 @@ enum RecordAction {
 /// Returns the next step in deleting a blob's record. Returns `None` until the blob has been unreferenced for at least
 /// `grace`.
 ///
-/// Pass the time from the replicated state as `now`. It stands still while the nodes' clocks are unreliable, so a wrong
-/// clock cannot end the grace period early.
+/// `now` must be the time from the replicated state, not from the local clock. That time does not advance while the
+/// nodes' clocks are unreliable, so a wrong clock cannot end the grace period early.
 fn next_action(record: &BlobRecord, now: Timestamp, grace: Duration) -> Option<RecordAction> {
     record.unreferenced_since.filter(|since| now.since(*since) >= grace)?;
     Some(match (record.is_durable(), record.condemned) {

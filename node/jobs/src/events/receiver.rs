@@ -188,7 +188,8 @@ impl Receiver {
         match self.events.group.propose(op).await {
             Ok(()) => self.recorded_position = below,
             Err(ProposeError::Refused(Refusal::NoDocument(_))) => return Ok(false),
-            // This is harmless: the next attempt records the position, or the next leader sends some events again.
+            // The failure is harmless, because the next checkpoint tries again. If the leader changes before that, some
+            // events are merely sent twice.
             Err(error) => tracing::debug!(%error, "failed to record the position of an event receiver"),
         }
         Ok(true)

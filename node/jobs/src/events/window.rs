@@ -14,8 +14,8 @@ use flotilla_registry::event::Event;
 use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
-/// Maximum number of undelivered events held in memory. Holding several lets the events of other repositories go ahead
-/// while one repository's event is being retried.
+/// Maximum number of undelivered events in memory. With several in memory, an event that is being retried does not hold
+/// up the events of other repositories.
 const MAX_WAITING: usize = 64;
 
 const RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(60) };
@@ -60,7 +60,7 @@ impl Window {
         self.waiting.insert(number, Waiting { event, failures: 0, state: State::DueAt(now) });
     }
 
-    /// Skips the unread events below `number`. Call it when none of them has to be delivered.
+    /// Advances the read position to event `number`. Call it only if none of the skipped events has to be delivered.
     pub(super) fn skip_to(&mut self, number: u64) {
         self.next = self.next.max(number);
     }
@@ -75,8 +75,8 @@ impl Window {
 
     /// Returns the earliest time at which [`Window::start`] will return an event.
     ///
-    /// Returns `None` if no event is waiting just for its time to come. Each event is then either being delivered, or
-    /// waiting for the delivery of an earlier one.
+    /// Returns `None` if no delivery is scheduled. Any remaining events are then being delivered, or are queued behind
+    /// one that is.
     pub(super) fn starts_at(&self) -> Option<Instant> {
         let times = self.heads().filter_map(|(_, state)| if let State::DueAt(at) = state { Some(at) } else { None });
         times.min()
@@ -95,7 +95,8 @@ impl Window {
         }
     }
 
-    /// Returns the number below which every event has been delivered, skipped or given up.
+    /// Returns the number of the first event that still has to be delivered. All earlier events were delivered, skipped
+    /// or given up.
     pub(super) fn position(&self) -> u64 {
         self.waiting.keys().next().copied().unwrap_or(self.next)
     }

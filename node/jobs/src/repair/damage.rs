@@ -16,12 +16,13 @@ use tokio::sync::Notify;
 
 use crate::metrics::Metrics;
 
-/// Maximum number of unrepaired blobs that are tracked. Further ones are only counted, and left to the full repair run.
+/// Maximum number of damaged blobs that are tracked individually until they are repaired. Further ones are only
+/// counted. The periodic repair run finds them later, because it checks all blobs.
 const MAX_OPEN: usize = 16_384;
 /// Maximum number of blobs that a report lists.
 const MAX_LISTED: usize = 20;
-/// Maximum number of changes, such as "blob damaged" or "blob repaired", that wait to be published as events. While the
-/// queue is full, further changes get no event, and the images that contain their blobs are not looked up.
+/// Maximum number of queued notices such as "blob damaged" or "blob repaired". For each notice, a task looks up the
+/// affected images and publishes an event. While the queue is full, new notices are dropped.
 const MAX_UNREPORTED: usize = 256;
 
 #[derive(Default)]
@@ -53,8 +54,10 @@ impl DamageLog {
         Self { metrics, ..Self::default() }
     }
 
-    /// Takes over the blob store's list of newly found damaged blobs. Returns `true` if some of them could not be
-    /// tracked, because there were too many. Only a full repair run finds those.
+    /// Moves the newly found damaged blobs from the blob store's list into this log, and schedules their repair.
+    ///
+    /// Returns `true` if there were too many to keep track of. The caller must then start a full repair run to find the
+    /// rest.
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
         // Take the lock before removing the damaged blobs from the store's list. Otherwise a status report could run
         // while they are in neither that list nor `state`, and miss them.
@@ -92,8 +95,8 @@ impl DamageLog {
         }
     }
 
-    /// Records how the repair of a blob ended. `Unrecoverable` is recorded for any blob. Other outcomes are recorded
-    /// only for blobs that are listed as damaged.
+    /// Records how the repair of a damaged blob ended. A blob that is not on the list of damaged blobs is ignored,
+    /// unless its outcome is `Unrecoverable`.
     pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
         let mut state = self.state();
         let before = state.open.get(&digest).map(|open| open.blob.state);

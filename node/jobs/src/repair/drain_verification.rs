@@ -10,11 +10,12 @@ use flotilla_runtime::Throttle;
 use crate::{RepairPhase, Replicas, repair::walk::Walk, run_error::RunError};
 
 impl Replicas {
-    /// Verifies this node's copies of the blobs that a leaving node also stores. A damaged copy is then treated as
-    /// missing, so it gets repaired. Returns `false` if some copies could not be checked.
+    /// Finds damaged blobs on this node while a leaving node can still supply a good copy. Reads every blob that both
+    /// nodes store. A damaged copy is then treated as missing, so it gets repaired. Returns `false` if some copies were
+    /// not checked.
     ///
-    /// This can take hours, and must not delay urgent repairs. So call it after the missing blobs have been copied. It
-    /// stops early when the hash ring changes, because new repairs may be due.
+    /// This can take hours. Call it only after the missing blobs have been copied, so that it does not delay those
+    /// urgent repairs. It stops early when the hash ring changes, because new repairs may be due.
     pub(crate) async fn verify_before_drain(&self, epoch: u64) -> Result<bool, RunError> {
         let leaving = self.leaving_nodes();
         if leaving.is_empty() || self.verified_epoch.load(Ordering::Relaxed) == epoch {

@@ -24,7 +24,8 @@ use crate::{
     run_error::RunError,
 };
 
-/// Number of blobs that are repaired at once, so that a large one does not hold up the others.
+/// Maximum number of blobs that are repaired at once. It is more than one so that a large blob does not hold up the
+/// others.
 const MAX_CONCURRENT_REPAIRS: usize = 8;
 /// Maximum number of blobs that wait for an attempt.
 const MAX_WAITING: usize = 32_768;
@@ -33,7 +34,7 @@ const FIRST_RETRY: Duration = Duration::from_secs(1);
 /// Number of failed attempts after which `flotilla scrub --wait` stops waiting for a repair.
 const ATTEMPTS_UNTIL_STUCK: u32 = 3;
 
-/// The blobs that wait for an attempt, with the number of attempts that have failed.
+/// The blobs that are waiting to be repaired. Each has the time of its next attempt and its number of failed attempts.
 #[derive(Default)]
 struct Schedule {
     by_digest: BTreeMap<Digest, (Instant, u32)>,
@@ -141,8 +142,8 @@ impl Replicas {
         }
         let is_damaged = self.damage.is_open(&digest);
         let Some(mut missing) = self.wanted_now(digest, is_damaged)? else { return Ok(Some(CopyState::Discarded)) };
-        // Ask the other nodes who has the blob only if necessary. For a newly pushed blob, its record already lists
-        // those nodes, which is enough for the first attempt.
+        // Find out which nodes have the blob. The first attempt for a newly pushed blob skips this, because the blob's
+        // record already lists those nodes.
         if is_damaged || failures > 0 || missing.holders.is_empty() {
             self.find_holders(std::slice::from_mut(&mut missing), is_damaged).await;
         }
@@ -181,12 +182,12 @@ impl Replicas {
         })
     }
 
-    /// Returns the blob's details if this node should copy it immediately. That is so in two cases:
-    /// - This node's copy is damaged. It is replaced even if the hash ring does not assign the blob to this node.
-    /// - The hash ring assigns the blob to this node, and this region must keep it permanently or is a disaster
-    ///   recovery region.
+    /// Returns the blob's details if this node should copy it immediately. That is so in three cases:
+    /// - This node's copy is damaged, whether or not the hash ring assigns the blob to this node.
+    /// - The ring assigns the blob to this node, and this region must keep the blob permanently.
+    /// - The ring assigns the blob to this node, and this is a disaster recovery region.
     ///
-    /// Other cached blobs need no such copy, because they are sent to their nodes when they are downloaded.
+    /// Other cached blobs need no immediate copy. The node that downloads them passes them on to the assigned nodes.
     ///
     /// `holders` in the result lists the other nodes of this region that are recorded as having the blob.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {

@@ -10,10 +10,10 @@ pub(crate) struct MissingBlob {
     pub len: ByteLen,
     /// Whether this region must keep the blob permanently. Other blobs can be fetched again from elsewhere.
     pub is_durable: bool,
-    /// Whether this region stores the blob only when one of its clients asks for it. The repair run copies such a blob
-    /// only from other nodes of this region. If none of them has it, it stays missing until a client asks for it.
+    /// Whether this region only caches the blob on demand. The repair job then copies it only from nodes of this
+    /// region. If none of them has it, the blob stays missing until a client asks for it.
     ///
-    /// This is never set in a disaster recovery region, which also copies cached blobs from other regions.
+    /// Always `false` in a disaster recovery region, because such a region copies even cached blobs from other regions.
     pub is_shared: bool,
     /// The nodes that have a complete copy, best source first.
     pub holders: Vec<NodeId>,
@@ -23,7 +23,7 @@ pub(crate) struct MissingBlob {
     pub is_throttled: bool,
 }
 
-/// The urgency of a copy. Tiers are copied in this order.
+/// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
     /// Only one copy is left.
@@ -62,8 +62,10 @@ impl MissingBlob {
     }
 }
 
-/// Returns the page's blobs that belong to `tier`, in the order in which to copy them. Blobs that must be kept
-/// permanently come first. Small blobs come before large ones, so that many are safe early.
+/// Selects the blobs in `page` that belong to `tier`, and sorts them into the order in which to copy them.
+///
+/// Blobs that must be kept permanently come first. Small blobs come before large ones, so that as many blobs as
+/// possible get their copy early.
 pub(crate) fn plan(page: Vec<MissingBlob>, tier: Tier) -> Vec<MissingBlob> {
     let mut copies: Vec<MissingBlob> =
         page.into_iter().filter(|missing| missing.action() == RepairAction::Copy(tier)).collect();

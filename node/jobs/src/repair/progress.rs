@@ -16,8 +16,8 @@ pub struct RepairProgress {
     pub runs: u64,
     /// When copying began.
     pub copying_since: Timestamp,
-    /// The progress in copying endangered blobs. A blob is endangered if it had only one copy when the run began. For a
-    /// cached blob, copies in other regions are not counted.
+    /// The progress of the urgent copies: blobs that only one node had when the run began. For a cached blob, only the
+    /// nodes of this region count.
     pub repair: CopyCounts,
     /// The progress in copying blobs that have enough copies, but belong on this node after a change of the hash ring.
     pub rebalance: CopyCounts,
@@ -36,8 +36,8 @@ pub struct RepairProgress {
     pub failed_blobs: u64,
 }
 
-/// Counts the blobs that this node lacked when the run began, and how many of them have been copied. Cached blobs that
-/// did not fit are excluded.
+/// Counts the blobs that this node lacked when the repair run began, and how many of them it has copied since. Cached
+/// blobs that were skipped for lack of disk space are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CopyCounts {
     pub blobs: u64,
@@ -51,8 +51,7 @@ pub enum RepairPhase {
     /// No run is in progress.
     #[default]
     Idle,
-    /// Another node is leaving the cluster. The run is checking that this node's copies of that node's blobs are
-    /// intact.
+    /// The run is checking local blobs for damage, because a node that has other copies of them is leaving the cluster.
     Verifying,
     /// The run is counting the missing blobs.
     Counting,
@@ -110,10 +109,10 @@ impl RepairProgress {
         }
     }
 
-    /// Estimates the time left from the copy rate so far. The first value covers only the repairs. The second also
-    /// includes the rebalancing that follows them.
+    /// Estimates how much longer the copying will take, based on its speed so far. The first value is the time until
+    /// the repairs are done. The second is the time until the rebalancing, which runs after them, is done too.
     ///
-    /// Both are `None` if no copying is running, or nothing has been copied yet.
+    /// Both are `None` if no copying is running, or if nothing has been copied yet.
     pub fn eta(&self, now: Timestamp) -> (Option<Duration>, Option<Duration>) {
         let moved = self.repair.moved_bytes.saturating_add(self.rebalance.moved_bytes);
         if self.phase != RepairPhase::Copying || moved == 0 {

@@ -1,13 +1,13 @@
-//! The repair job, which copies the blobs that this node should have from other nodes.
+//! The repair job. It finds the blobs that this node should have but lacks, and copies them from other nodes.
 //!
-//! Each region has a hash ring that assigns blobs to nodes. These nodes are the blob's *owners*, and must keep it if
+//! Each region has a hash ring that assigns each blob to a few nodes, called its *owners*. They must keep the blob if
 //! their region needs it.
 //!
 //! The ring changes when a node joins, drains or is lost. This job handles all three cases alike: every owner fetches
 //! what it lacks. Each version of the ring is called an *epoch*. An epoch is *settled* when all owners have their
 //! blobs.
 //!
-//! This job leaves alone the blobs that the node no longer owns. The blob store evicts those first when it needs room.
+//! This job does not delete blobs that the node no longer owns. The blob store evicts those first when it needs room.
 
 use std::{
     sync::{Arc, atomic::AtomicU64},

@@ -51,8 +51,8 @@ impl Replicas {
         });
         self.transfer.blobs().check_files().await;
         if !self.has_work() {
-            // This node is alone, so there is nowhere to copy a missing blob from. Still look for missing blobs that
-            // must be kept permanently, so that their loss is reported.
+            // There is nothing to copy, for example because this is the only node. Still check whether any blob that
+            // must be kept permanently is missing, so that its loss is reported.
             let mut walk = Walk::new();
             while let Some(page) = self.next_durable(&mut walk).await? {
                 page.iter().for_each(|missing| self.suspect_lost(missing));
@@ -106,11 +106,11 @@ impl Replicas {
     }
 
     /// Ends a repair run in two steps:
-    /// 1. Copies the blobs that were pushed during the run and must be kept permanently.
-    /// 2. Reports that this node has all blobs that the hash ring assigns to it. `epoch` is the ring's version.
+    /// 1. Copies the permanently kept blobs that were pushed during the run.
+    /// 2. Reports that this node has all of its blobs under version `epoch` of the hash ring.
     ///
-    /// Step 1 runs only once, because a steady stream of pushes would otherwise keep the run from ending. Later pushes
-    /// need no repair: they already go to two nodes of the new ring.
+    /// Step 1 is not repeated for even later pushes, or a steady stream of pushes would keep the run from ending. Those
+    /// pushes need no repair, because they are already stored on two nodes of the new ring.
     async fn finish(&self, epoch: u64) -> Result<Option<StopReason>, RunError> {
         let mut walk = Walk::new();
         while let Some(mut page) = self.next_durable(&mut walk).await? {
@@ -155,7 +155,8 @@ impl Replicas {
                             tiers.push(tier);
                         }
                     }
-                    // The separate cross-region repair copies this blob. This run only counts it as outstanding.
+                    // This blob must come from another region, and a separate task makes those slow copies. Here it is
+                    // only counted as remaining work.
                     RepairAction::CopyThrottled => counts_for(&mut progress, &missing).add(missing.len.0),
                     RepairAction::HoldersUnreachable => progress.unreachable_blobs += 1,
                     RepairAction::Nowhere => progress.nowhere_blobs += 1,
@@ -253,10 +254,10 @@ impl Replicas {
         self.view.load().cluster.map.epoch()
     }
 
-    /// Returns whether a repair run may have anything to do. A node without a share of the hash ring has nothing. A
-    /// node with a share has work in either of these cases:
-    /// - Other nodes have a share too, so there are nodes to copy from.
-    /// - Blobs are still being moved after a change of the ring.
+    /// Returns whether this node may have blobs to copy. Both of these must hold:
+    /// - The hash ring assigns blobs to this node, that is, its weight is above 0.
+    /// - There may be a node to copy from. Either another node has a weight above 0, or blobs are still being moved
+    ///   after a change of the ring.
     fn has_work(&self) -> bool {
         let cluster = &self.view.load().cluster;
         let shares = |is_self: bool| {
@@ -276,7 +277,8 @@ impl Replicas {
     }
 }
 
-/// Returns the counters that a copy belongs to: repair or rebalance.
+/// Returns the progress counters for copying this blob. Copying an endangered blob counts as repair, and anything else
+/// as rebalancing.
 fn counts_for<'a>(progress: &'a mut RepairProgress, copy: &MissingBlob) -> &'a mut CopyCounts {
     match copy.action() {
         RepairAction::Copy(Tier::Endangered) => &mut progress.repair,

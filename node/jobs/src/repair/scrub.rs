@@ -21,9 +21,11 @@ use crate::Replicas;
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
-/// Maximum sleep before the clock is read again, in case it was changed.
+/// Maximum length of one sleep while waiting for the next scrub. Waking up regularly lets the job notice if the system
+/// clock has been changed.
 const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
-/// The minimum read rate of a scheduled scrub is the configured maximum divided by this.
+/// Sets the minimum speed of a scheduled scrub. It always reads at least 1/16 as fast as `scrub_bytes_per_second`
+/// allows.
 const SLOWEST_DIVISOR: u64 = 16;
 
 pub struct Scrub {
@@ -87,8 +89,8 @@ impl Scrub {
         loop {
             let wait = {
                 let (now, mut state) = (self.replicas.host.clock.now(), self.state());
-                // Use the absolute difference, so that a timestamp from a clock that was far ahead cannot stop scrubs
-                // for years.
+                // The last scrub's start time can lie in the future, if the clock was wrong back then. Use the absolute
+                // difference, or the next scrub could be put off for years.
                 let since_last = state.last.map(|last| Duration::from_millis(now.0.abs_diff(last.began_at.0)));
                 let wait = since_last.map_or(Duration::ZERO, |since| self.period().saturating_sub(since));
                 if state.running.is_some() || wait.is_zero() {
@@ -153,9 +155,10 @@ impl Scrub {
         }
     }
 
-    /// Returns how many bytes per second the scrub may read. A scrub that an operator requested runs at the configured
-    /// maximum. A scheduled scrub runs just fast enough to finish in half the interval between scrubs, within a lower
-    /// and an upper limit.
+    /// Returns how many bytes per second the scrub may read.
+    ///
+    /// A scrub that an operator requested runs at the configured maximum. A scheduled scrub aims to finish in half the
+    /// time between two scrubs. Its rate never exceeds the maximum, and never falls below a fixed fraction of it.
     fn rate(&self, pass: &Pass) -> ByteLen {
         let max_rate = self.replicas.config.scrub_bytes_per_second.0.max(1);
         let needed = self.replicas.transfer.blobs().usage().used.0 / (self.period().as_secs() / 2).max(1);

@@ -18,16 +18,16 @@ use crate::{
     run_error::RunError,
 };
 
-/// Number of blob records examined at a time. It is also the most that one query to another node, or one Raft command,
-/// can hold.
+/// Number of blob records examined at a time. A larger page would not fit into one query to another node, or into one
+/// Raft command.
 const PAGE_SIZE: usize = 256;
 
-/// The blobs that this node must look after, taken from one page of the cluster's blob records.
+/// One page of the cluster's blob records, reduced to the blobs that this node must store or check.
 #[derive(Default)]
 struct Page {
     owned: Vec<MissingBlob>,
-    /// The blobs that this node must keep and already has on its disk. Empty until the disk has been checked for the
-    /// blobs in `owned`.
+    /// The blobs that this node must keep and already has on its disk. They start out in `owned`, and are moved here
+    /// when the disk is checked.
     stored: Vec<(Digest, Option<ByteLen>)>,
     /// Pushed blobs for which this node must check that all required copies exist. Each comes with the list of nodes
     /// that must keep it.
@@ -61,9 +61,11 @@ impl Replicas {
         Ok(Some(lacked))
     }
 
-    /// Finds out which nodes have each blob in `lacked`. First asks only the nodes that should have the blob.
+    /// Finds out which nodes have each blob in `lacked`.
     ///
-    /// If that finds no copy, asks all nodes, provided that the blob must be kept permanently or `is_damaged` is set.
+    /// First asks the nodes that should have the blob. If none has it, asks all nodes, but only in two cases:
+    /// - The blob must be kept permanently.
+    /// - `is_damaged` is set, which means that this node's own copy was damaged.
     pub(crate) async fn find_holders(&self, lacked: &mut [MissingBlob], is_damaged: bool) {
         let (shared, required): (Vec<_>, Vec<_>) = lacked.iter_mut().partition(|missing| missing.is_shared);
         let surveyed = self.transfer.survey_region(&digests_of(&shared)).await;
@@ -82,14 +84,15 @@ impl Replicas {
         }
     }
 
-    /// Reads the next page of blob records, and returns the missing blobs that this node must keep permanently. Their
-    /// `holders` are left empty, because no other node is asked.
+    /// Returns the blobs of the next page that this node must keep permanently but does not have. Does not ask which
+    /// other nodes have them, so `holders` is empty in each result.
     pub(crate) async fn next_durable(&self, walk: &mut Walk) -> Result<Option<Vec<MissingBlob>>, RunError> {
         let page = self.next_page(walk).await?;
         Ok(page.map(|page| page.owned.into_iter().filter(|missing| missing.is_durable).collect()))
     }
 
-    /// Returns the blobs of the next page that are assigned to this node and are on its disk, with their lengths.
+    /// Reads the next page of blob records. Returns the digest and length of each blob that this node should have and
+    /// does have.
     pub(crate) async fn next_stored(
         &self,
         walk: &mut Walk,
@@ -106,10 +109,10 @@ impl Replicas {
                 || blobs.verify(&blob.digest).await?))
     }
 
-    /// Builds a `MissingBlob` from a blob's record, with `holders` left empty. The `bool` says whether the hash ring
+    /// Builds a `MissingBlob` from a blob's record. Its `holders` are left empty. Also returns whether the hash ring
     /// assigns the blob to this node.
     ///
-    /// Returns `None` if the blob is no longer needed, or its size is unknown.
+    /// Returns `None` if the blob is no longer needed, or if its size is unknown.
     pub(crate) fn describe(
         &self,
         map: &ClusterMap,

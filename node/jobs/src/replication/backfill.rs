@@ -60,13 +60,12 @@ impl Replication {
         }
     }
 
-    /// Does one round of the leader's replication work.
+    /// Does one round of the leader's replication work:
+    /// 1. It queues more images for each unfinished backfill. A backfill is a job that replicates existing images.
+    /// 2. It removes images that are no longer wanted from the queues of regions without nodes. This is needed only if
+    ///    a backfill is stopping, or the replication rules have changed.
     ///
-    /// First it queues more images for each unfinished backfill, which is a job that replicates existing images.
-    ///
-    /// Then it cleans up for regions that have no nodes to do so themselves: it removes unwanted images from their
-    /// queues. This is needed only when a backfill is stopping or the replication rules have changed. `swept` holds the
-    /// rules' revision at the last cleanup.
+    /// `swept` holds the revision that the rules had when step 2 last ran.
     async fn leader_step(&self, view: &View, swept: &mut Option<u64>) -> Result<(), RunError> {
         let mut is_stopping = false;
         for backfill in view.tables().backfills()? {

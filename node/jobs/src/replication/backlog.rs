@@ -1,4 +1,5 @@
-//! Measures the part of the region's replication queue that this node is responsible for, for the metrics.
+//! Measures how many queued images this node still has to replicate to its region. The results are published as
+//! metrics.
 
 use std::{sync::Arc, time::Duration};
 

@@ -32,7 +32,8 @@ pub(super) struct ReplicationTask {
     pub(super) blobs: Vec<(Digest, ByteLen)>,
 }
 
-/// Why a blob was not copied, ordered from least to most specific. For an image, the most specific failure is reported.
+/// Why a blob was not copied. If several blobs of an image fail, only the most specific reason is reported. The
+/// variants are ordered from least to most specific.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum CopyFailure {
     Unreachable,
@@ -50,8 +51,8 @@ impl ReplicationTask {
             Some(CopyFailure::Missing) if !self.is_cached || self.attempts >= MISSING_BLOB_ATTEMPTS => {
                 ReplicationOutcome::Failed(ReplicationFailure::LayersMissing)
             }
-            // Do not report a failure on the first attempt. The sending node may simply have died in the middle of a
-            // blob, and a retry may succeed.
+            // Report a failed copy only if this was already a retry. The first attempt may fail simply because the
+            // sending node died in the middle of a blob.
             Some(CopyFailure::Failed) if self.attempts > 0 => {
                 ReplicationOutcome::Failed(ReplicationFailure::CopyFailed)
             }

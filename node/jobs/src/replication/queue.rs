@@ -117,13 +117,14 @@ impl Replication {
         }
         let is_index = stored.media_type.is_index();
         if is_index {
-            // Skip an index while the backfill that queued it is still looking for images. The backfill may yet queue
-            // more of the index's children. A backfill is a job that replicates existing images.
+            // Do not handle an index before all of its child images are queued. More children may follow if the index
+            // was queued by a backfill (a job that replicates existing images) that is still searching.
             if status_of_backfill(&view, &record)? == Some(BackfillStatus::Preparing) {
                 return Ok(QueueAction::Skip);
             }
         } else {
-            // A new image is due immediately, even if this node's clock is behind the leader's. Only retries wait.
+            // Only a retry has to wait for `retry_at`. A newly queued image is copied at once. Its timestamps come from
+            // the leader's clock, so they could seem to be in the future if this node's clock is behind.
             let wait = record.retry_at.since(self.host.clock.now());
             if record.retry_at > record.wanted_at && !wait.is_zero() {
                 return Ok(QueueAction::Wait(wait));
@@ -199,9 +200,10 @@ fn index_status(
             (_, Some(ReplicationState::Waiting)) => ReplicationState::Waiting,
             (state, Some(ReplicationState::Complete)) => state,
             (state, None) => {
-                // This child is not queued for replication. Report it, unless the index was queued by a backfill (a job
-                // that replicates existing images). A backfill queues children itself, and leaves out archived ones on
-                // purpose.
+                // This child is not queued for replication yet, so add it to `unqueued`.
+                //
+                // Do not do that if a backfill queued the index. A backfill is a job that replicates existing images.
+                // It queues the children itself, and skips archived ones on purpose.
                 if stored.backfill.is_none() && tables.image(&image.repository, &child.digest)?.is_some() {
                     unqueued.push(child.digest);
                 }

@@ -14,10 +14,10 @@ use tokio::time::Instant;
 
 use super::{MAX_SCAN_INTERVAL, MIN_SCAN_INTERVAL, RESCAN_AFTER_FAILURE};
 
-/// After a full scan, the next one waits this many times as long as the scan took.
+/// Limits the time spent on full scans. The pause after a full scan is at least its duration multiplied by this factor.
 const PAUSE_FACTOR: u32 = 20;
-/// After this many failed attempts, a scan retries no more images. Each failure is recorded in the Raft log, so this
-/// keeps failures from flooding it. This many results fit into one log entry.
+/// A scan of the queue stops retrying images after this many failures. Each failure is written to the Raft log, so
+/// unlimited retries could flood the log. The value is the number of results that fit into one log entry.
 const MAX_FAILURES_PER_SCAN: usize = MAX_REPLICATIONS;
 
 pub(super) struct ScanSchedule {
@@ -26,7 +26,8 @@ pub(super) struct ScanSchedule {
     pub(super) seen: LogIndex,
     pub(super) is_finished: bool,
     began: Instant,
-    /// When the next scan is due. Unless a full scan is due too, it only reads the new entries.
+    /// When the next scan of the queue is due. That scan reads only the newly queued images, unless a full scan is due
+    /// by then.
     incremental_at: Instant,
     /// When the next full scan is due.
     full_scan_at: Instant,
@@ -41,8 +42,8 @@ pub(super) struct ScanSchedule {
     newest: Option<WaitingImage>,
     /// Number of failed attempts since the last full scan began.
     failures: usize,
-    /// If set, this scan retries failed images only from this image onwards. A full scan stops retrying after too many
-    /// failures, and this is the image at which the previous one stopped.
+    /// The image at which this scan starts retrying failed images. It is set if the previous full scan had too many
+    /// failures, and stopped retrying at this image.
     retry_from: Option<WaitingImage>,
     /// The first image that this scan did not retry, because too many attempts had already failed. The next full scan
     /// starts its retries at this image.
@@ -101,8 +102,8 @@ impl ScanSchedule {
             (self.took, self.failures) = (Duration::ZERO, 0);
             self.retry_from = self.first_skipped.take();
         } else if let Some(newest) = &self.newest {
-            // Start a millisecond before the newest known image, because images queued after it can have the same
-            // timestamp.
+            // Start one millisecond before the newest image seen so far. Otherwise the scan could miss an image that
+            // was queued later within the same millisecond.
             let wanted_at = Timestamp(newest.wanted_at.0.saturating_sub(1));
             self.after = Some(WaitingImage { wanted_at, ..newest.clone() });
         }

@@ -1,4 +1,5 @@
-//! The client side of enrolment. It uses its own short-lived endpoint, because a joining node has no peer port yet.
+//! Sends enrolment requests, with which a node joins the cluster or renews its certificate. They use a temporary QUIC
+//! endpoint, because a joining node has not opened its port for other nodes yet.
 
 use std::{
     io,
@@ -52,9 +53,9 @@ pub enum EnrolError {
 }
 
 impl EnrolError {
-    /// Returns whether it is pointless to try another address, because every node would give the same error. For
-    /// example, all nodes refuse a node that was removed from the cluster. Returns `false` if the error concerns only
-    /// one server, such as a busy one.
+    /// Returns whether every node would give the same error, so that trying another address is pointless. For example,
+    /// all nodes refuse a node that was removed from the cluster. In contrast, a busy server says nothing about the
+    /// others.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Fault { source, .. } => !matches!(source.kind, FaultKind::Busy | FaultKind::Failed),
@@ -153,7 +154,8 @@ async fn attempt(name: &str, to: SocketAddr, config: ClientConfig, request: &Byt
         .connect_with(config, to, SERVER_NAME)
         .map_err(|error| EnrolError::Unreachable { address: name.to_owned(), reason: error.to_string() })?;
     let connection = connecting.await.map_err(|error| match error {
-        // A close during the handshake is unauthenticated, so its code must not be treated as the cluster's refusal.
+        // The connection was closed before the server had proved its identity. Anyone could have done that, so do not
+        // treat it as a refusal by the cluster.
         ConnectionError::ApplicationClosed(_) => {
             EnrolError::Unreachable { address: name.to_owned(), reason: error.to_string() }
         }

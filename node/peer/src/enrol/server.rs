@@ -33,12 +33,12 @@ const MAX_TRACKED_ADDRESSES: usize = 4096;
 /// How long to wait for the client to close the connection, which it does after reading the response.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Limits join requests, both per address and in total. Part of the capacity is reserved for existing members, because
-/// they use the same requests to renew an expired certificate.
+/// Limits join requests, both per address and in total. Existing members also send such requests, to renew an expired
+/// certificate. Part of the total is therefore reserved for members.
 pub(crate) struct JoinRateLimiter {
     in_flight: Arc<AtomicUsize>,
-    /// The number of requests from each address, and when its window ends. Members are counted separately from unknown
-    /// nodes at the same address.
+    /// For each address, the number of requests in the current rate-limit period, and when that period ends. The `bool`
+    /// in the key keeps separate counts for members and for unknown nodes.
     recent: TtlCache<(IpAddr, bool), (u32, Instant)>,
 }
 

@@ -150,7 +150,7 @@ pub(super) fn backdated(now: Timestamp) -> OffsetDateTime {
 /// Converts a timestamp to a certificate date, which has a precision of one second.
 pub(super) fn date(at: Timestamp) -> OffsetDateTime {
     let seconds = i64::try_from(at.0 / 1000).unwrap_or(i64::MAX);
-    // The conversion only fails after the year 9999. With such a wrong clock, the fallback yields an expired
-    // certificate that no node accepts.
+    // This fails only for a time after the year 9999, which means that the clock is wrong. Falling back to 1970 is
+    // safe: the certificate is then expired, so no node accepts it.
     OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH)
 }

@@ -1,8 +1,9 @@
 //! The TLS 1.3 configurations for connections between nodes. Both sides present a certificate.
 //!
-//! The handshake checks little: the client verifies that the server's certificate comes from a trusted authority and
-//! names this cluster. All other checks run right after the handshake. They need the node records, which are not
-//! available during it. Also, a refused node can then be told the reason.
+//! During the handshake, the client verifies that the server's certificate comes from a trusted authority and names
+//! this cluster. All other checks run right after the handshake, for two reasons:
+//! - They need the cluster's records of its nodes, which are not available during the handshake.
+//! - An open connection makes it possible to tell a node why it is refused.
 //!
 //! Invariant: TLS sessions are never resumed, so every connection has its certificates checked again.
 

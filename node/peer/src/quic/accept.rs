@@ -1,4 +1,5 @@
-//! Accepts incoming connections, from the first datagram to an admitted peer whose requests are served.
+//! Accepts incoming QUIC connections. Completes the handshake, checks that the peer may connect, and then serves its
+//! requests.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 

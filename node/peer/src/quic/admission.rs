@@ -58,9 +58,9 @@ impl QuicShared {
             return false;
         }
         match self.check_record(proof.node, proof.spki) {
-            // Keep the connection even if the peer is unknown. It may be a new member that this node has briefly
-            // forgotten, because installing a snapshot can set the state back for a moment. Disconnect only if the
-            // state says that the peer has left or has another key.
+            // Disconnect only if the state says that the peer has left or has another key. An unknown peer stays
+            // connected, because it may be a new member. Installing a snapshot can briefly put this node's state back
+            // to before that member joined.
             Ok(()) | Err(PeerRefusal::Unknown) => true,
             Err(refusal) => {
                 self.refuse_connection(connection, refusal);
@@ -69,9 +69,11 @@ impl QuicShared {
         }
     }
 
-    /// Identifies a client that wants to join or to renew its certificate. A member is recognized by its recorded key
-    /// alone. Its certificate is not verified, because it may have expired or its authority may have been retired while
-    /// the member was away.
+    /// Identifies a client that wants to join the cluster or to renew its certificate.
+    ///
+    /// An existing member only has to use the key that the cluster has recorded for it. Its certificate is not
+    /// verified, because that may have become invalid while the member was away. The certificate may have expired, or
+    /// its issuer may have been retired.
     pub(super) fn identify_for_enrolment(&self, connection: &Connection) -> Result<ProvenIdentity, PeerRefusal> {
         let certificate = peer_certificate(connection).ok_or(PeerRefusal::NoCertificate)?;
         let UnverifiedCertificate { names, spki } =
@@ -86,8 +88,8 @@ impl QuicShared {
         }
     }
 
-    /// Checks the peer's certificate and membership. If the node is unknown, catches up with the log once before
-    /// refusing it.
+    /// Checks the peer's certificate and membership. An unknown peer may have only just joined. So this node catches up
+    /// with the Raft log and checks once more before refusing the peer.
     pub(super) async fn admit(&self, connection: &Connection) -> Result<VerifiedCertificate, PeerRefusal> {
         let certificate = peer_certificate(connection).ok_or(PeerRefusal::NoCertificate)?;
         match self.check_certificate(&certificate) {

@@ -64,7 +64,8 @@ pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<Connectivit
     let resolved = timeout(RESOLVE_TIMEOUT, lookup_host(name)).await;
     let address = resolved.ok().and_then(Result::ok).and_then(|mut found| found.next()).ok_or_else(unresolved)?;
     let from = endpoint_for(&shared.endpoints, address).ok_or(CheckError::NoListener(address))?;
-    // Use the bulk class, because that is where large packets matter.
+    // Connect as for blob transfers (the bulk class). This check measures the packet size, which matters most for that
+    // traffic.
     let connecting = from.connect_with(shared.credentials().client(Class::Bulk), address, SERVER_NAME);
     let connecting = connecting.map_err(|_| CheckError::NoListener(address))?;
     let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {

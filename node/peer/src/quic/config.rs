@@ -38,8 +38,8 @@ pub struct PeerConfig {
 const MAX_OFFLOAD_MTU: u16 = 6553;
 const SMALLEST_MTU: u16 = 1200;
 const LARGEST_MTU: u16 = 65527;
-/// The maximum for `loss_tolerance`. A link that loses more is broken or congested, and sending at full speed makes
-/// that worse.
+/// The highest allowed value of the setting `loss_tolerance`. A link that loses more than this share of its packets is
+/// broken or congested. Sending at full speed would make that worse.
 const LARGEST_LOSS_TOLERANCE: f64 = 0.1;
 const ETHERNET_MTU: u16 = 1452;
 const JUMBO_MTU: u16 = 6500;
@@ -56,18 +56,19 @@ const INITIAL_RTT: Duration = Duration::from_millis(100);
 /// The usual window is only ten packets. With that, a connection to another region would need two more round trips to
 /// reach full speed.
 const INITIAL_WINDOW: u64 = 64 << 10;
-/// The stream limit and the receive window of an incoming connection whose peer is not yet trusted. They are raised
-/// once the peer has been accepted as a member and has sent its opening message.
+/// How many streams an incoming connection may open while its peer is not yet trusted. The next constant limits its
+/// receive window in the same way. Both limits are raised once the peer has been accepted as a member and has sent its
+/// opening message.
 pub(super) const PRE_GREETING_STREAMS: u32 = 1;
 pub(super) const PRE_GREETING_WINDOW: u32 = 64 << 10;
 
 /// The flow-control windows and the stream limit of one connection.
 ///
-/// These also limit the memory that one peer can use, because a peer has at most one connection per `Class` of traffic.
-/// The stream limits of all classes add up to 256.
+/// A peer has at most one connection per `Class` of traffic. So these limits also bound the memory that one peer can
+/// use, and allow it 256 streams in total.
 ///
-/// A 10 Gbit/s link with a round trip of 100 ms has 125 MB in flight. The window of a bulk connection is about half of
-/// that.
+/// The window for bulk traffic is sized for fast, distant links. It is about half of the 125 MB that are in flight at
+/// 10 Gbit/s with a round trip of 100 ms.
 #[derive(Clone, Copy)]
 pub(super) struct ConnectionLimits {
     pub(super) stream_window: u32,

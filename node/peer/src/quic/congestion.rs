@@ -17,15 +17,17 @@ use std::{
 use quinn::congestion::{Controller, ControllerFactory, Cubic, CubicConfig};
 use quinn_proto::RttEstimator;
 
-/// The minimum round-trip time at which a lost packet may be ignored, instead of slowing the sender down. Shorter paths
-/// do not need this, because CUBIC regains its speed quickly there. On such paths it is also hard to tell congestion
-/// from a busy CPU.
-const MIN_RTT: Duration = Duration::from_millis(10);
-/// The path counts as congested once the round-trip time is this many times its minimum. The extra delay shows that
-/// packets are waiting in a queue.
+/// Packet loss is tolerated only on paths with at least this round-trip time. On shorter paths, every loss slows the
+/// sender down as usual.
 ///
-/// On a congested path, packet loss slows the sender as usual: CUBIC cuts its window to 70 %. With this factor, the
-/// smaller window still nearly fills the link.
+/// That costs little, because the congestion control (CUBIC) speeds up again quickly on a short path. It is also hard
+/// to tell there whether a delay comes from congestion or from a busy CPU.
+const MIN_RTT: Duration = Duration::from_millis(10);
+/// The path counts as congested once its round-trip time reaches the lowest one seen, multiplied by this factor. The
+/// extra delay shows that packets are waiting in a queue.
+///
+/// A lost packet then slows the sender as usual, to 70 % of the data in flight. At this factor the queue is long enough
+/// that those 70 % still nearly fill the link.
 const QUEUEING_RTT_FACTOR: f64 = 1.25;
 /// The loss rate is averaged over about this many recent packets. The sample must be large enough to tell low rates
 /// apart. Of 512 packets, a loss rate of 2 % loses about 10, and a rate of 5 % about 26.
@@ -44,8 +46,8 @@ struct LossTolerantCubic {
     mtu: u16,
     /// The moving average of the fraction of bytes lost.
     loss_rate: f64,
-    /// Until this time, the network is assumed not to be congested. Each fast round trip moves the time forward, so one
-    /// slow round trip is not mistaken for congestion.
+    /// Until this time, the network counts as free of congestion. Each fast round trip extends this period. A single
+    /// slow round trip between fast ones is therefore not mistaken for congestion.
     clear_until: Option<Instant>,
 }
 

@@ -47,10 +47,10 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
     Ok(response.map(|head| (head, with_upload(receive(recv, received), upload))))
 }
 
-/// Opens a stream and sends everything of the request except its body.
+/// Opens a stream and sends the request, except for its body.
 ///
-/// If that fails because the connection has just closed, reconnects and tries once more. The request cannot run twice,
-/// because the first attempt never arrived completely.
+/// If the connection has just closed, reconnects and tries once more. This is safe: the failed attempt was never sent
+/// completely, so the other node cannot have acted on it.
 async fn start_request(
     shared: &Arc<QuicShared>,
     to: NodeId,

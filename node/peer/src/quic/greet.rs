@@ -110,7 +110,7 @@ impl QuicShared {
         Box::pin(async move {
             let own = frame::hello(&self.hello(context, class))?;
             let mut sending = SendHalf::new(stream);
-            // A write error is ignored here. A closed connection shows up in the next read or the next stream.
+            // Ignore a write error. If the connection has closed, the next attempt to use it will report that.
             if sending.write(own).await.is_ok() {
                 sending.finish();
             }

@@ -1,5 +1,7 @@
-//! Limits incoming handshakes, because this node has to compute a signature for each one. A sender's address may be
-//! forged. It is proven only once the sender has answered a QUIC retry packet.
+//! Limits incoming handshakes, because each one costs this node a signature computation.
+//!
+//! The limits take into account that an attacker can forge its source address. A sender proves that the address is its
+//! own by answering a QUIC retry packet.
 
 use std::{
     collections::BTreeMap,
@@ -17,10 +19,13 @@ use super::shared::lock;
 const MAX_UNVALIDATED: usize = 64;
 /// Maximum number of half-open handshakes in total.
 const MAX_HALF_OPEN: usize = 256;
-/// Number of half-open slots that are reserved for addresses from which a member has connected.
+/// Number of slots for unfinished handshakes that are reserved for cluster members. A sender counts as a member if a
+/// member has connected from its address before.
 const RESERVED_FOR_MEMBERS: usize = 64;
-/// Maximum number of half-open handshakes per address. This is higher than `MAX_UNVALIDATED`, the most that an attacker
-/// can open with a forged address. So the real owner of the address can still connect.
+/// Maximum number of unfinished handshakes from one address.
+///
+/// It is higher than `MAX_UNVALIDATED`, so that forging an address cannot lock out its real owner. An attacker who
+/// forges the address can start at most `MAX_UNVALIDATED` handshakes, and the rest stay free.
 const MAX_PER_ADDRESS: usize = 96;
 /// Maximum number of incoming handshakes that quinn queues before they are accepted.
 pub(super) const MAX_QUEUED: usize = 1024;
@@ -29,7 +34,7 @@ pub(super) const MAX_QUEUED: usize = 1024;
 pub(super) const MAX_QUEUED_BYTES: u64 = 64 << 10;
 pub(super) const MAX_TOTAL_QUEUED_BYTES: u64 = 4 << 20;
 /// How many handshakes one address may start in a burst. This is generous, because many nodes may share an address.
-/// After a restart, each of them opens three connections per listener at once.
+/// When they restart, each opens three connections to this node at once.
 const BURST: f64 = 128.0;
 const PER_SECOND: f64 = 16.0;
 const MAX_TRACKED_ADDRESSES: usize = 4096;
@@ -39,9 +44,9 @@ const MAX_MEMBER_ADDRESSES: usize = 1024;
 
 pub(super) struct HandshakeLimiter {
     half_open: Arc<Mutex<HalfOpenCounts>>,
-    /// The rate limits for handshakes, as token buckets. Each address has two buckets. The one with `true` in its key
-    /// is for senders that have proved that they own the address. Packets with a forged address can thus only drain the
-    /// other bucket.
+    /// The token buckets that limit the rate of handshakes. The key is the sender's address, and whether the sender has
+    /// proved that it owns this address. An attacker who forges an address thus cannot use up the allowance of its real
+    /// owner.
     rates: TtlCache<(IpAddr, bool), Bucket>,
     members: TtlCache<IpAddr, ()>,
 }

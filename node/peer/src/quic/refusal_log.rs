@@ -7,8 +7,8 @@ use flotilla_runtime::TtlCache;
 
 use crate::PeerRefusal;
 
-/// Maximum number of recently logged refusals that are remembered to suppress repeats. Beyond this, some repeats are
-/// logged again.
+/// Maximum number of refusals that are remembered, so that they are not logged again within a minute. If there are
+/// more, some are logged twice.
 const MAX_ENTRIES: usize = 1024;
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 

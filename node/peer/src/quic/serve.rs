@@ -17,7 +17,7 @@ use crate::{Class, Fault, FaultKind, Peer, Request, identity::VerifiedCertificat
 
 /// The close code for a replaced connection: the same peer has opened a newer one for the same class of traffic.
 pub(super) const CLOSE_REPLACED: VarInt = VarInt::from_u32(5);
-/// The close code that asks a healthy peer to dial again.
+/// The close code that asks the peer to connect again. It tells the peer that this node is still running.
 pub(super) const CLOSE_REDIAL: VarInt = VarInt::from_u32(6);
 /// How long to wait for a request to arrive, not counting its body.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);

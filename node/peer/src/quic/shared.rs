@@ -23,8 +23,8 @@ use crate::{
     identity::{TrustStore, client_config, server_config},
 };
 
-/// Maximum number of queued disconnect notifications. Further ones are dropped, and the failure detector notices
-/// through its pings.
+/// Maximum number of queued notifications about closed connections. Further ones are dropped. That is harmless, because
+/// the failure detector also finds dead nodes by pinging them.
 const MAX_QUEUED_DISCONNECTS: usize = 256;
 
 /// The state shared by all tasks of the QUIC transport.

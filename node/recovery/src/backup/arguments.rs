@@ -122,8 +122,8 @@ pub(super) fn new_passphrase(file: Option<&Path>) -> Result<Option<Secret>, Back
 pub(super) fn passphrase(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
     let Some(path) = file else { return Ok(None) };
     let passphrase = Passphrase::of(read(path)?.expose());
-    // Check the length both with and without a byte order mark, and accept either. The backup may come from a release
-    // that treated that mark as part of the passphrase.
+    // If the file starts with a byte order mark, the passphrase may or may not include it, because some releases
+    // treated the mark as part of the passphrase. Accept the file if either form has a valid length.
     if !passphrase.forms().any(has_valid_length) {
         return Err(BackupError::InvalidPassphrase(path.to_owned()));
     }

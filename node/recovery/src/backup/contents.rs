@@ -44,7 +44,7 @@ pub(super) struct BlobCounts {
     pub(super) upstream: u64,
     /// Number of blobs that are not in the backup although they must be kept permanently, such as pushed ones.
     pub(super) missing: u64,
-    /// The digests of the first missing blobs, each with the name of one repository that contains the blob.
+    /// A sample of the missing blobs. Maps each digest to the name of one repository that contains the blob.
     pub(super) missing_blobs: BTreeMap<String, String>,
 }
 
@@ -67,8 +67,9 @@ impl<'a> BackupState<'a> {
         StateRows::over(&self.file).map_err(|error| self.state_error(error))
     }
 
-    /// Returns the next page of rows, leaving out rows that are irrelevant to backups. Returns `None` at the end of the
-    /// file. Only then has the entire file been verified.
+    /// Returns the next page of rows, or `None` at the end of the file. Rows that backups do not need are left out.
+    ///
+    /// The file is fully verified only once this has returned `None`.
     ///
     /// # Errors
     /// [`BackupError::State`] if the file is unreadable or damaged.

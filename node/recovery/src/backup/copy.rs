@@ -42,7 +42,8 @@ async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> 
     Ok(BlobStore::open(host.clone(), config, Arc::new(NeverEvictable), &mut Registry::default()).await?)
 }
 
-/// Copies every blob that the state refers to and the backup contains. Damaged blobs are counted as absent.
+/// Copies the blobs from the backup into the data folder. Only blobs that the backed-up state refers to are copied. A
+/// damaged blob is counted as absent.
 pub(super) async fn copy(
     host: &Host,
     folder: &BackupFolder,

@@ -1,8 +1,10 @@
-//! `flotilla backup`: downloads a snapshot of the state, and then the blobs of that state that are not in the backup
-//! folder yet. Finally it lists the backup in `backup.json`.
+//! `flotilla backup`, which works in three steps:
+//! 1. Download a snapshot of the state.
+//! 2. Download the blobs that the snapshot refers to, unless the backup folder already has them.
+//! 3. Add the backup to `backup.json`.
 //!
-//! An interrupted backup leaves complete blobs, which the next backup reuses. Only one downloaded part is in memory at
-//! a time.
+//! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads come in parts, and
+//! only one part is in memory at a time.
 
 use std::path::Path;
 
@@ -138,7 +140,7 @@ async fn state(
     }
     let entry = BackupEntry {
         log_index: new.log_index,
-        // The cast would turn a negative time into zero, but no state is older than 1970.
+        // The cast is safe: `taken_at` counts seconds since 1970, so it is never negative.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
         blobs,

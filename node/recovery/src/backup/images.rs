@@ -25,7 +25,7 @@ const FORBIDDEN: u16 = 403;
 pub(super) struct ImageCounts {
     /// Number of images that were pulled with all of their blobs.
     pub(super) whole: u64,
-    /// Number of cached images that lack blobs, which the first pull will fetch from the upstream.
+    /// Number of cached images with missing blobs. The first pull will fetch those blobs from the upstream.
     pub(super) of_upstream: u64,
     /// Number of images that cannot be pulled because they are archived, blocked, or denied by a policy.
     pub(super) withheld: u64,

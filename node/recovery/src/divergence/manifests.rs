@@ -15,8 +15,8 @@ pub(super) struct LoggedManifest {
     pub(super) content: Manifest,
 }
 
-/// The parts of manifests that are split over several log entries. They are collected until the push operation for
-/// their manifest appears.
+/// Reassembles large manifests, which are written to the log in several parts. It keeps a manifest's parts until the
+/// operation that pushes the image appears.
 #[derive(Debug, Default)]
 pub(super) struct ManifestParts(BTreeMap<Digest, BTreeMap<u16, Bytes>>);
 
@@ -28,8 +28,8 @@ pub(super) struct Manifests {
 }
 
 impl ManifestParts {
-    /// Processes one operation. Returns the manifest if `op` pushes an image whose bytes are in `op` or in earlier
-    /// parts.
+    /// Processes the next operation from the log. If `op` carries a part of a manifest, keeps that part. If `op` pushes
+    /// an image, returns the image's manifest, provided that it is complete and valid.
     pub(super) fn process(&mut self, op: &Op) -> Option<LoggedManifest> {
         let push = match op {
             Op::PushImage(push) => push,

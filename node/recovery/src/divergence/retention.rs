@@ -27,8 +27,9 @@ use crate::{
 /// How long the layers of lost pushes are kept. The time starts when this node moves its old Raft log to another folder
 /// to rejoin the cluster. Deleted images can be restored for the same length of time.
 pub(super) const RETENTION: Duration = UNDELETE_WINDOW;
-/// How often to recompute which layers must be kept for pushes that were lost in a disaster recovery. Fewer are needed
-/// once a push turns out to have survived, or an operator deletes the old Raft log that lists it.
+/// How often to update the list of protected layers. These layers belong to pushes that a disaster recovery discarded.
+/// A layer leaves the list if its push turns out to have survived, or if an operator deletes the old Raft log that
+/// recorded the push.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Protects the layers of images that were lost in a disaster recovery, so that the images can be pushed again.
@@ -66,7 +67,8 @@ struct LayerRetainer {
 }
 
 impl LayerRetainer {
-    /// Tells the blob store which layers it must not delete. Returns whether another refresh is needed later.
+    /// Tells the blob store to keep the layers of pushes that were lost in a disaster recovery, so that they can be
+    /// pushed again. Returns `false` once nothing has to be kept any more, and no further call is needed.
     async fn refresh(&self) -> bool {
         let (disk, folder, now) = (self.host.disk.clone(), self.folder.clone(), self.host.clock.now());
         match self.host.blocking.run(move || replayable(&disk, &folder, now)).await {
@@ -89,8 +91,8 @@ impl LayerRetainer {
 
 /// Returns the layers of all pushes that were lost in a disaster recovery.
 ///
-/// These pushes are read from this node's old Raft logs, which it moved to other folders when it rejoined the cluster.
-/// Only logs moved within the last [`RETENTION`] count. Returns `None` if there are no such logs.
+/// The pushes are read from this node's old Raft logs. The node keeps its old log whenever it rejoins the cluster. Logs
+/// that it has kept for longer than [`RETENTION`] are ignored. Returns `None` if that leaves no log to read.
 fn replayable(
     disk: &Arc<dyn Disk>,
     folder: &Path,

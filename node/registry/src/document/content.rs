@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Prefix, access::PrincipalArn};
 
-/// Options for the content under a cache rule's prefix. Deleted with the rule.
+/// Options for the repositories that a cache rule covers. They are deleted together with the rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheRuleContent {
     pub prefix: Prefix,
@@ -48,7 +48,8 @@ pub struct Block {
 }
 
 impl Block {
-    /// Returns the name of a block on one image of `repository`, or on all its images if `reference` is `None`.
+    /// Returns the name that identifies a block: `repository:tag` or `repository@digest`. If `reference` is `None`, the
+    /// whole repository is blocked, and the name is just `repository`.
     pub fn name_of(repository: &Name, reference: Option<&Reference>) -> String {
         match reference {
             None => repository.to_string(),

@@ -87,7 +87,8 @@ impl ManagedPolicy {
         format!("arn:aws:iam::{account_id}:policy{}{}", self.path, self.name)
     }
 
-    /// Returns the policy name in an ARN of any account. Returns `None` for AWS's built-in policies and for other ARNs.
+    /// Extracts the policy's name from a policy ARN, whichever account the ARN names. Returns `None` if `arn` is not a
+    /// policy ARN, or names one of AWS's built-in policies.
     pub fn name_in(arn: &str) -> Option<&str> {
         let (account_id, path_and_name) = arn.strip_prefix("arn:aws:iam::")?.split_once(":policy/")?;
         let name = path_and_name.rsplit('/').next()?;

@@ -1,5 +1,5 @@
-//! Applies registry-wide configuration to one repository or principal. As in ECR, each kind of configuration matches
-//! names in its own way.
+//! Finds the registry-wide settings, such as replication or scanning rules, that apply to a given repository or
+//! principal. As in ECR, each kind of setting has its own way of matching names.
 
 use std::collections::BTreeSet;
 

@@ -24,11 +24,12 @@ pub struct CacheRulePrefetch {
     pub pulled: BTreeMap<String, Timestamp>,
 }
 
-/// What to fetch before a client asks for it. `None` fetches nothing. The other modes fetch the blobs of every imported
-/// image, and differ in which platforms of a multi-platform image they fetch.
+/// Whether the blobs of a newly imported image are fetched before a client asks for them. `None` turns this off. The
+/// other modes choose which platforms of a multi-platform image are fetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PrefetchMode {
-    /// The platforms that clients have recently pulled through the rule. If there are none, the node's own platform.
+    /// Fetch the platforms that clients have recently pulled through this cache rule. Without such pulls, fetch the
+    /// node's own platform.
     #[default]
     Pulled,
     All,

@@ -11,22 +11,20 @@ pub struct Recovery {
     /// long. This makes it safe for those regions to take over the cluster. No operator has to confirm that the other
     /// nodes are off.
     pub lease: Option<Duration>,
-    /// Whether `lease` is about to be removed or lengthened. This stays set until the disaster recovery regions have
-    /// learned of the change.
+    /// Set while `lease` is being removed or lengthened, until the disaster recovery regions know of the change.
     ///
-    /// Meanwhile, nodes still obey the old `lease`. But a takeover cannot count on that, so an operator must confirm
-    /// that the other nodes are off.
+    /// During that time, nodes still obey the old `lease`. But they may switch to the new setting at any moment. So
+    /// before a takeover, an operator must confirm that the other nodes are off.
     pub is_ending: bool,
     /// Whether a change is acknowledged only after the disaster recovery regions have it.
     pub sync: bool,
 }
 
 impl Recovery {
-    /// Returns whether these settings make the cluster wait for the disaster recovery regions before it acknowledges a
-    /// change.
+    /// Returns whether the cluster needs to hear from the disaster recovery regions in order to acknowledge changes.
     ///
-    /// If so, an unresponsive node in those regions must not simply be declared lost. The cluster does not wait for
-    /// lost nodes, so the settings would stop protecting it.
+    /// If so, take care before declaring a silent node in those regions lost. The cluster would stop waiting for that
+    /// node, which could silently remove the protection that these settings give.
     pub fn requires_dr_regions(&self) -> bool {
         self.lease.is_some() || self.sync
     }

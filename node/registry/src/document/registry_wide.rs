@@ -20,10 +20,10 @@ pub struct ReplicationRule {
     pub destinations: Vec<Destination>,
     /// Plain string prefixes of the repository names to replicate; empty means all repositories.
     pub prefixes: Vec<String>,
-    /// If `true`, a deleted image is gone at once. Otherwise it can be restored for a while.
+    /// Whether deleting an image is final. Unless this is `true`, a deleted image can be restored for a while.
     ///
-    /// The name comes from ECR, where this setting decides whether a deletion is replicated to other regions. Here
-    /// every deletion affects all regions, because they share their repositories.
+    /// The field is named after an ECR setting that copies deletions to other regions. That meaning does not apply
+    /// here: all regions share their repositories, so a deletion always affects them all.
     pub delete_replication: Option<bool>,
 }
 

@@ -17,7 +17,7 @@ pub struct Warming {
     pub platforms: Vec<String>,
     /// Whether the images are fetched onto every node.
     pub everywhere: bool,
-    /// The images that are neither cached nor failed yet, in order.
+    /// The images that the job still has to fetch, in order. An image leaves this list once it is cached or has failed.
     pub waiting: Vec<WarmingImage>,
     pub held_images: u32,
     /// Total size of the finished images, summed over all nodes.

@@ -103,7 +103,7 @@ pub struct ReplicationDetail {
     pub image_digest: String,
     pub source_account: String,
     pub action_type: &'static str,
-    /// Always the registry's home region, regardless of where the image arrived.
+    /// Always the registry's home region, even if the image was pushed to or cached in another region.
     pub source_region: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub image_tag: Option<String>,

@@ -1,7 +1,7 @@
 //! Evaluates a lifecycle policy on the images of one repository.
 //!
-//! Each rule is evaluated against all images. But only the first rule that selects an image may act on it, even if that
-//! rule leaves it alone.
+//! Every rule is evaluated against all images, but only the first rule that selects an image may act on it. Later rules
+//! cannot, even if the first one decides to keep the image.
 //!
 //! Two kinds of images depend on others:
 //! - An artifact, such as a signature, is removed together with the image that is its `subject`, and never earlier.
@@ -11,8 +11,8 @@
 //! - Each child of a manifest list is a part of that list.
 //! - An artifact with a tag such as `sha256-<hex>.sig` is a part of the image with that digest.
 //!
-//! A part has its parent's age, because a cache imports it later and it would look too new. Parts are not counted when
-//! a rule limits the number of images.
+//! A cache imports a part later than its parent, so the part would look too new. It therefore takes its parent's age.
+//! Parts are not counted when a rule limits the number of images.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -59,9 +59,9 @@ impl LifecyclePolicy {
     /// 1. The decision for the image.
     /// 2. The position of another image that must be removed first, if any.
     ///
-    /// The second list keeps an artifact from being removed before its image. For example, a signature tagged
-    /// `sha256-<hex>.sig` stays as long as the image with that digest does. This does not apply if the rule selects the
-    /// artifact but not its image.
+    /// The second list keeps a signature from being removed before the image that it signs. It covers all artifacts
+    /// whose tag names an image, such as `sha256-<hex>.sig`. An artifact gets this protection only if the rule selects
+    /// its image too.
     fn apply_rules(
         &self,
         images: &[LifecycleImage],
@@ -76,10 +76,10 @@ impl LifecyclePolicy {
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
             let mut below_selected = vec![false; images.len()];
             relations.visit_dependents(selected.clone(), |at| !std::mem::replace(&mut below_selected[at], true));
-            // An image that is just a part of another image does not count towards the rule's limit. There are two
-            // kinds of parts:
-            // - Any image that belongs to an image which this rule selects.
-            // - An untagged child of any index, selected or not.
+            // A rule such as "keep the newest 10 images" does not count images that are just parts of other images.
+            // These count as parts:
+            // - A child or artifact of an image that this rule selects.
+            // - An untagged child of an index, even if the rule does not select that index.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
             let mut counted: Vec<Recency> =
                 selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
@@ -112,7 +112,8 @@ struct Relations {
     /// For each image, the other image that its tag names. For example, the tag `sha256-<hex>.sig` names the image with
     /// that digest. `None` if the repository has no such image.
     tagged_for: Vec<Option<usize>>,
-    /// For each image, the images that depend on it: its artifacts and, for an index, its children.
+    /// For each image, the images that belong to it. These are its artifacts, such as signatures. For an index, they
+    /// also include the images that it lists.
     dependents: Vec<Vec<usize>>,
 }
 
@@ -150,12 +151,13 @@ impl Relations {
         }
     }
 
-    /// Returns how old each image counts as when lifecycle rules sort images by age.
+    /// Returns the age by which lifecycle rules sort each image.
     ///
     /// An image that belongs to another one takes that parent's age. For example, a child of an index is as old as the
     /// index. With several parents, the newest counts.
     ///
-    /// A child that has its own tag, or was restored from the archive, keeps its own age if that is newer.
+    /// A child keeps its own age if it is newer than its parents, and either has a tag or was restored from the
+    /// archive.
     fn parent_recency(&self, images: &[LifecycleImage]) -> Vec<Recency> {
         let is_parent = |at: &usize| {
             let is_part = self.is_untagged_child(images, *at) || self.tagged_for[*at].is_some();

@@ -15,7 +15,7 @@ pub const MAX_BYTES: usize = 10 << 10;
 /// The purpose of a policy, which determines the elements that it must have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// An inline or attached policy of a user or role, or a session policy. Names resources, but no principal.
+    /// A policy that belongs to a user, a role or a session. Its statements name resources, but no principal.
     Identity,
     /// A role's trust policy. Names the principals that may assume it, but no resource.
     Trust,

@@ -122,8 +122,8 @@ impl Actions {
 impl Resources {
     /// Parses a resource pattern. The region is removed from the ARN, because this registry ignores regions.
     ///
-    /// If the region contains a `*`, that wildcard is kept. It may be needed to match later parts of the ARN, as in
-    /// `arn:aws:ecr:*`.
+    /// A `*` in the region is kept, because it may stand for more than the region. In `arn:aws:ecr:*`, it also covers
+    /// the account and the repository.
     pub(super) fn pattern(text: &str, variables: bool) -> Option<Pattern> {
         let reading = PatternSyntax { wildcards: true, variables };
         if text == "*" {

@@ -27,7 +27,7 @@ pub(super) enum Key {
     ResourceTag(Box<str>),
     RequestTag(Box<str>),
     TagKeys,
-    /// Any other key. It is known only if the request supplies it.
+    /// Any other condition key. Its value is unknown unless the request provides one under this name.
     Other(Box<str>),
 }
 
@@ -37,7 +37,8 @@ pub(super) enum Lookup<'r> {
     Unknown,
     Absent,
     One(Value<'r>),
-    /// The value of `aws:TagKeys`: the names of the request's tags. No other key has several values.
+    /// The names of the request's tags, for the condition key `aws:TagKeys`. This is the only condition key with
+    /// several values.
     Names(&'r Tags),
 }
 

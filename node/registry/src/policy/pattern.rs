@@ -85,11 +85,12 @@ impl Pattern {
         }
     }
 
-    /// Substitutes the variables and calls `test` with the resulting bytes.
+    /// Fills in the pattern's policy variables, such as `${aws:username}`, and calls `test` with the resulting bytes.
     ///
-    /// If a variable has no value, the result is normally `No`. Set `negated` for elements such as `NotResource`, and
-    /// the result is `Unknown` instead. There, `No` would make the statement apply, so a missing variable could grant
-    /// access.
+    /// If a variable has no value, the result depends on `negated`:
+    /// - If `false`, the result is `No`: the pattern does not match.
+    /// - If `true`, the result is `Unknown`. Use this for elements such as `NotResource`, which apply a statement to
+    ///   whatever does not match. With `No`, a missing variable could grant access.
     pub(super) fn test(&self, request: &Request<'_>, negated: bool, test: impl Fn(&[u8]) -> bool) -> Truth {
         let parts = match self {
             Self::Fixed(bytes) => return test(bytes).into(),
@@ -148,7 +149,8 @@ pub(super) fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
     pattern[p..].iter().all(|c| *c == ANY)
 }
 
-/// Like [`matches()`], but compares an ARN part by part, so that wildcards match colons only in the last part.
+/// Like [`matches()`], but for ARNs. It compares each of the six colon-separated parts on its own, so a wildcard cannot
+/// reach into the next part. The last part may itself contain colons.
 pub(super) fn matches_arn(pattern: &[u8], arn: &[u8]) -> bool {
     const PARTS: usize = 6;
     let is_colon = |c: &u8| *c == b':';

@@ -16,9 +16,11 @@ pub struct PolicySet<'a> {
 pub enum PolicyDecision {
     /// An explicit Deny, which wins.
     Denied(DecidingStatement),
-    /// An Allow in the principal's, the registry's or the resource's policies. Any one is enough.
+    /// A statement allows the request. One such statement is enough, whether it is in a policy of the principal, of the
+    /// registry or of the resource.
     Allowed(DecidingStatement),
-    /// The session's policy does not allow the request, whatever the other policies say.
+    /// The caller's temporary session is limited by a session policy, which does not allow the request. An Allow in
+    /// another policy does not help.
     OutsideSession,
     /// No statement applies.
     NoMatch,

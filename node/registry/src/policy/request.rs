@@ -25,8 +25,8 @@ pub struct Request<'a> {
 pub enum ResourceScope {
     /// Exactly the request's resource.
     One,
-    /// Any resource: the request is allowed if at least one resource might allow it. For example, a caller who can see
-    /// only some repositories is still allowed to list repositories.
+    /// At least one resource, no matter which. The request is allowed if the policies might allow it for some resource.
+    /// For example, a caller who may see only a few repositories may still list repositories.
     Some,
 }
 

@@ -43,8 +43,9 @@ impl Statement {
                     holds == Truth::Yes
                 }
             }
-            // If it is unknown whether the statement applies, decide in the caller's favour: apply an Allow, but not a
-            // Deny. That is safe, because each resource is checked separately later.
+            // The question is only whether the caller may act on some resources, as for a listing. In case of doubt,
+            // decide in the caller's favour: apply an Allow, but not a Deny. That is safe, because each resource is
+            // checked separately later.
             ResourceScope::Some => {
                 if denies {
                     holds == Truth::Yes

@@ -15,14 +15,15 @@ use flotilla_base::Timestamp;
 use super::{Disk, DiskUsage, File, Stat};
 use crate::Entropy;
 
-/// The unit of a torn write: a sector is written either completely or not at all.
+/// The size of a simulated disk sector. If power fails during a write, each sector is written either completely or not
+/// at all.
 const SECTOR_BYTES: usize = 512;
 
 /// A [`Disk`] held in memory. Clones share one disk.
 #[derive(Clone, Default)]
 pub struct MemoryDisk(Arc<Mutex<State>>);
 
-/// Describes which mutating call fails, counted from when the fault is set.
+/// A simulated disk failure. It says which of the next calls that modify the disk will fail.
 #[derive(Clone, Copy, Debug)]
 pub struct Fault {
     /// The number of the call that fails, starting at 1.

@@ -38,7 +38,8 @@ const POLICY_REPAIR_ACTIONS: [&str; 6] = [
     "ecr:DeleteRepositoryPolicy",
 ];
 
-/// The action that only identity policies can allow or deny, as in ECR.
+/// Repository and registry policies have no effect on this action, as in ECR. Only the caller's own policies can allow
+/// or deny it.
 const IDENTITY_ONLY_ACTION: &str = "ecr:GetAuthorizationToken";
 
 pub(super) const DESCRIBE_REPOSITORIES: Action = Action("ecr:DescribeRepositories");
@@ -54,8 +55,8 @@ pub(super) enum ResolvedPrincipal {
 
 /// Cached policy decisions for a list of actions.
 ///
-/// They are valid only while `snapshot` and `repositories_since` equal the current values. `snapshot` changes when a
-/// policy changes, and `repositories_since` when a repository does.
+/// They stay valid until a policy or a repository changes. To detect that, compare `snapshot` (for policies) and
+/// `repositories_since` (for repositories) with their current values.
 pub(super) struct CachedEvaluation {
     snapshot: u64,
     repositories_since: LogIndex,
@@ -80,9 +81,10 @@ struct ResourceFacts<'a> {
 }
 
 impl Authorizer<'_> {
-    /// Returns whether the caller can probably see almost every repository. That is true for root, because only an
-    /// explicit Deny hides a repository from root. A listing uses this to read fewer rows, since few will be filtered
-    /// out.
+    /// Returns whether the caller is root, who sees every repository unless a policy explicitly denies it.
+    ///
+    /// A listing normally reads extra rows, to make up for those that the caller may not see. For root, it can skip
+    /// that.
     pub(crate) fn sees_nearly_all(&self) -> bool {
         matches!(self.resolved, ResolvedPrincipal::Root)
     }
@@ -95,7 +97,8 @@ impl Authorizer<'_> {
         self.is_allowed(DESCRIBE_REPOSITORIES, repository)
     }
 
-    /// Returns whether `action` is allowed, using the given `repository` record instead of the stored one.
+    /// Returns whether `action` is allowed on `repository`. The record is used as passed, so it may contain a new
+    /// policy that is not stored yet.
     pub(super) fn is_allowed(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
         let on = Resource::Repository(repository.name.clone());
         let about = self.repository_facts(&repository.name, Some(repository));
@@ -105,8 +108,8 @@ impl Authorizer<'_> {
         })
     }
 
-    /// Decides each action in order and passes the result to the callback. Stops at the first `Some` that the callback
-    /// returns.
+    /// Decides for each action, in order, whether it is allowed, and passes the decision to the callback `about`. As
+    /// soon as `about` returns `Some`, stops and returns that value.
     pub(super) fn decide<T>(
         &self,
         actions: &[Action],
@@ -168,8 +171,8 @@ impl Authorizer<'_> {
                     ..any_resource(ResourceScope::One)
                 }
             }
-            // A caller may list repositories if it has access to at least one. The others are removed from the list
-            // later.
+            // Allow the listing if the caller has access to at least one repository. Repositories that the caller may
+            // not see are filtered out later.
             Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
                 let arn = format!("arn:aws:ecr::{account_id}:repository/*");
                 ResourceFacts { arn, tags: None, ..any_resource(ResourceScope::Some) }
@@ -198,9 +201,9 @@ impl Authorizer<'_> {
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
         };
-        // Include the kind of principal in the key, because the same ARN can get different decisions over time. For
-        // example, an unknown name becomes a robot when that account is created. That changes no policy, so it does not
-        // invalidate the cache.
+        // Include the kind of principal, so that a cached decision is not reused after the kind has changed. For
+        // example, an ARN is `Unknown` at first, and becomes `Robot` when a robot with that name is created. Creating a
+        // robot changes no policy, so it does not clear the cache.
         let requester = match &self.resolved {
             ResolvedPrincipal::Root => 0,
             ResolvedPrincipal::Iam(_) => 1,
@@ -213,7 +216,7 @@ impl Authorizer<'_> {
         let session = self.caller.session_policy.as_deref().unwrap_or_default();
         let actions = actions.iter().map(|action| action.0);
         for text in [self.caller.principal.0.as_str(), name, session].into_iter().chain(actions) {
-            // Include the length, so that different splits of the same bytes hash differently.
+            // Hash each text's length too. Otherwise "ab" + "c" would give the same hash as "a" + "bc".
             hasher.update(&(text.len() as u64).to_be_bytes()).update(text.as_bytes());
         }
         *hasher.finalize().as_bytes()
@@ -310,8 +313,8 @@ impl Authorizer<'_> {
             anonymous_allowed: rules.options(&rule.prefix).anonymous_allowed,
         });
         let tables = self.view.tables();
-        // `exists` only matters if anonymous callers may not create repositories. Usually they may, so the lookup is
-        // skipped.
+        // Skip the lookup if anonymous callers may create repositories, as they usually may. It then makes no
+        // difference whether the repository exists, so just assume that it does.
         let exists = config.create_repositories || tables.repository(name)?.is_some();
         Ok(AnonymousFacts { rule, is_private: tables.is_private(name)?, exists, ..facts })
     }

@@ -25,12 +25,12 @@ pub struct Anonymous {
     pub pull: bool,
     /// The networks that anonymous callers may come from. Other addresses are treated as if `pull` were false.
     pub networks: Vec<IpNet>,
-    /// Prefixes of the cache rules that anonymous callers may pull through. Repositories outside these rules are closed
-    /// to them. `None` means no restriction.
+    /// If set, anonymous callers may pull only from the repositories of these cache rules. Each rule is named by its
+    /// prefix.
     #[serde(deserialize_with = "prefixes")]
     pub rules: Option<Vec<Prefix>>,
-    /// Whether an anonymous pull may create a repository. If false, anonymous callers can pull any tag, but only from
-    /// existing repositories.
+    /// Whether an anonymous pull may create a repository. If `false`, anonymous callers are limited to repositories
+    /// that already exist. They can still pull new tags there.
     pub create_repositories: bool,
     /// Maximum upstream requests per minute that anonymous callers may cause, per source network. `None` uses the value
     /// in `[limits.anonymous]`.

@@ -27,8 +27,8 @@ const READS: [&str; 7] = [
     "ecr:ListTagsForResource",
 ];
 
-/// The permission to create a repository. The first pull through a cache rule needs it, because that pull creates the
-/// repository. Such a pull is the only way for robot accounts and anonymous callers to create one.
+/// The permission to create a repository. A pull needs it too, if a cache rule has to create the repository for that
+/// pull. Robot accounts and anonymous callers can create repositories only in this way.
 pub(crate) const CREATE: &str = "ecr:CreateRepository";
 pub(super) const IMPORT: &str = "ecr:BatchImportUpstreamImage";
 const IMPORTS: [&str; 2] = [IMPORT, CREATE];
@@ -40,10 +40,10 @@ const ALWAYS_ALLOWED: [&str; 2] = ["sts:GetCallerIdentity", "sts:GetSessionToken
 /// only the repositories that it may see.
 const ROBOT_REGISTRY_ACTIONS: [&str; 2] = ["ecr:GetAuthorizationToken", "ecr:DescribeRepositories"];
 
-/// Why an action is being authorized: as an API call of its own, or as part of a pull.
+/// Whether an action is requested directly, or happens as part of a pull.
 ///
-/// The difference matters for actions such as creating a repository. During a pull they count as importing from an
-/// upstream, which has its own permission rules.
+/// Different permission rules apply to the two. For example, a pull may have to create a repository. That is judged by
+/// the rules for importing from an upstream, unlike a direct call of `CreateRepository`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// The caller requested this action directly.
@@ -102,8 +102,8 @@ pub(super) struct AccessRequest<'a> {
 pub(super) enum AllowReason<'a> {
     Root,
     Statement(&'a DecidingStatement),
-    /// The caller may read the repository, and an account setting lets every reader import through the repository's
-    /// cache rule.
+    /// The caller may import an image from the upstream because it may read the repository. An account setting grants
+    /// this to every reader of a repository that has a cache rule.
     Rule,
     Robot,
     OpenToAnonymous,
@@ -226,14 +226,13 @@ fn check_robot_repository(repositories: &[Glob], name: &Name) -> Result<(), Deni
     if is_listed { Ok(()) } else { Err(Denial::Repository) }
 }
 
-/// Checks that the repository is open to anonymous callers.
+/// Checks that anonymous callers may use the repository.
 ///
-/// Content that was fetched with an upstream credential may be private. A repository with such content is open only if
-/// both of these hold:
-/// - Its current cache rule has a credential.
-/// - That rule explicitly allows anonymous access.
+/// Content that was fetched with an upstream credential may be private. So if the cache rule has a credential, the rule
+/// must explicitly allow anonymous access.
 ///
-/// The content thus stays hidden if the rule is deleted, or is replaced by a rule without a credential.
+/// Such content may outlast the credential, for example when the rule is deleted or replaced by one without a
+/// credential. The repository is then closed to anonymous callers.
 fn check_open_to_anonymous(facts: &AnonymousFacts<'_>) -> Result<(), Denial> {
     if let Some(prefixes) = &facts.config.rules
         && !facts.rule.is_some_and(|rule| prefixes.contains(rule.prefix))

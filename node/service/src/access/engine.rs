@@ -36,7 +36,8 @@ pub(crate) struct PolicyEngine {
     policy_cache: PolicyCache,
     /// Recent policy evaluations, keyed by a hash of the request.
     pub(super) evaluations: TtlCache<[u8; 32], Arc<CachedEvaluation>>,
-    /// The key for hashing requests into the keys of `evaluations`. It is random and never leaves this process.
+    /// The secret with which a request is hashed to look it up in `evaluations`. It is random and never leaves this
+    /// process.
     pub(super) hash_key: [u8; 32],
 }
 

@@ -29,13 +29,12 @@ pub(crate) const PULL: [Action; 3] = [Action("ecr:BatchGetImage"), Action(IMPORT
 pub enum RequestedContent<'a> {
     Manifest(&'a Reference),
     Blob(&'a Digest),
-    /// A list of tags or referrers. A caller who may not fetch from the upstream still gets the entries that are stored
-    /// locally.
+    /// A list of tags or referrers. Any caller who may read the repository gets the stored entries, even without
+    /// permission to fetch from the upstream.
     ///
-    /// Lists are the only content for which this also holds for anonymous callers. For other content, an anonymous
-    /// caller who lacks that permission is denied.
+    /// Manifests and blobs are stricter: an anonymous caller without that permission is denied.
     List,
-    /// The caller does not specify the content, so the access check considers only the repository.
+    /// The request is not for a particular manifest, blob or list. The access check then considers only the repository.
     Nothing,
 }
 
@@ -136,11 +135,12 @@ impl Access {
         let view = self.view.load();
         let tables = view.tables();
         if tables.repository(&target.repository)?.is_none() {
-            // The repository does not exist, so report the missing permission to create it first.
+            // The repository would have to be created. If the caller may neither create nor import, report the missing
+            // permission to create.
             return Ok(create.or(import).map(lack));
         }
-        // Importing an index or image authorizes everything it references, so those parts can be fetched later without
-        // the import permission.
+        // The caller needs no import permission for a part of an image that is already recorded, such as a layer or a
+        // child manifest. Permission to import the image covered all of its parts.
         let is_referenced = match requested {
             RequestedContent::Manifest(Reference::Digest(digest)) => tables.is_child(&target.repository, digest)?,
             RequestedContent::Blob(digest) => {

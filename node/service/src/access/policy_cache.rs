@@ -77,7 +77,8 @@ impl PolicyCache {
         }
         let next = Arc::new(PolicySnapshot::new(&self.compiled, view, current.number + 1));
         let mut snapshot = lock(&self.snapshot);
-        // Another thread installed a snapshot meanwhile. Snapshot numbers must never be reused, so take the next one.
+        // Check whether another thread has stored a snapshot meanwhile. If so, the number in `next` is already taken,
+        // and numbers must be unique. Use the stored snapshot if it fits `view`, or else build one with a new number.
         if snapshot.number >= next.number {
             if snapshot.matches_view(view) {
                 return snapshot.clone();
@@ -94,7 +95,8 @@ impl PolicyCache {
         compile(&self.compiled, text, kind)
     }
 
-    /// Returns the IAM user, or the role of a session. Returns `None` for any other principal.
+    /// Returns the IAM identity behind `principal`. For a user that is the user itself, and for a role session it is
+    /// the role. Returns `None` for any other principal.
     pub(super) fn identity(&self, snapshot: &PolicySnapshot, principal: &PrincipalArn) -> Option<Arc<IamIdentity>> {
         let account_id = &snapshot.settings.account_id;
         if let Some(path_and_name) = principal.user_of(account_id) {
@@ -191,8 +193,8 @@ impl PolicySnapshot {
     }
 }
 
-/// Compiles a policy, or returns it from the cache. Stored policies were valid when they were accepted; one that no
-/// longer parses denies everything.
+/// Compiles a policy, or returns it from the cache. If the text cannot be parsed, returns a policy that denies
+/// everything. That should not happen, because policies are validated before they are stored.
 fn compile(compiled: &TtlCache<[u8; 32], Arc<Policy>>, text: &str, kind: Kind) -> Arc<Policy> {
     let mut hasher = blake3::Hasher::new();
     hasher.update(&[kind as u8]).update(text.as_bytes());

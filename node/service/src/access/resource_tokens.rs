@@ -16,7 +16,8 @@ use crate::{
 };
 
 const UPLOAD_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
-/// Lifetime of a layer download URL. It is short because the URL needs no other credential.
+/// Lifetime of a URL for downloading a layer. It is short, because anyone who has the URL can use it without signing
+/// in.
 const LAYER_TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// The contents of an upload id.

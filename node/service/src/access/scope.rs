@@ -1,11 +1,11 @@
-//! The scope of a Bearer token, expressed in the repository names that the client uses (distribution spec, "Token Scope
-//! Documentation").
+//! The scope of a Bearer token, which says what the token may be used for. It names repositories as the client
+//! requested them, before they are mapped to local ones. The syntax is that of the distribution spec.
 
 use flotilla_oci::Name;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of scopes in a token. Clients need only a few. For example, docker asks for an extra scope for each
-/// repository whose blobs it reuses in a push.
+/// Maximum number of scopes in a token. Clients need only a few. In a push, for example, docker asks for one more scope
+/// for each repository from which it reuses blobs.
 const GRANTS_MAX: usize = 16;
 
 /// Maximum total length of the `scope` parameters, enough for sixteen names of maximum length.
@@ -36,7 +36,8 @@ pub enum RequiredScope<'a> {
 /// The requests that a credential covers. The principal's permissions are checked separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// No restriction: the caller used a key, a login token or no credentials, rather than a Bearer token.
+    /// Covers all requests. Only Bearer tokens have a limited scope, so this applies to access keys, login tokens and
+    /// callers without credentials.
     Everything,
     Only(Vec<Grant>),
 }

@@ -61,8 +61,9 @@ impl Access {
         Ok((Arc::new(signed_in), secret))
     }
 
-    /// Issues credentials for `session`. They expire after `ttl`. They stop working earlier if the access key that
-    /// started the session, or the assumed role, is no longer valid.
+    /// Issues credentials for `session`, which expire after `ttl`. They stop working earlier in two cases:
+    /// - The access key that started the session is no longer valid.
+    /// - The assumed role is no longer valid.
     pub(crate) fn session_keys(
         &self,
         key: SessionKey,
@@ -74,8 +75,8 @@ impl Access {
         Ok(SessionKeys { id, secret, token: issued.token, expires_at: issued.expires_at })
     }
 
-    /// Returns the caller's identity, from which a temporary session can be created. Returns `None` unless the caller
-    /// used a session or an active access key.
+    /// Returns the caller's identity, which is needed to create a temporary session. The caller must have signed in
+    /// with an active access key or with an existing session. Otherwise returns `None`.
     ///
     /// # Errors
     /// Fails if the state cannot be read.

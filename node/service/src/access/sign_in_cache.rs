@@ -1,8 +1,9 @@
 //! Caches successful sign-ins. One image pull makes about forty requests, and only the first has to decrypt and verify
 //! the credential.
 //!
-//! Invariant: an entry is valid only at the log index at which it was verified. Disabling, changing or deleting a key
-//! advances the index before the change is acknowledged, so the cache never accepts a revoked key.
+//! Invariant: all cached sign-ins become invalid whenever the node applies another Raft log entry. Disabling, changing
+//! or deleting an access key is such an entry, and it is applied before the change is acknowledged. So the cache never
+//! accepts a revoked key.
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,8 +26,8 @@ const MAX_CACHED_GRANTS: usize = 2;
 type CacheKey = [u8; 32];
 
 pub(super) struct SignInCache {
-    /// A random hash key, private to this process. The cache therefore reveals no credentials, and attackers cannot
-    /// craft collisions.
+    /// The random key with which credentials are hashed into cache keys. It never leaves this process. So a cache key
+    /// reveals nothing about its credential, and an attacker cannot craft two credentials with the same cache key.
     hash_key: [u8; 32],
     entries: TtlCache<CacheKey, Arc<CachedSignIn>>,
 }
@@ -50,7 +51,8 @@ impl SignInCache {
             Credential::Bearer(token) => (2, token, ""),
         };
         let mut hasher = blake3::Hasher::new_keyed(&self.hash_key);
-        // Include the length, so that different splits of the same bytes hash differently.
+        // Include the length of `first`. Otherwise user `ab` with password `c` would get the same hash as user `a` with
+        // password `bc`.
         hasher.update(&[kind]).update(&(first.len() as u64).to_be_bytes());
         hasher.update(first.as_bytes()).update(second.as_bytes());
         Some(*hasher.finalize().as_bytes())

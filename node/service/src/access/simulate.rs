@@ -52,7 +52,7 @@ impl Access {
         action: Action,
         on: &Resource,
     ) -> Result<Simulation, ServiceError> {
-        // An import is never requested directly, only as part of a pull.
+        // Simulate an import as part of a pull, because that is the only way in which a caller can trigger one.
         let cause = if action.0 == IMPORT { Cause::Pull } else { Cause::Call };
         let authorizer = self.policy_engine.authorizer(caller)?;
         let simulated = authorizer.decide(&[action], cause, on, &NO_TAGS, |_, decided| Some(to_simulation(decided)))?;

@@ -38,8 +38,10 @@ impl Log {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Unwritten {
     pub lines: u64,
-    /// Number of earlier losses that are still unreported. Dropped records are reported in a `Lost` line, which holds
-    /// their count. This is the sum of those counts over all `Lost` lines that could not be written.
+    /// Number of records that were dropped earlier, and whose loss still has to be reported.
+    ///
+    /// A loss is reported by writing a `Lost` line with the number of dropped records. If that line cannot be written
+    /// either, its number is added here.
     pub lost_earlier: u64,
 }
 

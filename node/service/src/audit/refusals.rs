@@ -32,7 +32,8 @@ impl CallerKey {
 }
 
 impl RefusalLimiter {
-    /// Counts a refusal, and returns whether it gets a line of its own.
+    /// Counts a refused request. Returns whether to write it to the audit log, which is the case until the caller has
+    /// used up its quota of log lines.
     pub(super) fn should_log(&mut self, caller: CallerKey) -> bool {
         let Self(seen) = self;
         // When the table is full, all further callers share a single quota.

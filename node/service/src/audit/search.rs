@@ -18,8 +18,9 @@ use crate::{Permit, ServiceError};
 /// Maximum size of another node's response. A thousand lines need far less.
 const ANSWER_LIMIT_BYTES: usize = 8 << 20;
 
-/// A margin that is added to a log file's modification time before a search skips the file as too old. The timestamps
-/// of the lines come from a different clock, and may be slightly later.
+/// Prevents a search from skipping a log file by mistake. A search skips files that are too old, judging by their
+/// modification time. But the lines get their timestamps from a different clock, so they may be slightly newer than
+/// their file. This margin allows for that.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(60);
 
 /// A filter for audit records. The text fields match substrings.
@@ -37,7 +38,8 @@ pub struct AuditQuery {
     pub limit: u64,
 }
 
-/// The position of a line in the total order across all nodes.
+/// The sort key of an audit log line. It puts the lines of all nodes into one order: by time, then by node, then by
+/// line number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AuditPosition {
     time: Timestamp,
@@ -59,7 +61,7 @@ pub struct SearchAuditLog;
 impl Protocol for SearchAuditLog {
     const KIND: Kind = Kind(0x0304);
     const CLASS: Class = Class::Control;
-    /// Long, because the other node may have to read its entire audit log.
+    /// The deadline is long, because the other node may have to read its entire audit log.
     const DEADLINE: Duration = Duration::from_secs(10);
     const AFTER_SEEN: bool = false;
     type Request = AuditQuery;

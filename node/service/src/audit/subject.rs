@@ -65,8 +65,11 @@ pub fn of(op: &Op) -> String {
     }
 }
 
-/// Returns the audit log and the action name for an operation that the node itself proposes. Returns `None` for routine
-/// operations that are not audited, such as updating counters or adding a blob to a repository.
+/// Decides how to audit an operation that the node proposes by itself. Returns which audit log to write to, and the
+/// action name to record.
+///
+/// Returns `None` for routine operations, such as updating counters or adding a blob to a repository. Those are not
+/// audited.
 pub(super) fn of_node(op: &Op) -> Option<(Log, &'static str)> {
     match op {
         Op::ImportImage(_) | Op::ImportNewTag { .. } => Some((Log::Imports, "ecr:BatchImportUpstreamImage")),

@@ -35,8 +35,8 @@ pub(crate) struct Blocks {
 
 /// All manifests and blobs that the current blocks affect.
 struct BlockedSet {
-    /// The state's documents at the time this set was computed. Blocks are stored as documents, so the set is outdated
-    /// once the documents change.
+    /// The configuration records from which this set was computed. They include the operators' blocks, so the set must
+    /// be recomputed when they change.
     documents: Arc<Documents>,
     applied: LogIndex,
     computed_at: Timestamp,
@@ -104,8 +104,8 @@ impl Blocks {
             if blocked_set.block_of(view, repository, manifest, false)?.is_none() {
                 continue;
             }
-            // The blob's reference count includes this manifest once for every repository that has it, so count it the
-            // same way.
+            // Count the manifest once for each repository that has it. `all_references` below is counted that way, and
+            // the two numbers must be comparable.
             let images = tables.manifest(manifest)?.map_or(0, |manifest| manifest.references);
             blocked_references = blocked_references.saturating_add(images);
         }
@@ -131,11 +131,12 @@ impl Blocks {
 }
 
 impl BlockedSet {
-    /// Returns the operator's block that forbids pulling this manifest from this repository, if any.
+    /// Returns the ban (`Block`) that forbids pulling this manifest from this repository, if any.
     ///
-    /// Blocking an index also blocks the manifests that it lists. Such a manifest is exempt in two cases:
+    /// A ban on an index also covers the manifests that the index lists. Such a manifest can still be pulled in two
+    /// cases:
     /// - It has a tag of its own. Set `is_tagged` if it has one or is about to get one.
-    /// - Another index lists it too, and that index is not blocked.
+    /// - Another index lists it too, and that index is not banned.
     fn block_of(
         &self,
         view: &View,

@@ -100,11 +100,11 @@ impl Images {
         }
     }
 
-    /// Returns the images that `ids` identify, in the order of `ids` and without duplicates.
+    /// Looks up the images in `ids`, and returns them in the same order, without duplicates.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`; `Refused(NoImage)` if an image is missing, or if the tag and the digest of an id
-    /// disagree.
+    /// - `Refused(NoRepository)` if the repository does not exist.
+    /// - `Refused(NoImage)` if an image does not exist, or if an id has a tag and a digest that name different images.
     pub async fn describe(
         &self,
         _: Permit<'_>,
@@ -187,8 +187,8 @@ impl Images {
 
     /// Deletes a tag or manifest as the OCI distribution API does.
     ///
-    /// This differs from [`Images::delete`] in one case: the tag is the last one of an image that belongs to an index.
-    /// `delete` refuses to remove such a tag. This function removes it, if the cluster version is at least 6.
+    /// This differs from [`Images::delete`] only for an image that an index lists. `delete` refuses to remove such an
+    /// image's last tag. This function removes the tag, provided that the cluster version is at least 6.
     ///
     /// # Errors
     /// `Refused(NoRepository)` if the repository does not exist.

@@ -12,11 +12,11 @@ use crate::{Images, Permit, ServiceError};
 
 /// Number of manifests to read before yielding to other tasks.
 const PAGE_SIZE: usize = 50;
-/// Maximum number of pages of manifests to search for the media types of layers. Giving up is harmless, because media
-/// types are optional in the response.
+/// The media types of layers are found by searching the repository's manifests. The search gives up after this many
+/// pages. That is harmless, because media types are optional in the response.
 ///
-/// Repositories that archive images have no such limit. There the same search also finds out whether a layer is
-/// archived.
+/// The limit does not apply to repositories with archived images. There the search must finish, because it also
+/// determines whether a layer is archived.
 const MEDIA_TYPE_PAGES: usize = 20;
 
 /// A layer or configuration blob that a repository has.
@@ -41,7 +41,9 @@ impl Images {
         digests: &[Digest],
     ) -> Result<BTreeMap<Digest, StoredLayer>, ServiceError> {
         let mut layers = BTreeMap::new();
-        // `unresolved` holds the referenced layers for which no unarchived image has been found yet.
+        // The layers whose media type and archive status still have to be looked up in the repository's images. A layer
+        // counts as archived only if all its images are. So it stays in this set until it is found in an image that is
+        // not archived.
         let mut unresolved = BTreeSet::new();
         for digest in digests {
             let Some(size) = self.layer(permit, repository, digest).await? else { continue };

@@ -21,8 +21,8 @@ use crate::{Configuration, Parts, Permit, ServiceError, content::repositories, p
 
 /// Number of rows read from the state at a time.
 const PAGE_SIZE: usize = 256;
-/// A policy run that changed nothing is recorded at most once per this interval. Recording such runs shows clients that
-/// the policy is still being evaluated.
+/// How often a policy run is recorded if it changed nothing. An occasional record is enough to show clients that the
+/// policy is still being evaluated.
 const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of passes per run. An image can be removed only after the index that references it, so each level of
 /// nested indexes needs its own pass. Deeper levels are left for the next run.
@@ -110,7 +110,8 @@ impl Lifecycle {
         }
     }
 
-    /// Stores a policy for previewing and returns its text. Without `text`, the repository's own policy is used.
+    /// Stores a lifecycle policy so that its effect can be previewed, and returns the policy's text. If `text` is
+    /// `None`, the repository's current policy is previewed.
     ///
     /// # Errors
     /// - `Invalid` if `text` is not a valid policy.
@@ -232,8 +233,8 @@ impl Lifecycle {
                 }
                 !is_done
             });
-            // Stop when all images are done. Also stop if this pass handled none of them. The remaining images, or
-            // their indexes, must then have changed since the policy was evaluated.
+            // Stop when all images are done, or when a pass makes no progress. No progress means that the policy's
+            // decisions are outdated: the remaining images have changed, or the indexes that list them have.
             if left.is_empty() || left.len() == before {
                 break;
             }
@@ -270,8 +271,9 @@ impl Lifecycle {
 
     /// Evaluates a policy. Runs on the blocking pool, because 100,000 images take about a second.
     ///
-    /// A wrong clock must not expire images early. So ages are computed from the time in the replicated state. If the
-    /// leader's clock jumps far ahead, that time stands still until a majority of the nodes confirms the jump.
+    /// Ages are measured with the replicated state's clock, so that a wrong clock on one node cannot expire images
+    /// early. The state's clock follows the leader's, but makes a large jump only if a majority of the nodes confirms
+    /// it.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
         Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)

@@ -68,8 +68,8 @@ struct Annotated {
     annotations: Option<BTreeMap<String, String>>,
 }
 
-/// An index that lists referrers. It is either an upstream's response, or a manifest that a client pushed under the
-/// fallback tag `sha256-<hex>`.
+/// An image index that lists the referrers of an image. It comes from an upstream or from a client. Clients that do not
+/// use the referrers API push such an index under the tag `sha256-<hex>`.
 #[derive(Deserialize)]
 struct Index {
     manifests: Vec<Entry>,
@@ -108,7 +108,8 @@ impl Images {
         let mut found = Vec::new();
         if after.is_none() {
             for referrer in fallback_tag_referrers(&tables, repository, subject)? {
-                // Skip an entry whose manifest declares this subject, because the loop below lists it.
+                // Avoid duplicates. If the referrer's own manifest names `subject`, the loop below will find it, so
+                // skip it here.
                 let image = tables.image(repository, &referrer.digest)?;
                 if filter.passes(&referrer) && image.is_none_or(|image| image.subject != Some(*subject)) {
                     found.push(referrer);
@@ -142,7 +143,8 @@ impl Images {
         digest.key() > page_end.key() && image().is_some_and(|image| image.subject == Some(*subject))
     }
 
-    /// Returns the referrers that the upstream of a cached repository lists for `subject` and that pass `filter`.
+    /// Returns the referrers of `subject`, as listed by the repository's upstream. Only those that pass `filter` are
+    /// included.
     ///
     /// # Errors
     /// As [`crate::Pull::referrers`].

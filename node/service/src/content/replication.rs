@@ -16,8 +16,8 @@ use flotilla_state::{Backfill, Op, Outcome, ReplicationState, View, WaitingImage
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// The page size and the page limit for counting the images that wait to be replicated to a region. The limit keeps a
-/// count to about a second.
+/// Number of rows read at a time when counting the images that wait to be replicated to a region. Counting stops after
+/// `MAX_PAGES` pages, so that it takes at most about a second.
 const PAGE_SIZE: usize = 1_000;
 const MAX_PAGES: usize = 100;
 

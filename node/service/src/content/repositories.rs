@@ -16,7 +16,7 @@ use flotilla_state::{ImageDeletion, Op, Outcome, View};
 pub use self::largest::Largest;
 use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
 
-/// Maximum number of images that one command deletes, which takes a few milliseconds to apply.
+/// Maximum number of images that one Raft command deletes. A command of this size takes a few milliseconds to apply.
 const DELETE_BATCH_SIZE: usize = 200;
 
 /// Maximum number of repositories examined for one page of a listing. Repositories that the caller may not see count
@@ -57,10 +57,10 @@ impl Repositories {
         self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
     }
 
-    /// Returns a repository. Before reporting it as missing, this node catches up with the leader.
+    /// Returns a repository. If this node does not know it, catches up with the leader and looks again.
     ///
     /// # Errors
-    /// `Refused(NoRepository)`.
+    /// `Refused(NoRepository)` if the repository does not exist.
     pub async fn get(&self, _: Permit<'_>, name: &Name) -> Result<Repository, ServiceError> {
         find(&self.view, &self.proposer, name).await
     }

@@ -32,7 +32,8 @@ use crate::{
 /// The default session durations, as in AWS.
 const DEFAULT_ROLE_DURATION: Duration = Duration::from_secs(3600);
 const DEFAULT_USER_DURATION: Duration = Duration::from_secs(12 * 3600);
-/// Maximum duration of root's sessions, and of role sessions started by another session (role chaining).
+/// Maximum duration of two kinds of sessions: those of the root user, and those in which one session assumes a role
+/// (role chaining).
 const RESTRICTED_MAX_DURATION: Duration = Duration::from_secs(3600);
 
 const ASSUME_ROLE: Action = Action("sts:AssumeRole");
@@ -97,10 +98,11 @@ impl Sessions {
         self.start_role_session(&role, options, max_duration, signed_in)
     }
 
-    /// Issues temporary credentials of a role in exchange for an OIDC identity token.
+    /// Issues temporary credentials for a role in exchange for an OIDC identity token.
     ///
     /// # Errors
-    /// [`WebIdentityError`].
+    /// Fails if the token cannot be verified, the role does not exist, or the role's trust policy does not allow the
+    /// token's holder.
     pub async fn assume_role_with_web_identity(
         &self,
         permit: Permit<'_>,

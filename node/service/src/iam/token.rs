@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::access::Grant;
 
-/// The version of the format in which a token's claims are encoded. Version 1 lacks their `body` field.
+/// The version of the format of a token's claims. Version 2 added the `body` field.
 const FORMAT: u8 = 2;
 
 /// Maximum size of a token's decoded claims. It leaves room for the fixed fields, the maximum number of grants, and a
@@ -76,9 +76,9 @@ pub enum Body {
         operation: String,
         after: String,
     },
-    /// The access key with which a temporary session signs its requests.
+    /// The body of a session token. It holds the temporary access key with which the session signs its requests.
     Keys(SessionKey),
-    /// A token that was issued to a temporary session: the session, and the token's actual body.
+    /// Wraps the body of a token that was issued to a temporary session, and records which session that was.
     OfSession(Box<Session>, Box<Body>),
     /// An upload id. `node` stores the upload's bytes, and `session` identifies the upload on that node.
     Upload {

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use super::Rate;
 
-/// The time that an empty bucket takes to refill, in nanoseconds. The burst size is therefore one minute's allowance.
+/// The time that an empty bucket takes to refill: one minute, in nanoseconds. A full bucket therefore holds one
+/// minute's allowance, which a caller may spend all at once.
 const WINDOW: u64 = 60_000_000_000;
 
 /// The longest time that an overdrawn bucket can take to become full again, in nanoseconds. This caps how long one huge
@@ -68,7 +69,7 @@ impl Bucket {
 /// Returns the nanoseconds needed to refill `amount` tokens, or `None` if the rate is zero.
 fn cost(rate: u64, amount: u64) -> Option<u64> {
     let window = u128::from(WINDOW) * u128::from(amount);
-    // Round up, because a cost of zero would escape the limit.
+    // Round up. Otherwise a small amount would cost nothing, and could be taken without limit.
     let cost = window.checked_add(u128::from(rate.checked_sub(1)?))? / u128::from(rate);
     Some(u64::try_from(cost).unwrap_or(u64::MAX))
 }

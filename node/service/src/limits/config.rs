@@ -31,7 +31,8 @@ pub struct CallerLimits {
     pub misses_per_minute: Rate,
     /// Maximum number of pulls from repositories that do not exist yet. Such a pull can create the repository.
     pub new_repositories_per_minute: Rate,
-    /// Checks of cached tags against their upstream. Above this limit, the cached image is served without a check.
+    /// Maximum number of times that cached tags are checked against their upstream. Above this limit, the cached image
+    /// is served without a check.
     pub revalidations_per_minute: Rate,
     /// Bytes of blobs fetched from upstreams. The default exceeds what a 10 Gbit/s link can deliver.
     pub upstream_bytes_per_minute: Rate,

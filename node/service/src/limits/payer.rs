@@ -10,7 +10,8 @@ use flotilla_registry::access::PrincipalArn;
 use super::LimitsConfig;
 use crate::Caller;
 
-/// A randomly keyed hasher, so that callers cannot choose which bucket they map to.
+/// Hashes callers to find their place in the rate limit table. Its key is random, so an attacker cannot choose whose
+/// token buckets to share.
 static HASHER: LazyLock<RandomState> = LazyLock::new(RandomState::new);
 
 /// The party that is charged for upstream work: a principal, or the source network of an anonymous caller.
@@ -24,7 +25,7 @@ pub(crate) struct Payer {
 enum PayerId {
     /// A network, as its first address and prefix length.
     Network(IpAddr, u8),
-    /// All anonymous callers without a known address, which share one set of buckets.
+    /// Stands for all anonymous callers whose address is unknown. They share the rate limits of a single caller.
     UnknownAddress,
     Principal(PrincipalArn),
 }

@@ -13,8 +13,8 @@ pub(super) type Buckets = [Bucket; Limit::ALL.len()];
 /// Number of shards, each with its own lock.
 const SHARDS: usize = 16;
 
-/// Number of spare sets of token buckets in each shard. When a shard is full, new callers share these instead of
-/// getting their own.
+/// Number of shared rate-limit entries per shard. Normally each caller gets its own entry, a set of token buckets. When
+/// a shard is full, new callers have to use one of these shared entries.
 const OVERFLOW_BUCKETS: usize = 16;
 
 /// The time between two cleanups of a shard, in nanoseconds. A cleanup drops the callers whose token buckets have

@@ -1,7 +1,7 @@
-//! Decides whether a prefetch may fetch one more blob or manifest.
-//!
-//! A prefetch must not make this node evict anything. It is charged to the client whose pull triggered it, so it must
-//! also leave enough of that client's rate limits for real pulls.
+//! Decides whether a prefetch may fetch one more blob or manifest. Two conditions must hold:
+//! - The content fits on this node without evicting anything.
+//! - The client that triggered the prefetch keeps enough of its rate limits for real pulls. This matters because the
+//!   prefetch counts against those limits.
 
 use std::{
     collections::HashMap,
@@ -15,15 +15,17 @@ use flotilla_registry::cache_rule::Target;
 use super::{Prefetch, PrefetchError};
 use crate::Caller;
 
-/// Keeps concurrent prefetch requests from exceeding the limits together.
+/// Prevents concurrent prefetch requests from jointly exceeding the free disk space or a rate limit.
 ///
-/// The blob store and the rate limits count a request's bytes only once the upstream responds. Until then, the bytes
-/// are tracked here, so that the check of the next request includes them.
+/// A request's bytes normally count against those limits only once the upstream responds. Until then, further requests
+/// would pass the checks too easily. So this type keeps track of the bytes in the meantime.
 #[derive(Default)]
 pub(super) struct Admission {
-    /// Makes requests go through the limit checks one at a time, so that each check sees all requests allowed before
-    /// it. Without the lock, a request would have to be counted before its check. It could then cause another request
-    /// to be refused, even if it is refused itself.
+    /// Lets only one request at a time check the limits and add its bytes. Otherwise two requests could both be granted
+    /// the same free space.
+    ///
+    /// Adding the bytes before the check would need no lock. But then a request that ends up refused could block one
+    /// that fits.
     check_lock: tokio::sync::Mutex<()>,
     by_payer: Mutex<HashMap<u64, Cost>>,
 }

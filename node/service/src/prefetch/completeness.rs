@@ -43,11 +43,11 @@ impl Prefetch {
         Ok(Some(Contents { blobs, children, wanted_children }))
     }
 
-    /// Returns all blobs of a complete image, or `None` if the image is incomplete. It is complete if the repository
-    /// has its manifests and a record of each blob.
+    /// Returns all blobs of an image, or `None` if the image is incomplete. An image is complete if the repository has
+    /// its manifests, and is recorded as having each of its blobs.
     ///
-    /// An index does not need all of its child images. It needs those that the cache rule prefetches, and those that
-    /// are already imported. An index that has children but needs none of them counts as incomplete.
+    /// For an index, only some child images have to be complete: those that the cache rule prefetches, and those that
+    /// are already imported. If the index has children but none of them is of these kinds, it is incomplete.
     pub(super) fn linked_blobs(&self, repository: &Name, digest: &Digest) -> Result<Option<Vec<Digest>>, StoreError> {
         let (mut waiting, mut seen, mut blobs) = (vec![*digest], BTreeSet::new(), Vec::new());
         while let Some(digest) = waiting.pop().filter(|_| seen.len() < MAX_MANIFESTS) {

@@ -1,8 +1,8 @@
 //! Scans ("sweeps") all cached images, to resume unfinished prefetches and to count the incomplete images.
 //!
-//! Each node sweeps once when it starts, because it may have been stopped in the middle of a prefetch. After that only
-//! the leader sweeps. The leader resumes prefetches that a lost node left behind, or that gave up during a long
-//! upstream outage.
+//! Each node sweeps once when it starts, because it may have been stopped in the middle of a prefetch. After that, only
+//! the leader sweeps. Its sweeps are needed because a prefetch also stays unfinished if its node is lost, or if the
+//! upstream is down for a long time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,7 +15,8 @@ use tokio::time::{Instant, sleep};
 use super::{MAX_IMAGES, Prefetch};
 use crate::ServiceError;
 
-/// The shortest pause between two sweeps. A long sweep is followed by a pause of [`PAUSE_FACTOR`] times its duration.
+/// The shortest pause between two scans of all cached images. After a slow scan the pause is longer: [`PAUSE_FACTOR`]
+/// times as long as the scan took.
 const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
 /// How long the leader waits after an image's import before it takes over an unfinished prefetch. Until then, the node

@@ -14,10 +14,11 @@ use super::{Pull, context::shares};
 use crate::{RequestedContent, ServiceError};
 
 impl Pull {
-    /// Returns a target for the repository's alias, if the alias has the requested content and the repository does not.
-    /// For example, `hub/library/nginx` is the alias of `hub/nginx`.
+    /// Looks for the requested content under the repository's other name, its *alias*. For example, `hub/library/nginx`
+    /// is the alias of `hub/nginx`.
     ///
-    /// The returned target has no upstream, so it serves only stored content.
+    /// Returns a target for the alias if the content is stored only there. That target has no upstream, so it serves
+    /// only stored content.
     pub(super) fn alias_holding(
         &self,
         target: &Target,
@@ -61,8 +62,8 @@ impl Pull {
         let is_down = target.origin.as_ref().is_some_and(|origin| self.context.is_circuit_open(origin));
         let wait = Duration::from_secs(if is_down { 0 } else { self.context.config.revalidate_wait_seconds });
         let mut own = std::pin::pin!(own);
-        // `own` must run even if `wait` is zero, because it checks whether an operator has blocked the repository.
-        // `timeout` ensures that: it always polls its future at least once.
+        // Start `own` even if `wait` is zero, because `own` checks whether an operator has blocked the repository. This
+        // relies on `timeout`, which always polls its future at least once.
         let failure = match tokio::time::timeout(wait, &mut own).await {
             Ok(Err(error)) if is_outage(&error) => Some(error),
             Ok(outcome) => return outcome,

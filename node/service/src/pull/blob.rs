@@ -36,18 +36,18 @@ const PROOF_TTL: Duration = Duration::from_secs(3600);
 /// How long a blob length reported by an upstream is cached.
 const LENGTH_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum attempts to open a blob. A pull joins another request's download or upstream check, and has to try again if
-/// that work ends just as it joins.
+/// Maximum attempts to open a blob. Concurrent pulls of a blob share one download, or one check that the upstream has
+/// it. An attempt fails if that shared work happens to end at the same moment.
 const MAX_ATTEMPTS: usize = 4;
 
 /// How long shutdown waits for recent pulls to be recorded. For each pulled blob, the node still has to record which
 /// repository has it. That takes a disk sync and one Raft proposal.
 pub(super) const SHUTDOWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A note that the upstream `origin` has confirmed having a blob. With it, the repository may serve the blob before the
-/// replicated state lists the blob for that repository.
+/// A note that the upstream `origin` has confirmed that it has a blob.
 ///
-/// The note becomes invalid when the repository's upstream or cache rule changes.
+/// Normally a repository serves only the blobs that the replicated state lists for it. This note lets it serve the blob
+/// before that record is written. The note becomes invalid when the repository's upstream or cache rule changes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
@@ -60,12 +60,11 @@ struct Proven {
 enum ProofResult {
     /// The upstream is trusted, and confirmed that it has the blob.
     Confirmed,
-    /// An untrusted upstream is sending the blob right now, to prove that it has it. The value is the upstream
-    /// repository that sends it. The bytes are being stored, so other requests can read them as they arrive.
+    /// The upstream is untrusted, and is sending the blob right now to prove that it has it. Other requests can read
+    /// the bytes from the store as they arrive. The value names the upstream repository that is sending them.
     Delivering(Origin),
-    /// The upstream is untrusted, and must prove that it has the blob by sending it. There is no shared download to
-    /// wait for. So one request has to stream the blob from the upstream to its own client, and that serves as the
-    /// proof.
+    /// An untrusted upstream must still prove that it has the blob, by sending it. No download is available to provide
+    /// that proof. So one of the waiting requests must stream the blob from the upstream straight to its client.
     MustDeliver,
     Failed(Failure),
 }
@@ -89,20 +88,22 @@ pub(super) struct BlobProver {
     provisional: Arc<Provisional>,
     health: Published<Health>,
     proofs: SingleFlight<(Name, Digest), ProofResult>,
-    /// `proofs` holds the running checks that an upstream has a blob. This table holds the priority of each check's
-    /// upstream requests.
+    /// The priority of the upstream requests for each entry in `proofs`. Such an entry is a running check that an
+    /// upstream has a blob.
     proof_priorities: PriorityTable<(Name, Digest)>,
-    /// Blobs that will be linked to their repository as soon as their download has finished and matched the digest.
+    /// The running downloads that still have to be recorded. Once a download has finished and matched its digest, this
+    /// node records that the repository has the blob. Such a record is called a link.
     links: SingleFlight<(Name, Digest), ()>,
     /// The downloads from untrusted upstreams that are running on this node, keyed by host and digest. An untrusted
     /// upstream is only believed to have a blob after it has sent the entire blob.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Remembers that an image of the repository references the blob. [`BlobProver::link`] has to check that, but only
-    /// below cluster version 6.
+    /// Caches which blobs the images of a repository refer to. Below cluster version 6, [`BlobProver::link`] checks
+    /// this before a cached blob is served. Without the cache, each check would read all of the repository's manifests.
     named_links: TtlCache<(Name, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
-    /// Caches the blob lengths that upstreams have reported. `Proven` says which upstream was asked, and under which
-    /// version of the cache rule. If either has changed, the length is ignored.
+    /// Caches the blob lengths that upstreams have reported. Each entry also records, in `Proven`, the upstream that
+    /// was asked and the version of the cache rule. An entry is ignored once the repository's upstream or rule version
+    /// has changed.
     blob_lengths: TtlCache<(Name, Digest), (Proven, ByteLen)>,
     /// Number of pulled blobs that are not yet recorded as belonging to their repository, because the download or the
     /// Raft proposal is still running.
@@ -182,11 +183,11 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// Checks that the repository's upstream has the blob, and then opens it. Used for a blob that is not yet recorded
-    /// as belonging to the repository. Concurrent requests share one check.
+    /// Opens a blob that is not yet recorded as belonging to the repository. First checks that the repository's
+    /// upstream has the blob. Concurrent requests share one check.
     ///
-    /// Returns `None` if the caller must retry. The retry should look for the record again, because another request may
-    /// have created it.
+    /// Returns `None` if the caller must start over. By then, another request may have recorded the blob for this
+    /// repository, so the caller should look that up again.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -223,12 +224,12 @@ impl BlobProver {
                 self.context.limits.charge_miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // This request shared an upstream check that another request had started. The check got no turn at the
-            // upstream, perhaps because of that request's low priority. Try again with this caller's priority.
+            // Another request was already asking the upstream for the blob, and this one waited for its result. That
+            // request was turned away by a capacity limit. This caller may have a higher priority, so try again.
             Some(ProofResult::Failed(failure))
                 if failure.is_priority_specific() && wanted.class > Priority::Anonymous => {}
-            // The check that this request waited for was started by another client. It failed because that client's
-            // request seemed to loop between caches. This request may have come another way, so try again.
+            // Another client's request failed because caches seemed to forward it in a circle. This request only waited
+            // for that result, and may not be part of the circle. So try again.
             Some(ProofResult::Failed(failure)) if failure.is_loop() => {}
             Some(ProofResult::Failed(failure)) => return Err(failure),
             Some(ProofResult::Delivering(source)) => {
@@ -243,12 +244,12 @@ impl BlobProver {
                     self.charge_passthrough(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // There is no download to read from, normally because it has just finished. In that case the blob is
-                // about to be recorded as belonging to the repository. Wait for that, and let the caller try again.
+                // No download was found, normally because it has just finished. Its task is then about to record that
+                // the repository has the blob. Wait for that record, and let the caller try again.
                 self.wait_for_pending_link(target, digest).await;
             }
-            // This request waited for another request's upstream check, which ended without a result. The caller tries
-            // again.
+            // Another request was checking the upstream on behalf of this one, but ended without a result. Let the
+            // caller try again.
             None => {}
         }
         Ok(None)
@@ -272,8 +273,8 @@ impl BlobProver {
         }
     }
 
-    /// Opens a blob that the repository is already allowed to serve. Only the caller that starts a fetch is charged a
-    /// cache miss; callers that join the fetch are not.
+    /// Opens a blob that the repository is already allowed to serve. If this starts a download, it counts against the
+    /// caller's rate limit for cache misses. Joining a running download does not count as a miss.
     async fn open(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         if let Some(blob) = self.context.transfer.open_if_started(wanted).await? {
             self.charge_passthrough(caller, &blob);
@@ -295,20 +296,25 @@ impl BlobProver {
         }
     }
 
-    /// Charges the caller for the blob's bytes if they are streamed from the upstream to this caller alone. Joining a
-    /// shared download is free.
+    /// Counts the blob against the caller's byte limit if it is streamed from the upstream without being stored. Such a
+    /// download serves only this caller. Reading along with someone else's download is free.
     fn charge_passthrough(&self, caller: &Caller, blob: &Blob) {
         if let Blob::PassThrough { len, .. } = blob {
             self.context.limits.charge_bytes(&self.context.limits.payer(caller), *len);
         }
     }
 
-    /// Checks that the repository's own upstream has the blob, and shares the result with all waiting requests.
+    /// Checks that the repository's own upstream has the blob. Without this check, anyone who knew a digest could read
+    /// a blob that was cached for another repository.
     ///
-    /// Normally the check is to download the blob. A HEAD request is enough if the blob is already stored and the
-    /// upstream is trusted. The check runs in its own task, so it completes even if the client disconnects.
+    /// Usually the blob is downloaded from that upstream. If it is already stored and the upstream is trusted, a HEAD
+    /// request is enough.
     ///
-    /// Returns the opened blob, or `None` if another request has already completed the check.
+    /// The check runs in its own task, so it completes even if the client disconnects. All waiting requests get its
+    /// result.
+    ///
+    /// Returns the opened blob. Returns `None` if there was nothing to do, because another request had just finished
+    /// the same check.
     async fn prove(
         self: &Arc<Self>,
         task: ProofTask<'_>,
@@ -341,8 +347,10 @@ impl BlobProver {
         }
     }
 
-    /// Checks that the upstream has the blob. If the check had to open the blob, the open blob is returned with the
-    /// result. Returns `None` if another request has just completed the same check.
+    /// Checks that the upstream has the blob, and returns the result. The check may open the blob, which is then
+    /// returned too.
+    ///
+    /// Returns `None` if no check is needed any more, because another request has just confirmed the blob.
     async fn run_proof(
         self: &Arc<Self>,
         target: &Target,
@@ -384,7 +392,8 @@ impl BlobProver {
         Ok(Some((ProofResult::Confirmed, Some(blob))))
     }
 
-    /// Downloads the blob to prove that the upstream has it. Joins such a download if one is already running.
+    /// Downloads the blob from the upstream, as proof that the upstream really has it. If such a download is already
+    /// running, shares that one.
     ///
     /// The download's priority is raised whenever a more urgent request starts to wait for it.
     async fn open_as_proof(

@@ -1,5 +1,5 @@
-//! The handles and helper methods that all the pull code shares. Caches are not kept here, but in the components that
-//! use them.
+//! The dependencies and helper methods that are shared by all code that serves pulls. There are no caches here; each
+//! component keeps its own.
 
 mod alias;
 mod isolated;
@@ -40,9 +40,10 @@ pub(super) struct PullContext {
     pub limits: Limits,
     pub metrics: Metrics,
     upstreams: Upstreams,
-    /// Whether this node has caught up with the leader. It is `false` after a start, and again after the node loses
-    /// contact with the cluster. If the setting `isolated_pulls` is `refuse`, pulls are refused while this is `false`.
-    /// Otherwise it is unused.
+    /// Whether this node has caught up with the leader. It is `false` at startup, and whenever the node is cut off from
+    /// the cluster.
+    ///
+    /// It is used only with the setting `isolated_pulls = "refuse"`. Pulls are then refused while it is `false`.
     is_caught_up: AtomicBool,
 }
 
@@ -121,8 +122,8 @@ impl PullContext {
             _ if !is_absence || target.origin.is_some() => return absence,
             _ => {}
         }
-        // Report a missing repository as "no such repository". ECR makes one exception, which is copied here: the
-        // answer stays "no such image" if the caller may create the repository, but may not import images into it.
+        // If the repository does not exist, report "no such repository". As in ECR, there is one exception: a caller
+        // who may create the repository but may not import images gets "no such image".
         let withheld = target.import_denied.as_ref();
         let lacks_repository = withheld.is_none_or(|withheld| withheld.action.0 == CREATE);
         let absence = match self.view.load().tables().repository(&target.repository) {

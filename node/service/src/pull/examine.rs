@@ -32,8 +32,8 @@ impl CacheState {
 }
 
 impl Pull {
-    /// Evaluates the steps of a pull for `explain`, except the name mapping and the permission check, which the caller
-    /// adds.
+    /// Works out what each step of a pull would do, for `flotilla explain`. Two steps are left to the caller: mapping
+    /// the name and checking permissions.
     pub(crate) async fn examine(
         &self,
         target: &Target,

@@ -15,7 +15,8 @@ pub(super) enum Failure {
     Refused(Refusal),
     /// The content definitely does not exist.
     Absent,
-    /// The cache rule's allow or deny list changed during the pull, and now excludes the requested name.
+    /// The cache rule's allow or deny list excludes the requested name. The list must have changed during the pull,
+    /// because the name was allowed when the pull began.
     Filtered(Prefix),
     /// The requested name is allowed, but the upstream resolved it to a blocked image.
     Blocked {
@@ -106,7 +107,7 @@ impl Failure {
         matches!(self, Self::Upstream(UpstreamError::Loop { .. }))
     }
 
-    /// Returns the failure for shared work whose task ended without publishing a result.
+    /// Returns the failure for a request that waited for another task's result, when that task ended without one.
     pub(super) fn abandoned() -> Self {
         Self::Unavailable(RETRY_AFTER)
     }

@@ -33,8 +33,9 @@ pub(super) struct ImportBasis {
     pub origin: Origin,
     pub repository: Option<Repository>,
     pub tag: Option<TagRecord>,
-    /// The tag's deletion counter when this state was read. The import is refused if the counter has changed since.
-    /// Otherwise, if someone created and deleted the tag meanwhile, the import would bring it back.
+    /// Prevents the import from bringing back a tag that someone created and deleted while the upstream was being
+    /// asked. This is the tag's deletion count from before that request. The import is refused if the count has
+    /// changed.
     ///
     /// `None` if the tag already exists, or if the cluster's version is too old to count deletions.
     pub deletions: Option<u64>,
@@ -141,9 +142,9 @@ impl Importer {
             bytes: (fits && !stored).then(|| image.bytes.clone()),
         };
         let mut staged = fits || stored;
-        // An import can leave out the manifest's bytes if the state already has them. Either the manifest is stored, or
-        // `stage` has uploaded it in parts. But those bytes may be deleted before the import is applied. The loop then
-        // uploads them again and retries.
+        // Retry if the import is refused because the manifest's bytes are missing. This can happen when the operation
+        // does not carry the bytes itself, because they were already stored or `stage` wrote them in parts. They may be
+        // deleted before the import is applied, and must then be written again.
         for _ in 0..3 {
             if !staged && self.stage(image).await.is_none() {
                 return Ok(ImportOutcome::NotRecorded);
@@ -166,8 +167,8 @@ impl Importer {
         Ok(ImportOutcome::NotRecorded)
     }
 
-    /// Writes a manifest that is too large for one log entry to the state in parts. Returns `None` if a part cannot be
-    /// committed.
+    /// Writes a large manifest to the replicated state in parts, because it does not fit into one log entry. Returns
+    /// `None` if a part cannot be committed.
     pub(super) async fn stage(&self, image: &VerifiedManifest) -> Option<()> {
         let part_len = usize::try_from(PART_LIMIT.0).unwrap_or(usize::MAX);
         for (index, part) in image.bytes.chunks(part_len).enumerate() {
@@ -178,11 +179,12 @@ impl Importer {
         Some(())
     }
 
-    /// Proposes `op`. Returns `None` if it is unknown whether the operation was applied. The client still gets the
-    /// image in that case.
+    /// Submits `op` to the replicated state. Returns `None` if it is unknown whether `op` was applied. The pull
+    /// succeeds even then.
     ///
-    /// No shorter timeout is used here, although a client is waiting. The caller has just reached a majority of the
-    /// nodes, so any delay is probably only a busy disk or an election.
+    /// This waits for the full normal timeout, although it holds up a client. The wait is likely to pay off, because
+    /// the caller has just reached a majority of the nodes. A delay is therefore probably only a busy disk or an
+    /// election.
     async fn propose(&self, op: Op) -> Option<Result<Outcome, Refusal>> {
         let answer = match self.context.proposer.propose_as_node(op).await {
             Ok(outcome) => Some(Ok(outcome)),
@@ -196,7 +198,8 @@ impl Importer {
         answer
     }
 
-    /// Logs when imports stop or resume being recorded, once per outage rather than for every pull.
+    /// Logs a warning when recording imported images starts to fail, and a notice when it works again. An outage thus
+    /// causes two log lines, not one per pull.
     fn log_import_availability(&self, is_recorded: bool) {
         if self.imports_failing.swap(!is_recorded, Ordering::Relaxed) == is_recorded {
             if is_recorded {

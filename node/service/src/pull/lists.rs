@@ -31,10 +31,10 @@ use crate::Caller;
 
 /// Maximum time to fetch all pages of a list.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// A caller waits for a whole list at most this many times as long as for one page. It then answers from stored data
-/// instead. If nothing is stored, this limit does not apply.
+/// The time that a request waits for a whole list, as a multiple of the time that it waits for one page. After that,
+/// the request is answered from stored data. If nothing is stored, this limit does not apply.
 const MAX_PAGE_WAITS: u32 = 4;
-/// How long a list stays in memory. Whether it is fresh is decided at each use.
+/// How long a list stays in memory. It can become outdated much sooner, so its age is checked each time it is used.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -60,14 +60,15 @@ struct ListOptions {
     /// `true` if the request refreshes stored data, and `false` if it is a cache miss. The two cases have different
     /// priorities and different rate limits.
     is_revalidation: bool,
-    /// How long to wait for each page from the upstream before answering from stored data instead. `None` if nothing is
-    /// stored, in which case the caller waits for the whole list.
+    /// How long to wait for each page from the upstream. If a page takes longer, the stored list is served instead.
+    ///
+    /// `None` if there is no stored list. The caller then waits until the whole list has arrived.
     page_wait: Option<Duration>,
 }
 
 #[derive(Clone)]
 enum Progress {
-    /// The fetch began, or received its latest page, at this time.
+    /// The list is still being fetched. Holds the time at which the latest page arrived, or the start time if none has.
     Active(Instant),
     Done(Result<List, Failure>),
 }
@@ -181,7 +182,8 @@ impl ListFetcher {
         }
     }
 
-    /// Charges the caller's limits, and returns the priority of the request.
+    /// Counts a request for a list against the caller's rate limits. Returns the priority with which to ask the
+    /// upstream.
     fn pay_for_list(&self, caller: &Caller, options: ListOptions) -> Result<Priority, Failure> {
         let payer = self.context.limits.payer(caller);
         if options.is_revalidation {
@@ -262,8 +264,9 @@ impl ListFetcher {
     }
 }
 
-/// Returns whether a shared fetch failed only because of the request that started it. The other waiting requests may
-/// then retry. This happens if the starting request had too low a priority, or if caches were forwarding it in a loop.
+/// Several requests can share one fetch. Returns whether this failure concerns only the request that started the fetch,
+/// so that the others may retry. That is so if its priority was too low, or if caches were forwarding it to each other
+/// in a loop.
 fn concerns_one_caller(failure: &Failure) -> bool {
     failure.is_priority_specific() || failure.is_loop()
 }

@@ -47,8 +47,10 @@ use crate::{Caller, Parts, ServiceError, batch::flush_periodically};
 
 /// The upstream's HTTP status when it sends or confirms a manifest.
 const STATUS_OK: u16 = 200;
-/// Maximum number of retries when a shared fetch fails with a loop error, meaning that caches forwarded it in a circle.
-/// The error concerns only the request that started the fetch, so a request that merely joined it tries again.
+/// Maximum number of retries after a loop error, which means that caches forwarded a request in a circle.
+///
+/// Several requests can share one fetch, but only the request that started the fetch was in the loop. The others can
+/// still succeed, so they retry.
 const MAX_LOOP_RETRIES: usize = 3;
 
 /// Resolves tags and digests to manifests, and revalidates tags against their upstream.
@@ -64,9 +66,11 @@ pub(super) struct ManifestResolver {
     digests: SingleFlight<LeaseKey, Result<ServedManifest, Failure>>,
     /// The tags and manifests for which this node is waiting on another node's answer.
     peer_queries: SingleFlight<LeaseKey, ()>,
-    /// The priority of the upstream requests for each running fetch in `tags` and `digests`.
+    /// The priority with which each running fetch asks the upstream. The fetches themselves are in `tags` and
+    /// `digests`.
     priorities: PriorityTable<LeaseKey>,
-    /// Recent "not found" and "denied" responses from upstreams, each with the version of the cache rule at the time.
+    /// Recent "not found" and "denied" responses from upstreams. Each is stored with the cache rule's version, so that
+    /// it is ignored once the rule changes.
     negative_cache: TtlCache<(Name, Reference), (u64, Failure)>,
     checks: TagChecks,
     feed: PrefetchFeed,
@@ -301,12 +305,12 @@ impl ManifestResolver {
             };
             let ended = outcome.wait_for(Option::is_some).await.ok().and_then(|ended| ended.clone());
             match ended.unwrap_or_else(|| Err(Failure::abandoned())) {
-                // This request joined another request's fetch, which failed because its priority was too low. Joining
-                // raises the priority, but that may have come too late. Retry once.
+                // This request waited for another request's fetch, and that fetch failed because its priority was too
+                // low. This request passed on its own priority, but perhaps too late. So retry once.
                 Err(failure) if failure.is_priority_specific() && !is_last => is_last = true,
-                // Another request started the fetch, and it failed because caches seemed to forward it in a loop. That
-                // verdict is based on a header that the other client sent, and may have forged. So retry instead of
-                // sharing its failure.
+                // This request shared a fetch that another client started, and that fetch seemed to go round in a loop
+                // of caches. Loops are detected from a request header, which the other client may have forged. So retry
+                // instead of failing too.
                 Err(failure) if failure.is_loop() && !leads && loop_retries < MAX_LOOP_RETRIES => loop_retries += 1,
                 ended => return ended,
             }
@@ -363,8 +367,8 @@ impl ManifestResolver {
         self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
     }
 
-    /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. The upstream has
-    /// thereby proved that the image belongs to this repository, so later pulls can be served from the record.
+    /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. Later pulls need
+    /// not ask the upstream again, because its response has proved that the image belongs to this repository.
     async fn fetch_digest(
         self: &Arc<Self>,
         target: &Target,
@@ -436,7 +440,8 @@ impl ManifestResolver {
         }
     }
 
-    /// Returns a cached failure, but only if the rule is unchanged. A different rule or credential may have access.
+    /// Returns the cached error if a pull of `reference` failed recently. The error is ignored if the cache rule has
+    /// changed since, because the pull may succeed with the new settings or credential.
     fn cached_failure(&self, target: &Target, reference: Reference) -> Option<Failure> {
         let (version, negative) = self.negative_cache.get(&(target.repository.clone(), reference))?;
         (version == self.context.rule_version(target)).then_some(negative)
@@ -468,21 +473,21 @@ impl ManifestResolver {
         freshness: Freshness,
     ) -> Result<ServedManifest, Failure> {
         let tables = view.tables();
-        // The image may have been deleted since its tag was read. It is then absent.
+        // Finding no image is not a sign of damage: it may have been deleted after the caller looked up its tag.
         let image = tables.image(repository, digest)?.ok_or(Failure::Absent)?;
         let bytes = match self.manifests.get(digest) {
             Some(bytes) => bytes,
             None => {
                 let bytes = tables.manifest_bytes(digest)?.ok_or(Failure::Absent)?;
                 self.manifests.put(*digest, bytes.clone());
-                // This is the first pull of the manifest on this node. The client will request its blobs next, so
-                // locate them in advance.
+                // The manifest was not in memory, so this node has probably not served it recently. The client will ask
+                // for its blobs next. Start finding out which nodes have them.
                 self.look_ahead(&image.media_type, &bytes);
                 bytes
             }
         };
-        // The manifest was already stored. So `Miss` can only mean that the upstream was asked for this request, and
-        // confirmed it.
+        // Report status 200 if this request contacted the upstream. For a manifest that is already stored, `Miss` means
+        // exactly that: the upstream was asked, and confirmed that the manifest is current.
         let upstream_status = (freshness == Freshness::Miss).then_some(STATUS_OK);
         let (media_type, source) = (image.media_type, Source::Local);
         Ok(ServedManifest { digest: *digest, media_type, bytes, freshness, source, upstream_status })

@@ -1,4 +1,4 @@
-//! The methods of [`Pull`] that the prefetcher uses: to learn about imports and pulls, and to fetch manifests and
+//! The methods of [`Pull`] for the prefetcher. They tell it about imports and pulls, and let it fetch manifests and
 //! blobs.
 
 use flotilla_base::RequestId;
@@ -21,11 +21,13 @@ impl Pull {
         &self.context.limits
     }
 
-    /// Returns the caller whose rate limits apply when an interrupted prefetch is resumed. The caller who caused the
-    /// prefetch is no longer known by then.
+    /// Returns the caller to charge for resuming an interrupted prefetch. The original caller is no longer known by
+    /// then.
     ///
-    /// Normally this is the anonymous caller, who has the lowest limits. With higher limits, callers could evade their
-    /// own by waiting for the prefetch to be resumed. If anonymous callers may not import at all, this is the system.
+    /// Normally the anonymous caller is charged, because it has the lowest rate limits. Otherwise a client could escape
+    /// its own limits by waiting for its prefetch to be resumed.
+    ///
+    /// If anonymous callers may not import at all, the system is charged instead.
     pub(crate) fn unknown_importer(&self) -> Caller {
         let principal = if self.context.limits.allows_anonymous_misses() {
             PrincipalArn::anonymous()
@@ -48,7 +50,8 @@ impl Pull {
         imported.map(drop).map_err(|failure| failure.into_manifest_error(&target.repository, &reference))
     }
 
-    /// Opens a blob at the lowest priority and charges it to the caller's rate limits, without counting it as a pull.
+    /// Opens a blob in order to prefetch it, at the lowest priority. The download counts against the caller's rate
+    /// limits, but is not recorded as a pull.
     pub(crate) async fn prefetch_blob(
         &self,
         caller: &Caller,

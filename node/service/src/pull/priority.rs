@@ -7,13 +7,14 @@ use std::{
 use flotilla_upstream::{Priority, SharedPriority};
 use tokio::sync::watch;
 
-/// Tracks the priority of each piece of shared work, which is the highest priority among the requests that have joined
-/// it.
+/// Tracks the priority of upstream fetches that several requests share. Each fetch runs at the highest priority of the
+/// requests that have joined it.
 pub(super) struct PriorityTable<K: Eq + Hash>(Table<K>);
 
 type Table<K> = Arc<Mutex<HashMap<K, Weak<WorkPriority<K>>>>>;
 
-/// The priority of one piece of shared work. The task that does the work and all waiting requests hold a reference.
+/// The priority of a task that several requests share, such as one fetch from an upstream. The task and each waiting
+/// request hold a reference to it.
 pub(super) struct WorkPriority<K: Eq + Hash> {
     priority: watch::Sender<Priority>,
     key: K,
@@ -54,8 +55,7 @@ impl<K: Eq + Hash + Clone> PriorityTable<K> {
 }
 
 impl<K: Eq + Hash> WorkPriority<K> {
-    /// Returns this priority in the form that upstream requests take. If this priority is raised later, the returned
-    /// one rises too.
+    /// Returns the priority to pass to upstream requests. It follows any later increase of `self`.
     pub(super) fn for_upstream(&self) -> SharedPriority {
         SharedPriority::following(&self.priority)
     }

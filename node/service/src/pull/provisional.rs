@@ -31,15 +31,15 @@ use crate::ServiceError;
 
 const MAX_IMAGES: usize = 1_024;
 const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
-/// Maximum number of links that wait in memory while the cluster has no majority to save them. A link records that a
-/// repository has a blob, and takes a few hundred bytes.
+/// Maximum number of unsaved *links*, which are records that a repository has a blob. They wait in memory while the
+/// cluster has no majority to commit them. Each takes a few hundred bytes.
 const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum attempts to record an image when other changes get in the way. Without a limit, an image whose tag has moved
-/// in the meantime would be retried forever.
+/// Maximum attempts to record an image if each attempt conflicts with another change. Some conflicts never go away, for
+/// example if the tag now points to another image.
 const MAX_ATTEMPTS: usize = 3;
 
 /// An image that was fetched from its upstream but not recorded, with everything needed to import it later.
@@ -78,7 +78,7 @@ impl Provisional {
     }
 
     fn lock(&self) -> MutexGuard<'_, ProvisionalEntries> {
-        // Poisoning is harmless: a wrong byte count only wastes some capacity.
+        // Ignore poisoning. At worst, a panic leaves the `bytes` counter wrong, which only wastes some capacity.
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -102,10 +102,11 @@ impl Provisional {
         self.lock().links.front().cloned()
     }
 
-    /// Returns whether the background task has recorded all waiting images and blob links.
+    /// Returns whether no image or blob link is still waiting to be recorded. Called by the background task that
+    /// records them.
     ///
-    /// After `true`, the task must exit. This call has marked it as stopped, so adding another image or link starts a
-    /// new task.
+    /// If the result is `true`, this call has marked the task as stopped, and the task must exit. Adding another image
+    /// or link then starts a new task.
     fn is_done(&self) -> bool {
         let mut entries = self.lock();
         entries.has_recorder = !(entries.images.is_empty() && entries.links.is_empty());
@@ -239,8 +240,8 @@ impl Provisional {
     /// dropped if its repository, rule or tag has changed since it was fetched.
     async fn record_image(&self, entry: &ProvisionalImage) -> bool {
         let (repository, digest) = (&entry.target.repository, entry.image.digest);
-        // Retry, because the import is refused if the repository is created between the read below and the import.
-        // Recording one of the image's blobs at the same moment can create it.
+        // The import is refused if the repository is created just after it was looked up. That can happen when one of
+        // the image's blobs is recorded at the same moment. So try several times.
         for _ in 0..MAX_ATTEMPTS {
             let read = match self.refresh_import_basis(entry) {
                 Ok(Some(read)) => read,
@@ -271,8 +272,8 @@ impl Provisional {
         true
     }
 
-    /// Prepares another attempt to record the image. An import is based on data that the pull read from the state. This
-    /// returns that data again, with the repository's record brought up to date.
+    /// Prepares another attempt to record the image. Returns the state that the original pull saw (`entry.read`), but
+    /// with the repository's current record.
     ///
     /// Returns `None` if the repository has since been deleted, or replaced by another one of the same name.
     fn refresh_import_basis(&self, entry: &ProvisionalImage) -> Result<Option<ImportBasis>, StoreError> {
@@ -280,7 +281,8 @@ impl Provisional {
         let repository = view.tables().repository(&entry.target.repository)?;
         let is_same = match (&entry.read.repository, &repository) {
             (Some(then), Some(now)) => then.incarnation == now.incarnation,
-            // The repository was created in the meantime. Accept it if the same rule created it.
+            // The repository has been created since the pull. The image may still be recorded there, if the repository
+            // was created by the cache rule that fetched the image.
             (None, Some(now)) => now.cached_by.as_ref() == Some(&entry.read.origin.rule),
             (None, None) => true,
             (Some(_), None) => false,

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::ServiceError;
 
-/// The failure of a push. It is serializable, because the upload's node sends it to the node that the client contacted.
+/// The failure of a push. It is serializable because it may have to be sent between nodes: the node that stores an
+/// upload is not always the one that the client contacted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum PushError {
     /// The upload was finished, was cancelled, has expired, or belongs to another caller.
@@ -44,9 +45,8 @@ pub enum PushError {
     /// An internal error. The text is meant for the log.
     #[error("{0}")]
     Failed(String),
-    /// The node that stores the upload is down. The upload can continue when that node returns.
-    ///
-    /// This error comes from another node, which tried to forward the client's request to it.
+    /// The request could not be forwarded to the node that stores the upload, because that node is down. The upload can
+    /// continue when that node is back.
     #[error("the node that owns the upload does not respond")]
     OwnerDown,
     #[error(transparent)]

@@ -1,4 +1,5 @@
-//! Forwards upload requests to the node that owns the upload, and chooses the client's error while that node is down.
+//! Forwards upload requests to the node that holds the upload. If that node is down, decides which error the client
+//! gets.
 
 use std::{future::pending, time::Duration};
 
@@ -17,7 +18,8 @@ use crate::{Permit, ServiceError, access::UploadClaims};
 /// How long a node must be silent before it counts as down. The failure detector alone cannot decide this, because it
 /// also briefly suspects a node that is only reconnecting.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long an upload's node may be down before the upload is reported as unknown.
+/// How long the node that stores an upload may be down before the upload is given up. Clients are then told that the
+/// upload does not exist.
 const MAX_DOWNTIME: Duration = Duration::from_secs(120);
 
 impl Push {
@@ -34,10 +36,10 @@ impl Push {
         self.send(&upload, step, body).await
     }
 
-    /// Decodes an upload id. Returns its contents and the repository's incarnation number, which changes if the
-    /// repository is deleted and created again.
+    /// Decodes an upload id. Returns the data in it, and the repository's *incarnation*. That number tells the
+    /// repository apart from a deleted one of the same name.
     ///
-    /// If the repository has been deleted since the upload began, the upload is cancelled and reported as unknown.
+    /// If the repository has been deleted since the upload began, cancels the upload and fails with `UnknownUpload`.
     pub(super) async fn open(
         &self,
         permit: Permit<'_>,
@@ -100,7 +102,8 @@ impl Push {
                 Err(_) => return,
             }
         }
-        // The health channel is closed. Never return, and let the request finish or time out by itself.
+        // The health channel is closed, so there is no way to tell whether the node is down. Wait forever. The request
+        // that was forwarded to the node then finishes or times out by itself.
         pending::<()>().await;
     }
 

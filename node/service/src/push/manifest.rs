@@ -133,7 +133,8 @@ impl Push {
         for blob in &manifest.blobs {
             let size = {
                 let view = self.view.load();
-                // Skip a missing blob here. The state machine's refusal lists all missing blobs at once.
+                // Do not fail yet if the repository lacks this blob. The push is refused later, when the manifest is
+                // recorded, with an error that lists all missing blobs at once.
                 let Some(link) = view.tables().link(repository, &blob.digest)? else { continue };
                 if view.tables().blob(&blob.digest)?.is_some_and(|blob| !blob.homes.is_empty()) {
                     continue;
@@ -147,10 +148,11 @@ impl Push {
         Ok(())
     }
 
-    /// Fetches a cached blob from its upstream again if no node has it any more.
+    /// Makes sure that a blob of a pushed image is stored. If no node has it, fetches it from the repository's upstream
+    /// again.
     ///
-    /// A pushed image may use such a blob. The client does not upload it, because it was told that the repository
-    /// already has the blob.
+    /// A client skips uploading a blob that the repository already lists. If that blob was only cached, it may have
+    /// been evicted.
     async fn refetch_if_evicted(
         &self,
         permit: Permit<'_>,
@@ -178,7 +180,8 @@ impl Push {
         }
         let mut blobs = Vec::with_capacity(manifest.blobs.len());
         for blob in &manifest.blobs {
-            // Skip a missing blob here. The state machine's refusal lists all missing blobs at once.
+            // Skip blobs that the repository does not have. The push will fail later, when the manifest is stored, with
+            // one error that lists all missing blobs.
             blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));
         }
         Ok(self.owner.wait_for_dr_sync(&blobs).await?)

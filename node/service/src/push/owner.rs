@@ -43,7 +43,7 @@ pub(super) struct UploadRequest {
     pub(super) step: UploadStep,
 }
 
-/// One step of an upload. Any request body is appended before the rest of the step runs.
+/// One step of an upload. Every step except `Cancel` starts by appending the request's body to the upload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) enum UploadStep {
     Append { from: Option<u64> },
@@ -55,11 +55,11 @@ pub(super) enum UploadStep {
 impl Protocol for Upload {
     const KIND: Kind = Kind(0x0320);
     const CLASS: Class = Class::Bulk;
-    /// Long enough for the receiving node to take a large upload and store a second copy on another node. If the
-    /// receiving node stops responding, the request fails much earlier.
+    /// Six hours, because the receiving node may have to accept a large upload and then copy it to a second node. If
+    /// the receiving node stops responding, the request fails much earlier.
     const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
-    /// The receiver handles the request without first catching up with the sender's Raft log. An outdated state does no
-    /// harm here, because the final step of an upload is checked against the latest state.
+    /// The receiver does not first wait until its replicated state is as new as the sender's. That is safe, because
+    /// completing an upload goes through Raft, which checks it against the latest state.
     const AFTER_SEEN: bool = false;
     type Request = UploadRequest;
     type Response = Result<ByteLen, PushError>;
@@ -163,10 +163,10 @@ impl UploadOwner {
         }
     }
 
-    /// Handles a client's retry of the request that completes an upload. The first attempt has already stored the blob,
-    /// so this only adds it to the repository.
+    /// Handles a repeated request to complete an upload. The first attempt has already stored the blob, so this only
+    /// adds the blob to the repository.
     ///
-    /// A client retries if that last step failed, or if the response was lost.
+    /// A client repeats the request if the blob could not be added to the repository, or if the response was lost.
     async fn finish_again(&self, request: UploadRequest, mut body: ByteStream) -> Result<ByteLen, PushError> {
         let completed = self.completed.get(&request.session);
         let (UploadStep::Finish { repository, incarnation, digest, .. }, Some((known, size))) =

@@ -24,8 +24,8 @@ use serde::Deserialize;
 pub use self::content::CacheRuleContentUpdate;
 use crate::{Access, Parts, Permit, ServiceError, proposer::Proposer, settings::secrets};
 
-/// The permission needed to attach a secret to a cache rule. Attaching counts as reading the secret, because anyone who
-/// pulls through the rule gets what the secret gives access to.
+/// The permission needed to attach a secret to a cache rule. It is the same as for reading the secret, because pulling
+/// through the rule gives access to the private images that the secret protects.
 const READ_SECRET: Action = Action("secretsmanager:GetSecretValue");
 
 /// Maximum attempts to change a rule's options while the rule is being changed concurrently.
@@ -212,7 +212,8 @@ impl Rules {
             let current = self.view.load().rules.options(prefix).clone();
             let options = update.clone().apply_to(&current);
             let revalidates = update.revalidate_after.is_none_or(|after| rule.revalidate_after == Some(after));
-            // Skip a change without effect: a new rule version would invalidate cached upstream responses.
+            // Write nothing if the update changes nothing. A write would raise the rule's version, and that discards
+            // the cached upstream responses.
             if revalidates && options == current {
                 return Ok((rule, options));
             }

@@ -200,7 +200,7 @@ impl Secrets {
     /// Returns a secret, even if it is scheduled for deletion.
     ///
     /// # Errors
-    /// `Refused(NoSecret)`.
+    /// `Refused(NoSecret)` if the secret does not exist.
     pub async fn describe(&self, _: Permit<'_>, id: &str) -> Result<Secret, ServiceError> {
         self.find(id).await
     }
@@ -419,7 +419,7 @@ impl Secrets {
     }
 }
 
-/// Returns the account of a secret's ARN if it is not the cluster's.
+/// Returns the AWS account id in the secret ARN `id`, if it differs from this cluster's account id.
 pub(crate) fn foreign_account<'a>(view: &View, id: &'a str) -> Option<&'a str> {
     id.strip_prefix("arn:")?.split(':').nth(3).filter(|account| *account != view.settings.account_id)
 }

@@ -12,8 +12,8 @@ use flotilla_state::{Op, View};
 
 use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 
-/// Maximum total size of the strings in one part of a stack's resource list. The list is stored in parts, because a
-/// record holds at most 56 KiB. The rest of that size is left for encoding overhead.
+/// A stack's resource list is stored in parts, one per record. This is the maximum total size of the strings in one
+/// part. It leaves room for encoding overhead, because a record holds at most 56 KiB.
 const PART_BYTES: usize = 40 << 10;
 
 pub struct Stacks {

@@ -30,7 +30,8 @@ use crate::{Access, Caller, Parts, Permit, ServiceError, Warm, WarmProgress, War
 const WARM: Action = Action("flotilla:WarmImage");
 /// Number of images fetched at once. `flotilla cache warm` uses the same number when it runs without `--background`.
 const MAX_CONCURRENT_IMAGES: usize = 3;
-/// How long the leader keeps starting images of a job before it records the job's progress.
+/// The leader works on a job in rounds, and saves the job's progress after each. This long into a round, it stops
+/// starting new image downloads.
 const TIME_PER_STEP: Duration = Duration::from_secs(5);
 /// How long a finished job is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -197,8 +198,8 @@ impl Warmings {
         ignore_conflict(self.proposer.propose_as_node(op).await)
     }
 
-    /// Warms the job's due images. Returns the result of each image that was started, by its index in
-    /// `warming.waiting`.
+    /// Fetches the job's waiting images into the cache, except those that must wait longer before a retry. Returns a
+    /// result for each image that was attempted. The key is the image's position in `warming.waiting`.
     async fn fetch(
         &self,
         warming: &Warming,

@@ -107,7 +107,8 @@ impl Warm {
         }
     }
 
-    /// Authorizes the warming of an image as a pull by `caller`.
+    /// Checks that `caller` may warm the image, that is, fetch it into the cache ahead of use. This needs the same
+    /// permissions as a pull.
     ///
     /// # Errors
     /// As [`Access::allow_pull`].
@@ -120,8 +121,8 @@ impl Warm {
         let actions = if target.origin.is_some() { &PULL[..] } else { &PULL[..1] };
         let (permit, target) =
             self.access.allow_pull(caller, actions, target, RequestedContent::Manifest(&request.reference)).await?;
-        // Do not fall back to the repository's alias (its second name). Warming must store the image in the repository
-        // that was named.
+        // Warming must store the image in exactly the requested repository. So drop the alias, which would let
+        // `hub/library/nginx` stand in for `hub/nginx`, for example.
         Ok((permit, Target { alias: None, ..target }))
     }
 
@@ -191,7 +192,8 @@ impl Warm {
         }
     }
 
-    /// Pulls all blobs into the local store as a client's pull would, without reading their bytes.
+    /// Makes sure that all blobs of `contents` are stored on this node. Each is requested as in a client's pull, but
+    /// this only waits for the download to finish and does not read the bytes.
     async fn fetch(
         &self,
         permit: Permit<'_>,
@@ -310,7 +312,9 @@ pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &
     }
 }
 
-/// Returns the images of an index that match one of `platforms`. `None` means that no filter applies.
+/// Returns the digests of the images in the index `image` that match one of `platforms`.
+///
+/// Returns `None` if there is nothing to filter, because `platforms` is empty or `image` lists no platforms.
 fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option<BTreeSet<Digest>>, ServiceError> {
     let offered = Platform::of_index(&image.bytes);
     if platforms.is_empty() || offered.is_empty() {

@@ -39,8 +39,8 @@ impl Applier<'_, '_> {
         if stored.as_ref().is_some_and(|blob| blob.condemned) {
             return Err(Refusal::Condemned(digest).into());
         }
-        // The size must match the one already recorded for this digest. Otherwise the proposing node has read the wrong
-        // content. Refuse with `Moved`, because that error makes the node try again.
+        // One digest cannot have two sizes. If the size differs from the recorded one, the proposing node has read the
+        // wrong content. The `Moved` refusal makes it try again.
         if stored.as_ref().and_then(|blob| blob.size).is_some_and(|known| known != size) {
             return Err(Refusal::Moved.into());
         }
@@ -53,11 +53,11 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // Record that this upstream host has sent the blob's bytes. In future, a HEAD request to this host is then
-        // enough to prove that it has the blob. The record is accurate, because a node proposes the first link only
-        // after it has received the bytes from this host.
+        // Record that this upstream host has really sent the blob. From now on, the host is believed when it answers a
+        // HEAD request for this blob. The first time, nodes propose this operation only after downloading the blob from
+        // the host, so the record is accurate.
         //
-        // Well-known public registries need no such record, because their answers are always trusted.
+        // Well-known public registries need no such record, because they are always believed.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }

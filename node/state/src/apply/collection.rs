@@ -34,9 +34,8 @@ impl Applier<'_, '_> {
             }
         }
         for (digest, root) in new {
-            // A blob's hash may be reported before the blob has a record. Create an empty record then, because garbage
-            // collection deletes a hash only together with its blob's record. Without one, the hash of an unused blob
-            // would stay forever.
+            // Create an empty record for the blob if it has none yet. Garbage collection deletes a hash only when it
+            // deletes the blob's record. A hash without a record would therefore never be deleted.
             if self.tables().blob(&digest)?.is_none() {
                 self.change_blob(&digest, |_| {})?;
             }

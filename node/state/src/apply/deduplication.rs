@@ -33,8 +33,8 @@ const OUTCOME_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// Maximum number of outcomes that are stored for idempotency keys. Beyond it, the oldest are deleted.
 ///
-/// The limit is reached only if a client floods the API. That mostly harms the same client, since most of the outcomes
-/// are its own.
+/// The limit is reached only if a client floods the API. Most of the deleted outcomes then belong to that client, so
+/// others are hardly affected.
 const MAX_OUTCOMES: u64 = 100_000;
 
 /// Rows read per page.
@@ -72,8 +72,8 @@ impl Applier<'_, '_> {
         if id.seq < process.floor {
             return Ok(Some(Err(Refusal::StaleOperation)));
         }
-        // The proposing node says that it has received the replies to all operations numbered below `acked_below`. It
-        // cannot have the reply to this new operation yet, so cap the number.
+        // `acked_below` means that the proposing node has received the replies to all operations with lower numbers.
+        // That cannot include this operation, which has no reply yet. So limit the value to this operation's number.
         let acked_below = acked_below.min(id.seq);
         if acked_below > process.floor {
             process = self.raise_floor(id.node, process, Some(acked_below))?;
@@ -94,11 +94,11 @@ impl Applier<'_, '_> {
         self.put(PROCESSES, node_key(id.node), &process)
     }
 
-    /// Deletes the replies that were stored in case `node` retries an operation. Replies with sequence number `to` or
-    /// higher are kept. `None` deletes all.
+    /// Deletes the stored replies to the operations of `node` that are numbered below `to`. With `None`, deletes all
+    /// its replies.
     ///
-    /// Without its reply, a retried operation would be applied twice. To prevent that, this also raises
-    /// `process.floor`, the lowest sequence number that is still accepted.
+    /// A stored reply is what keeps a retried operation from being applied twice. So retries of these operations must
+    /// be refused from now on. For that, this raises `process.floor`, the lowest number that is still accepted.
     fn raise_floor(
         &mut self,
         node: NodeId,
@@ -120,8 +120,10 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Returns the sequence numbers of this process's operations whose replies are still stored, at most one page of
-    /// them. The scan starts at `process.floor`, because all replies below that number have been deleted.
+    /// Lists the operations from `process` that still have a stored reply. Returns their sequence numbers, at most one
+    /// page of them.
+    ///
+    /// The scan starts at `process.floor`, because all replies below that number have been deleted.
     fn stored_sequence_numbers(&self, node: NodeId, process: &ProposerSession) -> Result<Vec<u64>, StoreError> {
         let mut prefix = reply_key(OpId { node, boot: process.boot, seq: 0 });
         prefix.truncate(prefix.len() - size_of::<u64>());
@@ -148,7 +150,7 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Deletes the replies that were stored in case `node` retries an operation.
+    /// Deletes the stored replies to the operations that `node` proposed. Such replies are kept only to answer retries.
     pub(super) fn forget_replies(&mut self, node: NodeId) -> Result<(), StoreError> {
         let Some(process) = self.process(node)? else { return Ok(()) };
         let process = self.raise_floor(node, process, None)?;

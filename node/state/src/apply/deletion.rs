@@ -37,8 +37,8 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Deletes a tag. If it is the image's last tag, the image is deleted too, unless a manifest list refers to the
-    /// image. In that case both the tag and the image stay.
+    /// Deletes a tag. Deleting an image's last tag deletes the image too. If a manifest list refers to that image,
+    /// nothing is deleted, not even the tag.
     fn delete_by_tag(&mut self, name: &Name, expected: Option<&Digest>, tag: &Tag) -> Result<ImageDeletion, OpError> {
         let Some(stored) = self.tables().tag(name, tag)? else { return Ok(ImageDeletion::NotFound) };
         let digest = stored.digest;
@@ -99,9 +99,10 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Increments the tag's deletion counter. Must be called for every deleted tag. An import in flight compares this
-    /// counter, so that it does not bring back a tag that was deleted in the meantime (invariant 16 in
-    /// `docs/invariants.md`).
+    /// Increments the tag's deletion counter. Must be called for every deleted tag.
+    ///
+    /// The counter keeps a slow pull from bringing back a deleted tag. If the counter changes while the tag is being
+    /// fetched from its upstream, the result is not stored (invariant 16 in `docs/invariants.md`).
     pub(super) fn count_deletion(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
         if !self.meta.counts_deletions() {
             return Ok(());

@@ -21,8 +21,8 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Adds an image to a repository. If the repository has the image as a cached one and it is now pushed, marks it as
-    /// pushed. Any other existing image stays unchanged.
+    /// Adds an image to a repository. If the image already exists there, it stays unchanged, with one exception:
+    /// pushing an image that was only cached marks it as pushed.
     pub(super) fn record_image(
         &mut self,
         name: &Name,
@@ -117,11 +117,11 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Removes a blob from repository `name`, if no image in any repository refers to it. The check covers all
-    /// repositories, because the state keeps only a total count of references.
+    /// Removes a blob from repository `name` if no image uses it any more. Images in other repositories count too,
+    /// because the state does not count references per repository.
     ///
-    /// A pushed blob is not removed yet, because a running push may need it. Instead it is marked as just added.
-    /// Garbage collection removes it later if no new manifest refers to it.
+    /// A blob that was pushed is not removed yet, because a running push may need it. Instead, its timestamp is reset
+    /// as if it had just been added. Garbage collection removes it later, unless a new image uses it by then.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
@@ -163,10 +163,11 @@ impl Applier<'_, '_> {
         self.remove(MANIFEST_BYTES, digest.key())
     }
 
-    /// Updates the sizes of the manifest lists that contain `child`, directly or through other lists. A list's size is
-    /// defined as the size of its largest stored child. So each list that is smaller than `size` is set to `size`.
+    /// Updates the sizes of the manifest lists that contain `child`, directly or through other lists. `size` is the
+    /// size of `child`.
     ///
-    /// The loop ends because each list is updated at most once.
+    /// A list counts as being as large as its largest stored child. So every smaller list is raised to `size`. No list
+    /// is raised twice, which ensures that the loop ends.
     fn raise_list_sizes(&mut self, name: &Name, child: Digest, size: ByteLen) -> Result<(), StoreError> {
         let mut raised = vec![child];
         while let Some(child) = raised.pop() {
@@ -198,8 +199,8 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         let unreferenced_since = blob.unreferenced_since.unwrap_or(self.meta.time);
-        // If the blob is referenced again, cancel its planned deletion (`condemned`). This is safe even if some nodes
-        // have already deleted their copy, because they fetch it from the upstream again.
+        // If the blob is referenced again, cancel its planned deletion (`condemned`). Some nodes may have deleted their
+        // copy already. That is harmless, because they can fetch the blob from the upstream again.
         blob.condemned &= !blob.is_referenced();
         blob.unreferenced_since = if blob.is_referenced() { None } else { Some(unreferenced_since) };
         self.put(BLOBS, digest.key(), &blob)

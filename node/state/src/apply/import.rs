@@ -24,8 +24,8 @@ use crate::{
     records::StagedPart,
 };
 
-/// How long a part of a large manifest is kept while the other parts arrive. Even on the slowest supported link, this
-/// is twice the time that a 4 MiB manifest needs.
+/// How long a part of a large manifest is kept while the other parts arrive. A 4 MiB manifest arrives in half this
+/// time, even over the slowest supported network.
 const PART_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// Number of parts in a manifest of the maximum size.
@@ -37,7 +37,7 @@ const PARTS_PER_PAGE: usize = 16;
 /// The repository to which an image or a blob is added.
 pub(super) enum Destination {
     Existing(Repository),
-    /// A repository that is created only after all checks have passed.
+    /// The repository does not exist yet. It is created later, once the operation has passed all of its checks.
     New(Origin, RepositorySettings),
 }
 
@@ -128,10 +128,10 @@ impl Applier<'_, '_> {
         }
     }
 
-    /// Handles an import that does not move its tag. That happens if the tag already points to `digest`, or is
-    /// immutable. The import then only updates the time at which the tag was last checked.
+    /// Handles an import that must leave the tag where it is, because the tag already points to `digest` or is
+    /// immutable. Only the time of the tag's last check is updated.
     ///
-    /// Returns `None` if the tag must be created or moved.
+    /// Returns `None` for any other import. The caller must then create or move the tag.
     fn revalidate_unmoved_tag(
         &mut self,
         destination: &Destination,

@@ -97,8 +97,8 @@ impl Applier<'_, '_> {
         for region in regions {
             self.enqueue(&region, name, &image, manifest, None)?;
             let mut children = distinct(&manifest.children);
-            // Limit the number of child images that are queued here, because each one's manifest has to be read. The
-            // rest are queued later by `replicate_listed`, at the request of the region's nodes.
+            // Queue only a limited number of child images now, because each one costs a manifest read. The region's
+            // nodes later ask for any remaining children to be queued (see `replicate_listed`).
             let mut left = MAX_REPLICATIONS;
             while left > 0
                 && let Some(child) = children.pop_first()
@@ -294,8 +294,10 @@ impl Applier<'_, '_> {
         self.emit(EventKind::Replication { repository: name, digest, tag, region, failure })
     }
 
-    /// Returns the tag to name in a replication event. This is the image's newest tag, because adding a tag is what
-    /// starts a replication. Below cluster version 6, adding a tag does not do that, so the first tag is returned.
+    /// Returns the tag to show in a replication event.
+    ///
+    /// From cluster version 6 on, adding a tag starts a replication, so this is the image's newest tag. In older
+    /// versions it is the first tag in sort order.
     fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
         let tags = self.tables().tags_of(name, digest)?;
         if !self.meta.replicates_new_tags() {
@@ -310,8 +312,8 @@ impl Applier<'_, '_> {
 
     /// Records that `region` must keep the blobs of a pushed image. Does nothing for other images.
     ///
-    /// Normally this is recorded when the image is queued for replication, but a region without nodes is skipped then.
-    /// So this function runs when the replication completes.
+    /// This runs when the image's replication completes. Usually the record was already made when the image was queued.
+    /// It is still missing if the region had no nodes at that time.
     fn add_home_if_pushed(&mut self, name: &Name, digest: &Digest, region: &str) -> Result<(), StoreError> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
@@ -439,8 +441,10 @@ impl Applier<'_, '_> {
         self.put_backfill(backfill).map(drop)
     }
 
-    /// Removes an image from the total of the backfill that queued it, if any. Call this when the image's replication
-    /// record is deleted. Otherwise the backfill would wait for that image forever.
+    /// Stops a backfill from waiting for an image. A backfill is a job that replicates existing images.
+    ///
+    /// Call this when the image's replication `record` is deleted. If a backfill queued the image, its total is reduced
+    /// by one. Otherwise that backfill would never finish.
     fn leave_backfill(&mut self, record: &ReplicationRecord) -> Result<(), StoreError> {
         let Some(backfill) = self.backfill_of(record)? else { return Ok(()) };
         let total = backfill.total.saturating_sub(1);

@@ -11,17 +11,17 @@ use flotilla_registry::NodeState;
 use super::{Applier, OpError};
 use crate::{CommandBatch, Op, Outcome};
 
-/// The largest accepted jump between the timestamps of consecutive log entries. A larger jump must be confirmed by the
-/// clocks of a majority of nodes.
+/// How far time may advance from one log entry to the next without confirmation. A larger jump is accepted only if the
+/// clocks of a majority of nodes agree with it.
 ///
 /// Normally an entry is logged every minute. So a larger jump means that the cluster was down, or that a clock is
 /// wrong.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 
-/// The tolerated difference between the nodes' clocks.
+/// The tolerated difference between the nodes' clocks. The `consensus` crate uses the same value.
 ///
-/// Before the state's time jumps far ahead, a majority of the clocks must show the new time. A clock still counts if it
-/// is at most this far behind. The `consensus` crate tolerates the same difference.
+/// The replicated state keeps its own current time. That time may jump far ahead only if a majority of the nodes'
+/// clocks agree. A clock agrees if it is at most this far behind the new time.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Maximum number of expired rows of one kind that one periodic cleanup deletes. After downtime all rows may have

@@ -1,11 +1,11 @@
-//! Keeps deleted images restorable for a while. This applies to pushed images in replicated repositories, unless one of
-//! the replication rules also replicates deletions.
+//! Keeps deleted images for a while, so that they can be restored. This applies only to pushed images in replicated
+//! repositories. It is turned off if one of the repository's replication rules also replicates deletions.
 //!
-//! To clients, such an image is deleted like any other. Its record and its tags are removed. Later its blobs are
-//! removed from the repository too, so that clients cannot pull them.
+//! To clients, such an image looks deleted like any other. Its record and tags are removed at once. Later the
+//! repository also stops serving its blobs.
 //!
-//! For a restore, the state keeps the manifest and a `DeletedImage` record. It also adds one to each blob's `links`
-//! count, so that garbage collection leaves the blob alone.
+//! To allow a restore, the state keeps the manifest and a `DeletedImage` record. It also raises each blob's reference
+//! count (`links`) by one, so that garbage collection keeps the blob.
 //!
 //! Invariant: an image is either in its repository or among the deleted images, never both.
 
@@ -107,8 +107,9 @@ impl Applier<'_, '_> {
         Ok(Outcome::Blobs(images))
     }
 
-    /// Returns the images to restore: `digest` first, then its descendants that are not in the repository. Refused if
-    /// one of them cannot be restored.
+    /// Returns the images to restore, with `digest` first. If `digest` is an index, the result also includes its
+    /// children that are missing from the repository, and their children in turn. Fails if any of these images cannot
+    /// be restored.
     fn images_to_restore(&self, name: &Name, digest: Digest) -> Result<Vec<Digest>, OpError> {
         let Some(deleted) = self.tables().deleted_image(name, &digest)? else {
             return Err(Refusal::NoImage { repository: name.clone(), digest: Some(digest), tag: None }.into());
@@ -174,7 +175,8 @@ impl Applier<'_, '_> {
     /// removed them from the repository.
     fn relink_blobs(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
-            // The size is known for every blob that was ever linked.
+            // Skip a blob whose size is unknown. No repository has ever had such a blob, so there is nothing to
+            // restore.
             let size = self.tables().blob(&blob)?.and_then(|blob| blob.size);
             if let Some(size) = size
                 && self.tables().link(name, &blob)?.is_none()

@@ -53,10 +53,10 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether the record that this repository has the blob may be wrong.
+    /// Returns whether the blob may have been added to this repository without proof that the upstream has it.
     ///
-    /// Below cluster version 6, a pull-through repository gets that record as soon as its upstream answers with a
-    /// redirect. But a redirect does not prove that the upstream has the blob.
+    /// That is possible in a pull-through repository below cluster version 6. Nodes there accept a redirect from the
+    /// upstream as proof. But an upstream can redirect for a blob that it does not have.
     ///
     /// Returns `false` for other repositories. Also returns `false` if a client uploaded the blob to the repository,
     /// even if the image's manifest has not arrived yet.
@@ -66,8 +66,8 @@ impl Tables<'_> {
         let content = self.document(&DocumentId::of::<CacheRuleContent>(rule.prefix.as_str()))?;
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
-        // Find out whether a client uploaded the blob to this repository. That is so if the blob was pushed (it has
-        // `homes`) and this is the only repository that has it (`links == 1`).
+        // Find out whether a client uploaded the blob to this repository. A non-empty `homes` shows that the blob was
+        // pushed somewhere. `links == 1` shows that no other repository has it, so it was pushed here.
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

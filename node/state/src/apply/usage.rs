@@ -8,10 +8,10 @@ use crate::{
 
 impl Applier<'_, '_> {
     /// Records when tags were last checked against their upstream, and when images were last pulled. Skips tags that
-    /// have moved and images that no longer exist.
+    /// have changed since their check, and images that no longer exist.
     ///
-    /// Each reported time is capped at the current time of the replicated state, because the reporting node's clock may
-    /// be ahead.
+    /// The reporting node's clock may be ahead. So a time in the future is replaced by the current time, as recorded in
+    /// the replicated state.
     pub(super) fn record_use(&mut self, uses: UsageReport) -> Result<Outcome, OpError> {
         for (name, tag, version, at) in uses.validated {
             match self.tables().tag(&name, &tag)? {

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportImage {
     pub repository: Name,
-    /// Detects that the repository was deleted and created again during the import, which changes its *incarnation*
-    /// number. This is the number from before the upstream was asked, or `None` if the repository did not exist then.
+    /// The repository's *incarnation* number from before the upstream was asked, or `None` if the repository did not
+    /// exist then. A repository gets a new number when it is deleted and created again, so the import can detect that.
     pub expect_incarnation: Option<u64>,
     pub origin: Origin,
     pub expect_rule_version: u64,
@@ -41,10 +41,10 @@ pub struct TagUpdate {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,
-    /// The repository's incarnation number, as the proposing node read it. The number changes when the repository is
-    /// deleted and created again.
+    /// The number that identified the repository when this operation was proposed. A repository gets a new number if it
+    /// is deleted and created again. The operation is then refused.
     ///
-    /// With `None`, a missing repository is created from its template, provided that `origin` is set.
+    /// `None` means that the repository did not exist yet. If `origin` is set, it is then created from its template.
     pub expect_incarnation: Option<u64>,
     pub origin: Option<Origin>,
     pub digest: Digest,
@@ -53,7 +53,8 @@ pub struct LinkBlob {
     pub copies: Vec<NodeId>,
 }
 
-/// Recent tag validations and image pulls, at most 4,096 of each.
+/// A batch of recent activity: which tags were checked against their upstream, and which images were pulled. Each list
+/// has at most 4,096 entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReport {
     /// Repository, tag, tag version, and when the upstream confirmed it.

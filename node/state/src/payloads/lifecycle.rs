@@ -20,7 +20,8 @@ pub struct LifecycleRun {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DueImage {
     pub digest: Digest,
-    /// The [`tags_hash`] of the image's tags at evaluation. The image is skipped if its tags have changed.
+    /// The [`tags_hash`] of the tags that the image had when the policy selected it. If its tags have changed since,
+    /// the image is left alone.
     pub tags: [u8; 32],
     /// Whether to archive the image instead of deleting it.
     pub archive: bool,

@@ -55,7 +55,8 @@ pub struct JoinRequest {
     pub speaks: u16,
     /// The address from which the request came.
     pub source: String,
-    /// When the request was recorded, by the state's clock. Set by `apply`.
+    /// When the request was recorded. This is filled in when the operation is applied, with the leader's time from the
+    /// Raft log.
     pub at: Timestamp,
 }
 

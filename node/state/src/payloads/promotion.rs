@@ -14,12 +14,12 @@ pub struct Promotion {
     /// The last index in the promoted node's log when it took over the cluster. The unreachable nodes may have had
     /// later entries. Those are discarded, even if they were committed.
     pub last: LogIndex,
-    /// The term and the leader under which the entry at `last` was written. The index alone is ambiguous, because the
-    /// other nodes may have committed a different entry there.
+    /// The Raft term and the leader that wrote the entry at index `last`. They identify that entry, because the
+    /// unreachable nodes may have a different one at the same index.
     ///
-    /// An entry on those nodes is discarded in two cases:
-    /// - A later leader wrote it.
-    /// - This leader wrote it, at an index after `last`.
+    /// Those nodes lose two kinds of entries:
+    /// - Entries that a later leader wrote.
+    /// - Entries that the same leader wrote after index `last`.
     pub last_made: (u64, NodeId),
     /// When the promotion happened, by the promoted node's clock.
     pub at: Timestamp,
@@ -31,8 +31,10 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// Returns the bytes to sign, which cover every field except `authority` and `signature`. They begin with a fixed
-    /// text. The same keys also sign certificates, and that text prevents mistaking one for the other.
+    /// Returns the bytes to sign. They cover every field except `authority` and `signature`.
+    ///
+    /// The signing key also signs certificates. So the bytes begin with a fixed text, which ensures that a signed
+    /// promotion cannot be mistaken for a certificate.
     pub fn message(&self) -> Vec<u8> {
         let (term, leader) = self.last_made;
         let numbers = [self.cluster.0, self.epoch.0, self.node.0, self.last.0, term, leader.0, self.at.0];

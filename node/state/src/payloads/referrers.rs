@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// image.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReferrerList {
-    /// The version of the cache rule under which the upstream was asked.
+    /// The version that the cache rule had when this list was fetched.
     pub rule_version: u64,
     pub listed_at: Timestamp,
     /// The digest of `index`.

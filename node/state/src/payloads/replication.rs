@@ -52,8 +52,8 @@ pub struct ReplicationReport {
     /// The queue entry that this report is about. If the image has been queued again since the node read this entry,
     /// the report is ignored.
     pub image: WaitingImage,
-    /// The repository's incarnation, which changes when it is deleted and created again. The report is ignored if it no
-    /// longer matches.
+    /// The repository's incarnation number. A repository gets a new number when it is deleted and created again. The
+    /// report is ignored if that has happened.
     pub incarnation: u64,
     pub outcome: ReplicationOutcome,
 }
@@ -62,17 +62,18 @@ pub struct ReplicationReport {
 pub enum ReplicationOutcome {
     Complete,
     Failed(ReplicationFailure),
-    /// A transient delay: a node was unreachable, or the image is still being pulled.
+    /// The attempt must be repeated later, because a node was unreachable or the image is still being downloaded from
+    /// its upstream.
     NotYet,
-    /// The image no longer has to be replicated to the region, because no rule or on-demand job (backfill) asks for it.
-    /// The state machine verifies that before it acts on this outcome.
+    /// The image no longer has to be copied to the region. Neither a replication rule nor a backfill (a job that copies
+    /// existing images) requires it. The state machine checks this again before it removes the image from the queue.
     Unwanted,
 }
 
-/// Adds more child images of a manifest list to a region's replication queue.
+/// Adds the remaining child images of a manifest list to a region's replication queue.
 ///
-/// Queuing a list queues only a limited number of its children, so this operation adds the rest. It includes children
-/// that existed before the replication rule was created.
+/// When a manifest list is queued, only a limited number of its children are queued with it. This operation queues the
+/// rest, even children that are older than the replication rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,

@@ -102,8 +102,8 @@ impl Tables<'_> {
         let present = || nodes.values().filter(|node| !node.record.state.is_gone()).map(ClusterNode::ring_node);
         let mut rings = self.rings()?;
         match rings.last_mut() {
-            // The stored ring omits nodes that own no blobs. Add them with weight 0, so that their regions can be
-            // looked up.
+            // Add the nodes that the stored ring omits because they own no blobs. The map is also used to look up a
+            // node's region, so it must list every node. With weight 0, they still own no blobs.
             Some((_, ring)) => {
                 let without = present().filter(|node| ring.iter().all(|sharing| sharing.id != node.id));
                 let without: Vec<RingNode> = without.map(|node| RingNode { weight: 0, ..node }).collect();

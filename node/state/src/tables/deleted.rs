@@ -24,7 +24,7 @@ impl Tables<'_> {
         self.row(DELETED_IMAGES, &digest_key(repository, digest))
     }
 
-    /// Returns how many deleted images, in all repositories, need this manifest.
+    /// Returns how many deleted images use this manifest, in all repositories. The manifest is needed to restore them.
     pub(crate) fn deleted_image_count(&self, manifest: &Digest) -> Result<u64, StoreError> {
         Ok(self.row(DELETED_MANIFESTS, &manifest.key())?.unwrap_or_default())
     }

@@ -41,8 +41,8 @@ pub struct Watermarks {
     pub high_percent: u8,
     /// Usage at which eviction stops.
     ///
-    /// Replicas of cached blobs may fill the store only up to this level. Spare copies of blobs that other nodes must
-    /// keep count as free space for that check.
+    /// It also limits replication: a node accepts a replica of a cached blob only if its usage stays within this level.
+    /// That check leaves out blobs that other nodes are responsible for, because they can be evicted.
     pub low_percent: u8,
 }
 
@@ -68,9 +68,10 @@ pub struct EvictionRequest {
     pub selection: Option<BlobSelection>,
     /// Whether to only report what would be evicted, without deleting anything.
     pub is_dry_run: bool,
-    /// Whether to prevent a flood of new blobs from displacing popular ones. If set, blobs that were used repeatedly
-    /// are evicted only after all blobs that were used just once. If some of the latter are still too new to evict, the
-    /// popular blobs are kept too.
+    /// Whether to protect popular blobs from a flood of new ones. A blob is popular if it was used more than once.
+    ///
+    /// If set, blobs that were used only once must go first. While some of them are too new to evict, no popular blob
+    /// is evicted either.
     pub prefers_used_once: bool,
     /// How long eviction may run before it stops, even short of its goal. At least one batch of blobs is processed,
     /// however short this limit is.
@@ -157,8 +158,8 @@ impl BlobStore {
         self.0.host.blocking.run(fits).await
     }
 
-    /// Returns the number and total size of the selected blobs that are stored here, ignoring duplicates. Uses one bit
-    /// of memory per stored blob.
+    /// Returns how many of the blobs in `selection` are stored on this node, and their total size. A blob that is
+    /// selected twice counts once. Detecting such duplicates takes one bit of memory per stored blob.
     pub async fn count(&self, selection: BlobSelection) -> BlobTotals {
         let inner = self.0.clone();
         self.0.host.blocking.run(move || inner.count(&selection)).await

@@ -1,7 +1,9 @@
 //! The store's directory layout:
-//! - `sealed/<2 hex digits>/<algorithm>-<hex>` is a complete blob. Its outboard (the piece hashes) has the same name
-//!   plus `.pieces`. With 256 folders, a million blobs make about 8,000 files per folder.
-//! - `partial/` and `quarantine/` use the same file names, without subfolders.
+//! - `sealed/<2 hex digits>/<algorithm>-<hex>` is a complete blob. The 256 subfolders keep each folder small: about
+//!   8,000 files for a million blobs.
+//! - The same name plus `.pieces` is the blob's *outboard*, a file with the hash of each 1 MiB piece.
+//! - `partial/` holds incomplete blobs, and `quarantine/` damaged ones. Both use the same file names, without
+//!   subfolders.
 //! - `uploads/<id>` holds an upload from a client.
 
 use std::{
@@ -135,8 +137,8 @@ impl Layout {
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match path.file_name().and_then(|name| name.to_str()?.parse().ok()) {
                 Some(id) => inventory.uploads.push((id, len(&path)?)),
-                // Delete a file whose name is not an upload id. It holds the piece hashes of an upload that was
-                // interrupted just before it became a blob.
+                // Any other file is a leftover, so delete it. An upload writes a file of piece hashes here just before
+                // it becomes a blob, and an interruption can leave that file behind.
                 None => drop(remove(disk, &path)?),
             }
         }

@@ -47,11 +47,11 @@ pub(super) struct OpenBlob {
     /// To add a pin, lock the table of open blobs or clone an existing pin. Otherwise the blob could be removed at the
     /// same moment.
     pins: AtomicUsize,
-    /// The sequence number of the last lookup of this blob. Lookups of all blobs are numbered by one counter. The idle
-    /// blob with the lowest number is closed first.
+    /// Says how recently this blob was looked up, so that the least recently used idle blob can be closed first. The
+    /// value comes from a counter that every lookup of any blob increments.
     pub(super) last_lookup: AtomicU64,
-    /// When the blob was last used according to the LRU index, in seconds, or 0 if not known yet. This copy can be read
-    /// without taking the index's lock.
+    /// When the blob was last used, in seconds, or 0 if not known yet. The LRU index has the same value. It is
+    /// duplicated here so that readers need not lock the index.
     pub(super) used_s: AtomicU32,
 }
 
@@ -143,7 +143,8 @@ impl OpenBlob {
 pub(super) struct Pin(Arc<OpenBlob>);
 
 impl Pin {
-    /// Pins `blob`. The caller must hold the lock on the table of open blobs, or another pin of this blob.
+    /// Pins `blob`. The caller must make sure that the blob is not removed during this call, by locking the table of
+    /// open blobs or by already having a pin.
     pub(super) fn new(blob: &Arc<OpenBlob>) -> Self {
         blob.pins.fetch_add(1, Ordering::Relaxed);
         Self(blob.clone())

@@ -91,8 +91,8 @@ impl BlobStore {
 
     /// Returns whether there is room for a replica of `len` bytes.
     ///
-    /// Replicas may not fill the whole store, because some space is reserved for client requests. Blobs that other
-    /// nodes are responsible for count as free space, because they can be evicted.
+    /// Replicas must leave some space free for the blobs that clients request. Space taken by spare copies counts as
+    /// free. A copy is spare if other nodes are responsible for the blob, so that this node can evict it.
     ///
     /// # Errors
     /// Fails on a disk error.
@@ -108,8 +108,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Sets a complete blob's modification time to now and returns its length. The caller must hold the blob's stripe
-    /// lock.
+    /// Sets a complete blob's modification time to now, and returns its length. The caller must hold the lock from
+    /// `lock_stripe` for this blob.
     pub(super) fn touch(&self, digest: &Digest) -> Option<ByteLen> {
         let path = self.layout.complete(digest).data;
         let len_bytes = self.host.disk.stat(&path).ok()?.len_bytes;

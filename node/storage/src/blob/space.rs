@@ -10,8 +10,8 @@ use crate::metrics::Metrics;
 
 /// Number of inodes left free for other users of the file system.
 const RESERVED_INODES: u64 = 1_024;
-/// How full the store may get by accepting replicas of cached blobs, in percent of its capacity. The actual limit is
-/// the lower of this value and the low watermark, at which eviction stops.
+/// The node accepts replicas of cached blobs only until the store is this full, in percent. If the low watermark (the
+/// usage at which eviction stops) is lower, that is the limit instead.
 const MAX_REPLICA_FILL_PERCENT: u8 = 95;
 /// Inodes per blob: one for the data and one for the piece hashes.
 const INODES_PER_BLOB: u64 = 2;
@@ -95,11 +95,11 @@ impl Space {
         self.shortfall(self.used_bytes().saturating_sub(freed_bytes), config, usage, len, existing_bytes)
     }
 
-    /// Returns how much would have to be evicted to fit a replica of `len` bytes.
+    /// Returns how much space is lacking to store a copy of another node's blob of `len` bytes.
     ///
-    /// Replicas may fill the store only up to the low watermark, which is the usage that eviction aims for. This leaves
-    /// room for blobs that clients request. It also prevents a cycle in which eviction deletes a blob and the repair
-    /// job copies it back.
+    /// Such copies may fill the store only up to the low watermark, the level at which eviction stops. This leaves room
+    /// for blobs that clients request. It also prevents an endless cycle in which eviction deletes a blob and the
+    /// repair job copies it back.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
         let room =

@@ -1,9 +1,11 @@
 //! Scans the complete blobs when the store is opened, to count them and build the LRU index. Scanning a million blobs
 //! takes ten seconds or more. Requests do not wait for the scan, because they can look up a blob directly on disk.
 //!
-//! Invariant: each blob is counted exactly once, even if it is added during the scan. A folder is locked while it is
-//! scanned. Before that, adding or removing a blob leaves the totals alone, because the scan will see the result.
-//! Afterwards, each such change updates the totals itself.
+//! Invariant: each blob is counted exactly once, even if it is added or removed during the scan. Such a change is
+//! handled according to the blob's folder:
+//! - Not scanned yet: the change leaves the totals alone, because the scan will see its result.
+//! - Being scanned: the folder is locked, so the change waits.
+//! - Already scanned: the change updates the totals.
 
 use std::{
     sync::{Arc, atomic::Ordering},

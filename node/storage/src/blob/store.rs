@@ -100,8 +100,8 @@ pub struct BlobConfig {
     pub max_bytes: ByteLen,
     /// Free space that the store leaves on the file system for other users.
     pub reserve: ByteLen,
-    /// How often reads check a piece of a blob against its BLAKE3 hash. In between, they use only cheap CRC-32
-    /// checksums.
+    /// How often each piece of a blob is checked against its BLAKE3 hash when it is read. Reads between two such checks
+    /// use only cheap CRC-32 checksums.
     pub verify_interval: Duration,
     /// Window within which repeated reads of a blob count as a single use when deciding what to evict.
     pub reuse_after: Duration,
@@ -217,7 +217,7 @@ impl BlobStore {
         {
             return Err(StorageError::Busy { digest: *digest });
         }
-        // If the blob is hidden pending deletion, wait: it will soon be either deleted or visible again.
+        // A blob is hidden from readers while the node decides whether to delete it. Wait for that decision.
         let hidden_until = Instant::now() + HIDDEN_BLOB_TIMEOUT;
         while self.0.is_hidden(digest) && Instant::now() < hidden_until {
             tokio::time::sleep(HIDDEN_BLOB_POLL_INTERVAL).await;

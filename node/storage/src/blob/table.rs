@@ -9,11 +9,11 @@ use flotilla_oci::Digest;
 
 use super::open_blob::OpenBlob;
 
-/// Maximum number of blobs that are kept open without a reader. Each uses a file descriptor, so this takes at most a
-/// quarter of the usual limit of 1,024.
+/// Maximum number of blobs that are kept open without a reader. Each uses a file descriptor, and a process can usually
+/// have only 1,024 of those.
 const MAX_IDLE_BLOBS: usize = 256;
-/// Maximum total number of 1 MiB pieces in the blobs that are kept open without a reader. That is 128 GiB of blobs,
-/// whose hashes and checksums take 25 MiB of memory.
+/// Maximum total size of the blobs that are kept open without a reader, counted in pieces of 1 MiB. This limits the
+/// memory for their hashes and checksums. At the limit of 128 GiB, those take 25 MiB.
 const MAX_IDLE_PIECES: usize = 128 << 10;
 
 #[derive(Default)]
@@ -67,7 +67,8 @@ impl BlobTable {
         is_current
     }
 
-    /// Closes the least recently requested idle blobs until they are within [`MAX_IDLE_BLOBS`] and [`MAX_IDLE_PIECES`].
+    /// Closes open blobs that nobody is using, starting with the least recently requested. Stops when at most
+    /// [`MAX_IDLE_BLOBS`] of them remain, with at most [`MAX_IDLE_PIECES`] piece hashes in total.
     pub(super) fn trim(&mut self) {
         let weigh = |blob: &Arc<OpenBlob>| blob.pieces.get().map_or(0, Vec::len);
         let is_idle = |blob: &&Arc<OpenBlob>| blob.is_complete() && !blob.is_pinned();

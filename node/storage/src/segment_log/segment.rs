@@ -156,8 +156,8 @@ pub(super) fn entries(
     let bytes = read_all(&*file, 0, len.ok_or_else(|| corrupt("file is too large to be a segment"))?);
     let bytes = Bytes::from(bytes.map_err(io_error("read", path))?);
     if bytes.get(..HEADER_BYTES) != Some(&header(first)) {
-        // If the last segment has no valid header and no records, a crash interrupted its creation. Treat it as empty,
-        // as no entry is lost.
+        // A bad header is harmless if this is the last segment and nothing follows the header. A crash then interrupted
+        // the file's creation, before any entry was written. Treat such a segment as empty.
         return if last && bytes.len() <= HEADER_BYTES { Ok(Vec::new()) } else { Err(corrupt("bad header")) };
     }
     let Scan { offsets, end, .. } = scan(path, &bytes, first, last)?;

@@ -9,7 +9,7 @@ use flotilla_runtime::{Disk, read_file, write_file};
 
 use super::{LogError, Slot, io_error};
 
-/// Maximum size of a slot file. Votes and log ids are far smaller.
+/// Maximum size of the file for one value. The values are Raft votes and log ids, which are far smaller.
 const LIMIT_BYTES: u64 = 64 << 10;
 const CHECKSUM_BYTES: usize = 32;
 const VERSION: u8 = 1;
@@ -18,8 +18,8 @@ pub(super) struct Slots {
     dir: PathBuf,
     vote: Option<Bytes>,
     committed: Option<Bytes>,
-    /// The index of the last purged entry, and the caller's own value for [`Slot::Purged`]. The index is `None` if a
-    /// value was saved but nothing has been purged.
+    /// The index of the last purged entry, and the bytes that were saved in [`Slot::Purged`]. The index is `None` if
+    /// bytes were saved without purging any entry.
     purged: Option<(Option<LogIndex>, Bytes)>,
 }
 

@@ -35,8 +35,8 @@ impl BeforeImages {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Saves the current values of the keys that `batch` is about to change. The caller must hold the tree's write
-    /// lock.
+    /// Saves the current values of the keys that `batch` is about to change, so that the snapshot can still read them.
+    /// The caller must hold the store's write lock.
     pub(super) fn save_old_values(&self, db: &Db, batch: &Batch, budget_bytes: usize) -> Result<(), StoreError> {
         let mut state = self.lock();
         for (table, key) in batch.0.keys() {
@@ -63,8 +63,8 @@ pub(super) struct FrozenView {
 }
 
 impl FrozenView {
-    /// Locks this snapshot's saved old values, or fails if they were discarded. The caller must hold the tree's read
-    /// lock.
+    /// Locks the old values of the rows that have changed since this snapshot was taken. Fails if they took too much
+    /// memory and were discarded. The caller must hold the store's read lock (`self.inner.read()`).
     fn images(&self) -> Result<MutexGuard<'_, State>, StoreError> {
         let state = self.images.lock();
         if state.overflowed { Err(StoreError::FrozenTooLong) } else { Ok(state) }

@@ -6,8 +6,10 @@ use sled::{Batch, Db};
 
 use super::sled_error;
 
-/// The key under which the total size is stored. It sorts first, next to the bookkeeping rows. Every write changes both
-/// the total and those rows, so keeping them together touches fewer pages.
+/// The key under which the store's total size is kept.
+///
+/// It sorts first, which puts it next to the row with the last applied log index. Every write updates both, so keeping
+/// them together touches fewer pages.
 pub(super) const KEY: [u8; 1] = [0];
 
 /// Returns the approximate total size of all keys and values.

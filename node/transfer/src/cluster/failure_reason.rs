@@ -19,7 +19,7 @@ pub(crate) enum FailureReason {
     Throttled {
         retry_after_ms: Option<u64>,
     },
-    /// The rest of the upstream's rate limit is reserved for authenticated callers.
+    /// The upstream's rate limit is nearly used up, and the remaining requests are reserved for authenticated callers.
     Reserved {
         retry_after_ms: u64,
     },

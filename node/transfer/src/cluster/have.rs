@@ -13,7 +13,8 @@ use super::{
     protocol::{Have, Holding},
 };
 
-/// The time that a healthy node needs to check its disk for a blob.
+/// How long a healthy node may need to check its disk for a blob. When this node asks other nodes for a blob, it allows
+/// them this time on top of the network delay.
 const EXPECTED_LOOKUP_TIME: Duration = Duration::from_millis(50);
 
 /// A node that has some or all of a blob.
@@ -39,9 +40,11 @@ impl Holder {
 }
 
 impl Cluster {
-    /// Returns the nodes that may have the blob. These are the nodes that the current or an earlier hash ring assigns
-    /// it to, and those listed in its record. Nodes that have left the cluster are excluded, because they would never
-    /// answer.
+    /// Returns the nodes that may have the blob:
+    /// - Its owners according to the current hash ring, and according to earlier ones.
+    /// - The nodes that the blob's record lists as having a copy.
+    ///
+    /// Nodes that have left the cluster are excluded, because they would never answer.
     pub(super) fn read_set(&self, digest: &Digest) -> Vec<NodeId> {
         let view = self.view.load();
         let mut nodes = view.cluster.map.read_set(blob_key(digest), COPIES);
@@ -57,14 +60,13 @@ impl Cluster {
         nodes
     }
 
-    /// Returns the other nodes that store `digest`, best first. Complete copies rank highest, then nodes in this
-    /// region, then those with the shortest round-trip time. Cancel safe.
+    /// Asks the other nodes for the blob, and returns those that store it, best first. Complete copies rank highest,
+    /// then nodes in this region, then those with the shortest round-trip time. Cancel safe.
     ///
-    /// Nodes that are suspected to be down are not asked. If a node in this region has the blob, other regions are not
-    /// waited for.
+    /// Nodes that are suspected to be down are not asked. The search ends early if a node in this region has the blob.
     ///
-    /// As long as no complete copy is found, a slow node is waited for until it times out. It may have the only copy.
-    /// Missing that copy would cause another download, or a failed pull.
+    /// Until a complete copy is found, the search waits even for slow nodes, up to their timeout. A slow node may have
+    /// the only copy, and overlooking it would cause another download or a failed pull.
     pub(crate) async fn holders(&self, digest: &Digest) -> Vec<Holder> {
         if self.is_alone() {
             return Vec::new();

@@ -22,8 +22,8 @@ use crate::{Transfer, cluster::have::Holder};
 const HINT_TTL: Duration = Duration::from_secs(60);
 const MAX_HINTS: usize = 16_384;
 
-/// Maximum number of manifests for which this node is looking up in advance which nodes have their blobs. Beyond this
-/// limit the lookup is skipped, and each blob is located when a client asks for it.
+/// Maximum number of advance lookups that run at once. Each finds out which nodes have the blobs of one image. At the
+/// limit, the lookup is skipped, and each blob is located only when a client asks for it.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 #[derive(Clone)]
@@ -82,8 +82,11 @@ impl Cluster {
 }
 
 impl Transfer {
-    /// Starts a background lookup of the nodes that store these blobs, because a client is about to request them. Blobs
-    /// stored on this node are skipped. Returns immediately. A blob that is not located in time gets the normal lookup.
+    /// Finds out in the background which nodes store these blobs, because a client is about to request them. Returns
+    /// immediately, and skips blobs that are stored on this node.
+    ///
+    /// This only saves time. If the client's request arrives before the result, that request searches for the blob
+    /// itself.
     pub fn locate_in_background(&self, digests: impl FnOnce() -> Vec<Digest>) {
         let core = self.core.clone();
         if core.cluster.is_alone() || core.host.tasks.drain().is_begun() {

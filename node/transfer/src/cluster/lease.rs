@@ -1,9 +1,11 @@
 //! Acquires and renews leases. A lease is the right to ask an upstream for something on behalf of the cluster. See
 //! `docs/protocols.md#fills`.
 //!
-//! For each lease, the hash ring picks a few nodes to vote on it, called its *members*. A node gets the lease if a
-//! majority of the members grant the same round of requests. A background task then renews the lease until its guard is
-//! dropped. For safety, the holder lets the lease expire slightly earlier than the members do.
+//! For each lease, the hash ring picks a few nodes to vote on it, called its *members*. A node that wants the lease
+//! asks all members at once, which is called a *round*. It gets the lease if a majority says yes within one round.
+//!
+//! A background task then renews the lease until its guard is dropped. For safety, the holder lets the lease expire
+//! slightly earlier than the members do.
 //!
 //! Each attempt to get a lease is called a *claim*, and has its own id. Invariant: the id of a claim that has ended is
 //! never used again.
@@ -38,8 +40,8 @@ use crate::{
 
 /// How long a node may use a lease, counted from when it sent the request that won or renewed the lease.
 ///
-/// The nodes that granted the lease expire it after [`super::lease_table::LEASE_TTL`]. This time is shorter, so that
-/// the holder has stopped by then.
+/// This is shorter than [`super::lease_table::LEASE_TTL`], after which the voting nodes may grant the lease to another
+/// node. So the old holder has stopped before a new one starts.
 pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
 /// The delay before asking for a lease again, for example when no node got a majority of the votes. A random delay of
@@ -66,12 +68,12 @@ enum RoundResult {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// This node has lost the lease to the claim with this id. That claim may already have a majority of the votes. Or
-    /// both claims are still collecting votes, in which case the lower id wins.
+    /// A competing claim, with this id, has won the lease. Either it already has a majority of the votes, or neither
+    /// claim has a majority and its id is lower.
     HeldBy(ClaimId),
     Split,
-    /// The votes do not count, because a voting node knows a newer version of the hash ring. The ring decides which
-    /// nodes vote. The value is that newer version.
+    /// A voting node knows this newer version of the hash ring. The ring decides which nodes vote, so the votes that
+    /// were collected with the old ring do not count.
     Stale(u64),
     IdExpired,
     /// Fewer than a majority of the voting nodes answered.
@@ -118,8 +120,8 @@ impl MajorityLease {
                     attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
                     attempt.back_off().await;
                 }
-                // In this arm, `HeldBy` means that this node's own earlier claim is in the way. This node has released
-                // that claim, but the voters have not heard so yet. Wait and try again.
+                // Wait and try again. `HeldBy` gets here only if the holder is this node itself. It has released its
+                // earlier lease, but the voters do not know that yet.
                 RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
@@ -132,8 +134,8 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One attempt to get a lease, by collecting the votes of a majority of the nodes that decide on it. If the attempt is
-/// dropped early, those nodes are told to release their votes.
+/// One attempt to get a lease. A few nodes vote on it, and a majority of them must agree. Dropping an unfinished
+/// attempt tells those nodes to release their votes.
 struct ClaimAttempt {
     cluster: Cluster,
     key: LeaseKey,
@@ -171,7 +173,9 @@ impl ClaimAttempt {
         Duration::from_millis(500).max(slowest * 4)
     }
 
-    /// Asks every voting node for the lease once. Cancel safe: any votes are released when the attempt is dropped.
+    /// Sends one request for the lease to each node that votes on it, and counts the votes.
+    ///
+    /// Cancel safe: votes that were already granted are released when `self` is dropped.
     async fn round(&mut self, renew: bool) -> RoundResult {
         let (epoch, members) = self.members();
         for member in &members {
@@ -211,10 +215,10 @@ impl ClaimAttempt {
         self.tally(sent, renew, members.len(), &received)
     }
 
-    /// Computes the result of a voting round from the answers so far. The lease is granted if a majority agrees.
+    /// Counts the votes on a request for a lease. The lease is granted if a majority of the voters agree.
     ///
-    /// A voter may answer that the claim's id has expired. One such answer fails a new claim. It does not fail a
-    /// renewal, because that voter may just have missed an earlier renewal.
+    /// A voter answers `IdExpired` if it considers this attempt to hold the lease to be over. For a new lease, one such
+    /// answer fails the round. For a renewal it is ignored, because that voter may just have missed an earlier renewal.
     fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -249,9 +253,9 @@ impl ClaimAttempt {
     }
 
     /// Returns whether to stop trying for the lease and continue without it. There are two cases:
-    /// - Too many voting nodes are unreachable to form a majority.
-    /// - The attempt has taken too long. For example, voters refuse as long as they have a different version of the
-    ///   hash ring than this node. A client must not wait forever for that.
+    /// - So many voters are unreachable that the rest are no majority.
+    /// - The attempt has taken too long, and a client must not wait forever. For example, voters keep refusing while
+    ///   their version of the hash ring differs from this node's.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -273,10 +277,10 @@ impl ClaimAttempt {
         tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// Returns the guard that holds the lease, and starts a task that keeps renewing it.
+    /// Returns the guard that holds the lease, and starts a task that keeps renewing the lease.
     ///
-    /// The lease's lifetime counts from `sent`, the time at which this node sent its claim. `sent` is `None` if no
-    /// majority granted the lease and the work goes ahead anyway.
+    /// `sent` is when this node asked for the lease. The lease's lifetime starts then. Pass `None` if no majority
+    /// granted the lease, and the work is going ahead without one.
     fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
         let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
@@ -377,8 +381,8 @@ impl LeaseGuard for MajorityLeaseGuard {
 
 /// Renews the lease until the guard is dropped or the lease is lost.
 ///
-/// If no majority granted the lease at first, the caller may be working without it. This loop then keeps trying to get
-/// the lease. It gives up as soon as it finds that another node holds it.
+/// The caller may have gone ahead without the lease, because too few nodes granted it. In that case this loop keeps
+/// trying to get the lease. It gives up if another node turns out to be the holder.
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,
@@ -424,8 +428,8 @@ async fn renew_loop(
     metrics.record_lease(LeaseResult::Lost);
 }
 
-/// Copies into `attempt` whether the work under the lease was finished. Called after the lease's guard is dropped. If
-/// the work is unfinished and the lease has expired, the metrics count the lease as lost.
+/// Records how a lease ended, after its guard was dropped. Sets `attempt.done` if the holder finished its work. If the
+/// lease expired with the work unfinished, counts it as lost in the metrics.
 fn finish_attempt(attempt: &mut ClaimAttempt, state: &LeaseState, metrics: &Metrics) {
     attempt.done = state.done.load(Ordering::Acquire);
     if !attempt.done && !state.is_valid() {

@@ -1,15 +1,15 @@
 //! The table of leases that this node has voted for. See `docs/protocols.md#fills`.
 //!
-//! A *lease* is the right to ask an upstream for something on behalf of the cluster. A node gets it by sending a
-//! *claim* to the lease's voters, which are called its *members*.
+//! A *lease* is the right to ask an upstream for something on behalf of the cluster. Its *key* says for what, such as a
+//! blob or a tag. A few nodes vote on each key, and are called its *members*. A request for their votes is a *claim*.
 //!
 //! The table exists only in this node's memory. Callers pass in the current time.
 //!
 //! Invariants:
 //! - Each key has at most one lease at a time.
 //! - A delayed message cannot revive a claim that was released or has expired.
-//! - This node grants no new lease for [`WARM_UP`] after it starts, or after it becomes a member for a key. It does not
-//!   know the earlier grants, and one of them may still be valid.
+//! - After this node starts or becomes a member for a key, it waits for [`WARM_UP`] before it grants a new lease. An
+//!   earlier lease that it does not know about may be valid for that long.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -26,15 +26,15 @@ use super::{
 };
 use crate::LeaseKey;
 
-/// How long this node treats a lease that it has granted as taken, counted from the arrival of the request.
+/// How long a granted lease stays reserved for its holder, counted from the arrival of the request.
 ///
 /// The holder stops using the lease earlier, after [`super::lease::HOLDER_VALIDITY`]. So two nodes never use it at
 /// once, even if one clock runs 10 % faster than another.
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WARM_UP: Duration = LEASE_TTL;
 
-/// How long the table remembers a lease's previous holder, and the ids of requests that have ended. This is longer than
-/// any network delay, so a late duplicate of an ended request is still recognised.
+/// How long the table remembers a lease that has ended: who held it, and the id of the request for it. This is longer
+/// than any network delay, so a late duplicate of that request is still recognised.
 const HISTORY_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of expired claim ids remembered per key.
 const MAX_EXPIRED_IDS: usize = 4;
@@ -64,16 +64,16 @@ pub(crate) struct LeaseRules {
 
 struct Slot {
     held: Option<(ClaimId, Instant)>,
-    /// The last node that finished its work under this lease, and when to forget that node. Until then, the next holder
-    /// is told about it, and can get the result from it instead of from the upstream.
+    /// The node that last completed a fetch under this lease, and the time at which this entry expires. The next node
+    /// to get the lease is told about it. It can then copy the result instead of asking the upstream again.
     last_holder: Option<(NodeId, Instant)>,
     expired_ids: VecDeque<ClaimId>,
     keep_until: Instant,
 }
 
 impl Slot {
-    /// Forgets whatever has expired by `now`. That can be the lease itself, its previous holder, and the ids of earlier
-    /// requests for it.
+    /// Clears the parts of this slot that have expired by `now`: the current lease, the record of the previous holder,
+    /// and the ids of past requests.
     fn expire(&mut self, now: Instant) {
         if let Some((fill_id, expires)) = self.held
             && expires <= now
@@ -164,10 +164,9 @@ impl LeaseTable {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // This node voted for the same claim before, but must not repeat that vote while it is warming up after
-                // a change of the voters. The claim never won a majority, or this request would be a renewal. So
-                // another claim may hold the lease, and the new voters may not know that. With this vote, they could
-                // grant the lease a second time.
+                // The voters changed only recently, so refuse a new claim even if this node voted for it before. The
+                // claim is not a renewal, so it has not won yet, and a rival may hold the lease. The new voters would
+                // not know about that rival. Together with this node, they could grant the lease to a second holder.
                 Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + LEASE_TTL));
@@ -188,10 +187,11 @@ impl LeaseTable {
         ClaimAnswer::Ok { last_holder: slot.last_holder() }
     }
 
-    /// Releases a lease, and marks the id of its claim as expired.
+    /// Releases a lease. Also remembers the id of the request for that lease (the claim), so that the id is refused
+    /// from now on.
     ///
-    /// A release can arrive before the claim that it belongs to. The id is marked in that case too, so that the late
-    /// claim is refused.
+    /// The id is remembered even if no such claim has arrived yet, because the release may have overtaken it on the
+    /// network.
     pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
         let Some(slot) = self.slot(&release.key, now) else { return };
         slot.expire(now);
@@ -208,8 +208,10 @@ impl LeaseTable {
         // gone.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
-        // Also wait after the ring has changed in one of two ways: this node has just become a voter for this key, or
-        // the key now has fewer voters. In both cases the earlier voters may have granted a lease that is still valid.
+        // A change of the hash ring can require the same wait. The nodes that voted on this key before may have granted
+        // a lease that is still valid, and that this node does not know about. That is possible in two cases:
+        // - This node did not vote on the key before.
+        // - More nodes voted on the key before, so they could form a majority without this node.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
         let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
         became || (is_recent(self.started) && !alone)

@@ -12,8 +12,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseKey;
 
-/// Identifies one attempt to get and hold a lease. If two attempts compete and neither has a majority of the votes, the
-/// one with the lower id wins. An id is never reused after its lease has ended.
+/// Identifies one attempt to get and hold a lease, the right to ask an upstream on behalf of the cluster.
+///
+/// Nodes vote on who gets the lease. If two attempts split the votes so that neither has a majority, the lower id wins.
+/// An id is never reused after its lease has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClaimId {
     /// A random number that decides between competing claims: the lower one wins. It is compared before `node`, so that
@@ -62,8 +64,8 @@ pub(crate) enum ClaimAnswer {
     /// The answering node's hash ring is older than the requester's.
     Behind,
     NotMember,
-    /// The answering node cannot grant this lease yet, because it does not know whether someone else still holds it.
-    /// That is the case just after the node has started, or has newly become a voter for this lease.
+    /// The answering node cannot grant the lease yet. It has only just started, or only just become responsible for
+    /// this lease. So an earlier holder that it knows nothing about may still have the lease.
     WarmingUp,
     /// The claim id was released or has expired.
     IdExpired,
@@ -87,7 +89,8 @@ pub(crate) struct Release;
 pub(crate) struct ReleaseRequest {
     pub key: LeaseKey,
     pub fill_id: ClaimId,
-    /// Whether the releasing node completed the download or import that the lease protects, and has the result.
+    /// Whether the node finished the work for which it held the lease. If so, other nodes can get the blob or manifest
+    /// from it.
     pub done: bool,
 }
 
@@ -155,10 +158,10 @@ pub(crate) struct WantRequest {
 /// is waiting for the blob on the requesting node.
 pub(crate) const MAX_ORIGINS: usize = 64;
 
-/// Tells the receiver of a `Want` request how far it may go to get the blob.
+/// Says where the receiver of a `Want` request may get the blob that it is asked to send.
 ///
-/// The modes prevent deadlock. They let a node wait only for nodes that are closer to the upstream than itself, so two
-/// nodes never wait for each other.
+/// The modes prevent two nodes from waiting for each other. A blob travels from the upstream along a chain of nodes,
+/// and each node may wait only for nodes that come earlier in that chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
     /// Send the blob, and fetch it from any source if necessary. The requester has chosen the receiver as the one node
@@ -166,13 +169,13 @@ pub(crate) enum WantMode {
     Lead,
     /// Send what is available, without starting a download. In order of preference:
     /// 1. The complete blob.
-    /// 2. The bytes of a running download, as they arrive. That download must hold the cluster-wide right to ask the
-    ///    upstream for the blob.
+    /// 2. The bytes of a running download, as they arrive. This applies only if the receiver is the node that fetches
+    ///    the blob for the whole cluster.
     /// 3. The bytes stored so far.
     Copy,
     /// Send the complete blob. If it is still being downloaded, send its bytes as they arrive.
     ///
-    /// The nodes that must keep a copy use this mode, after the downloading node has told them about the blob.
+    /// A node that downloads a blob notifies the nodes that must keep a copy. They then request the blob in this mode.
     Follow,
     /// Like `Copy`, but rate-limited. Used when no client is waiting for the blob. Only nodes that support cluster
     /// version 5 or later understand this mode.
@@ -182,7 +185,9 @@ pub(crate) enum WantMode {
     ///
     /// Only nodes that support version 6 of the state format know this mode.
     FromOrigin,
-    /// Send only bytes that came from the upstream repository in `origins`, and fetch the blob from there if necessary.
+    /// Like `FromOrigin`, the receiver must send only bytes that came from the one upstream repository in `origins`. In
+    /// addition, it downloads the blob from that repository if necessary.
+    ///
     /// Nodes below cluster version 6 do not know this mode.
     LeadFromOrigin,
 }
@@ -202,9 +207,9 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // The receiver does not first catch up with the requester's Raft log, because it can send a stored blob without
-    // that. It catches up only if it has to fetch the blob from an upstream, which needs the latest cache rules. It
-    // sends keep-alives during that wait.
+    // The receiver answers without first catching up with the Raft log, because sending a stored blob does not need
+    // that. Fetching a blob from an upstream does need the latest cache rules. In that case the receiver catches up
+    // later, and sends keep-alives meanwhile.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();

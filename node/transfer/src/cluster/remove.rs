@@ -1,5 +1,5 @@
-//! Deletes blobs that this node no longer needs. Elsewhere, only eviction removes blobs, and only cached ones. See
-//! `docs/protocols.md#deleting-a-blob`.
+//! Deletes blobs that this node no longer needs. See `docs/protocols.md#deleting-a-blob`. The only other code that
+//! removes blobs is eviction, which removes only cached blobs.
 //!
 //! A deletion has these steps:
 //! 1. Hide the blob from readers.
@@ -10,12 +10,13 @@
 //! A *durable* blob is one that must be kept permanently. A blob's *owners* are the nodes to which the hash ring
 //! assigns it.
 //!
-//! Invariant: a copy that the cluster relies on is never deleted. This node keeps a blob in each of these cases:
-//! - This node is an owner, or the blob's record lists this node as having a copy.
-//! - A repository refers to the blob. Only a durable blob that other nodes store may still be deleted then.
-//! - The blob is durable, and this node is still joining.
-//! - The blob is durable, and an owner has not confirmed its copy. Each owner must confirm twice: once by verifying its
-//!   copy, and again after the blob is hidden here.
+//! Invariant: a copy that the cluster relies on is never deleted. If a repository refers to a blob, this node deletes
+//! its copy only if all of these hold:
+//! - The blob is durable.
+//! - This node is not an owner, and the blob's record does not list it as having a copy.
+//! - This node has finished joining the cluster.
+//! - Every owner has verified its own copy.
+//! - After the blob was hidden here, every owner has confirmed that it still has its copy.
 //!
 //! A blob that only other regions must store is treated like a cached blob. It stays until its space is needed.
 
@@ -77,12 +78,13 @@ pub enum Removal {
     Absent,
     /// The blob is being read or written.
     InUse,
-    /// Nothing refers to the blob, but it is too early to delete it. It was stored or used recently, or is still kept
-    /// for disaster recovery.
+    /// Nothing refers to the blob, but it is too early to delete it. Either it was stored or used recently, or it may
+    /// be needed to repeat a push that was lost in a disaster recovery.
     TooRecent,
     /// The cluster relies on this copy.
     Needed,
-    /// The blob was kept because a required check or confirmation failed.
+    /// The blob was kept because something failed. For example, this node could not catch up with the leader, another
+    /// node did not confirm that it has a copy, or the disk reported an error.
     Unconfirmed,
 }
 
@@ -110,8 +112,9 @@ impl Transfer {
         for digest in held {
             let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // Skip a blob that is kept so that a push lost in a disaster recovery can be repeated. It cannot be
-            // removed, and even a refused attempt would briefly hide it from readers.
+            // Skip the layers of pushes that were lost in a disaster recovery. They must be kept, so that those pushes
+            // can be repeated. An attempt to remove one would be refused, but would still hide it from readers for a
+            // moment.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -139,8 +142,8 @@ impl Transfer {
     /// Cancel safe: blobs that were not deleted yet are kept.
     pub async fn remove_local(&self, digests: &[Digest], barrier: &dyn RemovalBarrier) -> Vec<Removal> {
         let digests = &digests[..digests.len().min(MAX_REMOVAL_BATCH)];
-        // Have the other nodes verify their copies before this node hides its own. If they find damage, they may need
-        // this node's copy for the repair, and a hidden copy cannot be read.
+        // Have the other nodes verify their copies first. If they find damage, they may need this node's copy for the
+        // repair. They could not read it later, because the loop below hides it in preparation for deleting it.
         let verified = self.verified_by_keepers(digests).await;
         let mut hidden: Vec<Result<HiddenBlob, Removal>> = Vec::new();
         for digest in digests {
@@ -272,8 +275,8 @@ impl<'a> BlobPlacement<'a> {
         Self { map: &view.cluster.map, node, is_joining, digest }
     }
 
-    /// Returns why this node's copy of the blob may be deleted, or `None` if it must stay. A cached blob that is still
-    /// referenced always stays, because removing those is left to eviction.
+    /// Returns why this node's copy of the blob may be deleted, or `None` if it must stay. The result is always `None`
+    /// for a cached blob that is still referenced. Only eviction removes such blobs.
     fn surplus(&self, record: Option<&BlobRecord>) -> Option<Surplus> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));

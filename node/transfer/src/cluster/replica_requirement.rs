@@ -16,10 +16,10 @@ use super::blob_key;
 /// one copy per node.
 pub const DURABLE_COPIES: usize = 3;
 
-/// Minimum number of nodes that must be available to keep a permanent blob.
+/// Minimum number of nodes that a permanent blob's home regions must have in total.
 ///
-/// Normally only the blob's own regions (its *homes*) keep it. If they have fewer nodes than this in total, one failure
-/// could lose the blob. All regions then keep it.
+/// The *home* regions are normally the only ones that keep the blob. With fewer nodes than this, a single failure could
+/// lose it, so all regions keep it instead.
 const MIN_HOME_NODES: usize = 2;
 
 /// Whether, and for how long, a region must store a blob.
@@ -47,7 +47,8 @@ pub fn replica_requirement(map: &ClusterMap, region: &str, record: &BlobRecord) 
     }
 }
 
-/// Returns whether all nodes on the region's ring are disaster recovery nodes.
+/// Returns whether `region` is a disaster recovery region. That is so if it has nodes that store blobs, and all of them
+/// are marked for disaster recovery.
 pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
     let sharing = map.ring_members(region);
     !sharing.is_empty() && sharing.iter().all(|node| node.dr)
@@ -60,11 +61,12 @@ pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<No
     regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
 }
 
-/// Returns whether keeping this blob permanently is the job of other regions only. The copy on `node` can then be
-/// treated like a cached blob.
+/// Returns whether the blob is kept permanently by other regions, and not by the region of `node`. The copy on `node`
+/// can then be treated like a cached blob.
 ///
-/// Always returns `false` while blobs are being moved after a change of the hash ring. For example, a lost region may
-/// just have been rebuilt with empty nodes. The copy on `node` could then be the last one.
+/// Always returns `false` while blobs are being moved after a change of the hash ring, because the other regions may
+/// not have the blob yet. For example, a lost region may just have been rebuilt with empty nodes. The copy on `node`
+/// could then be the last one.
 pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRecord) -> bool {
     let region = map.region_of(node).unwrap_or_default();
     map.is_settled()
@@ -72,11 +74,13 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         && replica_requirement(map, region, record) != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` must keep the blob. Such a region is called a *home* of the blob.
+/// Returns whether `region` must keep the blob.
 ///
-/// The homes are listed in `record.homes`. If that list is empty, they are the regions in which the blob has recorded
-/// copies. If all homes together have fewer than `MIN_HOME_NODES` nodes that store blobs, every region must keep the
-/// blob.
+/// Normally only the blob's *home* regions must, which are listed in `record.homes`. If that list is empty, the regions
+/// of the blob's recorded copies count as its homes.
+///
+/// The homes may be too small: together they need at least `MIN_HOME_NODES` nodes that store blobs. With fewer, every
+/// region must keep the blob.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),

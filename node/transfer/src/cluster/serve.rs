@@ -32,12 +32,13 @@ use crate::{
 /// The interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The longest that another node's request is held up by a download on this node. Some requests wait to learn whether
-/// the download gets the right to ask the upstream (the lease). Others wait for the download to end.
+/// How long a request from another node may wait for a download that runs on this node. It waits for one of two things:
+/// - The decision whether this node may fetch the blob from the upstream (the lease).
+/// - The end of the download.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Before this node fetches a blob for another node, it must have applied as much of the Raft log as that node. This is
-/// how long it waits for that before it declines the request.
+/// How long this node waits to catch up with another node's position in the Raft log, when that node asks it to fetch a
+/// blob. If this node is still behind after that time, it declines the request.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
@@ -154,14 +155,14 @@ impl Serve<Want> for Transfer {
     }
 }
 
-/// An opened blob that is being sent in response to a `Want` request.
+/// A blob that this node is sending to another node, which asked for it with a `Want` request.
 struct OpenedBlob {
     reader: BlobReader,
     head: BlobHead,
     /// The running download whose bytes this response forwards, if the blob is not complete yet.
     follow: Option<Follower>,
-    /// Ends this response early if the download that it forwards loses its lease (the right to ask the upstream).
-    /// `None` if the response does not depend on that lease.
+    /// Watches whether the forwarded download still has its lease, which is the right to ask the upstream. If the lease
+    /// is lost, this response ends early. `None` if the response does not depend on the lease.
     lease_watch: Option<watch::Receiver<FillLeaseStatus>>,
     /// The offset at which the response stops, if that is before the end of the blob.
     until: Option<u64>,
@@ -265,8 +266,8 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
 
 /// Waits until this node loses its lease on a blob, which is the right to download it from the upstream. Cancel safe.
 ///
-/// The caller is forwarding the download to another node, and must stop when this returns. Otherwise there could be a
-/// deadlock: this node may now try to copy the blob from the node that is waiting for it.
+/// When this returns, the caller must stop forwarding the download to another node. Without the lease, this node may
+/// try to copy the blob from that same node, and the two would wait for each other forever.
 async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     if let Some(lease_status) = leased
         && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
@@ -276,9 +277,9 @@ async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     std::future::pending::<()>().await;
 }
 
-/// Returns why the download failed at each upstream repository in `origins`.
+/// Returns why the download failed, with one reason for each upstream repository in `origins`.
 ///
-/// Returns `Some` only if the download has run out of sources and every one of `origins` has failed.
+/// Returns `None` unless the download has given up and all of those repositories have failed.
 fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
     if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
         return None;
@@ -312,14 +313,15 @@ async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Resu
     }
 }
 
-/// Checks that this node's complete copy of the blob may be used to answer `request`.
+/// Checks that this node's copy of the blob came from a source that `request` accepts.
 ///
-/// Usually any copy will do. But some requests want proof that a certain untrusted upstream repository has the blob. A
-/// copy proves that only if this node recently received it from that very repository.
+/// Most requests accept any source. But a request may accept only bytes from one untrusted upstream repository, to
+/// verify that this repository really has the blob. The check then passes only if this node recently downloaded the
+/// blob from there.
 async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
     let Some(origin) = bound_origin(request)? else { return Ok(()) };
-    // Wait for a running download from that upstream to end. It records the blob in `delivered` slightly after the blob
-    // is complete, so the check below could otherwise come too early.
+    // If a download from that repository is still running, wait for it to end. It adds its entry to `delivered` only
+    // shortly after the blob is complete, so the check below could miss that entry.
     if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
     {
         let mut stage = fill.stage();
@@ -328,9 +330,9 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the only upstream repository from which the requester accepts the blob, or `None` if any source will do.
+/// Returns the upstream repository that the blob must come from, or `None` if the requester accepts any source.
 ///
-/// Fails if the request demands one source, but does not list exactly one.
+/// Fails if `request.mode` requires a particular upstream, but `request.origins` does not have exactly one entry.
 fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
@@ -339,10 +341,10 @@ fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     }
 }
 
-/// Serves a request that accepts bytes from one upstream repository only. The requester needs them as proof that this
-/// untrusted upstream has the blob.
+/// Serves another node that accepts the blob only if it came from one specific upstream repository. That upstream is
+/// untrusted, and only bytes that it sent prove that it has the blob.
 ///
-/// The blob is sent only if this node is downloading it from that repository, or did so recently.
+/// So the blob is sent only if this node is downloading it from that repository, or did so recently.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<OpenedBlob, End> {
     let (core, only) = (&transfer.core, bound_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
@@ -360,8 +362,10 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
 
 /// Lets another node read a blob while this node is still downloading it.
 ///
-/// The download must hold the lease, which is the right to ask the upstream. Otherwise two nodes could end up waiting
-/// for each other. Returns `None` if the download has no lease or is ending.
+/// This is allowed only if this node holds the blob's lease, which is the right to fetch it from the upstream. A node
+/// without the lease may itself be waiting for the requester, which would be a deadlock.
+///
+/// Returns `None` if this node does not hold the lease, or if the download is ending.
 async fn follow_lease_holder(
     transfer: &Transfer,
     fill: Arc<Fill>,

@@ -12,8 +12,8 @@ use super::{
     protocol::{Have, Holding, MAX_HAVE_DIGESTS},
 };
 
-/// Number of requests in flight at once, each with up to [`MAX_HAVE_DIGESTS`] digests. With only one, a survey of
-/// another region would spend most of its time waiting for the network.
+/// Number of requests in flight at once. Each asks about up to [`MAX_HAVE_DIGESTS`] blobs. Sending them one by one
+/// would be slow when the nodes are in a distant region.
 const CONCURRENT_BATCHES: usize = 4;
 
 /// The other nodes' answers about one blob.

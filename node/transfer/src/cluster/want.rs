@@ -111,7 +111,8 @@ impl Cluster {
 }
 
 impl PeerBody {
-    /// Checks the pieces against the requester's own hashes instead of the hashes that the other node sent.
+    /// Verifies the received bytes with `check`, which holds hashes that this node already has. Any hashes from the
+    /// sending node are ignored.
     pub(crate) fn checked_by(self, check: PieceVerifier) -> Self {
         Self { check: Some(check), ..self }
     }

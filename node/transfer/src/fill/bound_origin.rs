@@ -1,7 +1,7 @@
-//! Lets several repositories of one untrusted upstream host share the download of a blob.
+//! Finds out which upstream repository a blob is currently being downloaded from.
 //!
-//! To join a running download, a request must know which upstream repository the download reads from. This module looks
-//! that up.
+//! This matters only for untrusted upstream hosts, which must send a blob to prove that they have it. A request for
+//! another repository on the same host uses the answer to share the running download.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,8 +13,10 @@ use flotilla_runtime::ByteStream;
 
 use crate::Transfer;
 
-/// Asks a node which repository of an untrusted upstream it is downloading a blob from, if any. Only nodes that support
-/// version 6 of the state format understand this message.
+/// Asks a node whether it is downloading a blob from an untrusted upstream. If so, the response names the upstream
+/// repository.
+///
+/// Only nodes that support version 6 of the state format understand this message.
 pub(crate) struct FillOrigin;
 
 impl Protocol for FillOrigin {
@@ -33,11 +35,11 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Returns the upstream repository from which the blob is being downloaded right now. Only a download from an
-    /// untrusted upstream counts, and it must use the same host as `origin`.
+    /// Looks for a running download of the blob from an untrusted upstream. If it uses the same host as `origin`,
+    /// returns the upstream repository that it reads from.
     ///
-    /// Looks for the download on this node first, then on the node `other`. If `other` is `None`, asks the node that
-    /// fetches the blob for this region.
+    /// Checks this node first, and then asks one more node. That node is `other`, or by default the node that fetches
+    /// the blob for this region.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;
         let other =

@@ -31,8 +31,8 @@ pub(crate) struct FillRequest<'a> {
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
     pub class: Priority,
-    /// If set, the bytes must come from this upstream repository. That is how an untrusted upstream proves that it has
-    /// the blob.
+    /// If set, the bytes must come from this upstream repository. This is used for an untrusted upstream, which must
+    /// send the whole blob to prove that it has it.
     pub bound_origin: Option<&'a Origin>,
     /// This node's role in the download, which decides where it gets the bytes. Ignored if the request joins a download
     /// that is already running.
@@ -106,8 +106,9 @@ impl Transfer {
                 let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
                     return Ok(None);
                 };
-                // Read the shared priority again, in case a more urgent request raised it while this download was being
-                // set up. That request could not see the download yet, so it could not call `raise_priority` itself.
+                // Apply the latest priority. A more urgent request may have started to wait for this blob while the
+                // download was being set up. That request updated `shared_priority`, but had no download yet on which
+                // to call `raise_priority`.
                 fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                 core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                 Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -124,9 +125,8 @@ impl Transfer {
                         .as_ref()
                         .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
                 {
-                    // Do not join the running download. It comes from an untrusted host that this request does not pull
-                    // from. That host's bytes are not verified yet, so they must not reach the clients of other
-                    // upstreams.
+                    // Do not join the running download, because it comes from an untrusted upstream that this request
+                    // does not use. Unverified bytes from such an upstream may go only to clients that pull from it.
                     if request.origins.is_empty() && core.cluster.is_alone() {
                         return Err(TransferError::Busy);
                     }
@@ -139,8 +139,9 @@ impl Transfer {
                 }
                 let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
                 if let Some(follow) = fill.and_then(attach) {
-                    // Make the running download fetch the blob directly and at full speed, in two cases:
-                    // - This request requires this node to fetch the blob itself.
+                    // The running download may be too slow or indirect for this request. Make it stop waiting for its
+                    // current source and fetch the blob itself, in two cases:
+                    // - This node was asked to fetch the blob itself.
                     // - The download has a rate limit, but this request has none.
                     let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
                     if request.role == FillRole::Fetcher || is_throttled {

@@ -33,10 +33,10 @@ impl SourceDownload {
         }
     }
 
-    /// Returns the blob's expected BLAKE3 hash, as recorded in the replicated state. Each piece is verified against it
-    /// on arrival.
+    /// Returns the BLAKE3 hash against which the blob is verified while it arrives, piece by piece. The hash comes from
+    /// the replicated state.
     ///
-    /// Returns `None` if this source's pieces are not verified on arrival.
+    /// Returns `None` if this download is not verified in that way, which is always so for a download from an upstream.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
             Self::Origin(_) => None,

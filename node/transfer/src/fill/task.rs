@@ -31,25 +31,26 @@ use crate::{
 /// that, the headers are sent anyway, provided that the blob's length is known.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An upstream counts as too slow if it sends less than this within [`PROGRESS_WINDOW`]. The time spent waiting for its
-/// response headers is included.
+/// The least that an upstream must send within [`PROGRESS_WINDOW`]. Waiting for its response headers counts towards
+/// that time.
 ///
-/// The download then switches to another upstream, if an untried one is known. There can be several, because clients
-/// that pull the same blob from different upstreams share one download.
+/// If an upstream is slower, the download switches to one that it has not tried yet, if there is any. A download can
+/// have several upstreams, because all clients that pull the same blob share it.
 const MIN_PROGRESS: ByteLen = ByteLen::kib(320);
 const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 
-/// How long to wait before retrying when this node cannot get the blob from the lease holder. That is the one node that
-/// may currently fetch the blob from the upstream.
+/// The pause before a retry when this node cannot get the blob from the node that holds the lease. Only that node may
+/// currently fetch the blob from the upstream.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Maximum number of times that one download asks another node to forward the bytes from an untrusted upstream.
+/// Maximum number of relay requests per download. An untrusted upstream must prove that it has a blob by sending it. A
+/// relay request asks another node to forward what that upstream has sent there, which saves downloading it again.
 const MAX_RELAYS: usize = 3;
 
-/// How long this node remembers that an untrusted upstream has sent it a blob. During that time, other nodes may copy
-/// the blob from here instead of making the upstream send it again.
+/// How long this node remembers that an untrusted upstream has sent it a blob, and has thereby proved that it has the
+/// blob. During that time, other nodes may copy the blob from this node instead of downloading it again.
 ///
-/// This only has to last until the replicated state records that the upstream has the blob, which takes far less time.
+/// The time can be short, because the proof is soon recorded in the replicated state.
 const DELIVERED_TTL: Duration = Duration::from_secs(60);
 
 /// Maximum number of nodes that may send corrupt bytes before the download fails.
@@ -110,11 +111,11 @@ enum FillError {
 /// This node's role in a download, which determines where it gets the bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillRole {
-    /// The given node has told this node, with an `Attach` message, to keep a copy of the blob. This node reads the
-    /// bytes from it.
+    /// This node copies the blob from the given node, because that node asked it to keep a copy. The request came as an
+    /// `Attach` message.
     Attached(NodeId),
-    /// This node restores a copy that it is supposed to have, from the given nodes. They have the complete blob. No
-    /// upstream is contacted, unless a client starts waiting for this download.
+    /// This node should have a copy of the blob, and gets it from one of the listed nodes, which have the complete
+    /// blob. It may fall back to an upstream only if a client is also waiting for the blob.
     Replica(Owners),
     /// This node gets the blob from the one node that fetches it for the whole region.
     Requester,
@@ -135,14 +136,15 @@ struct FillTask<'a> {
     core: &'a Arc<Core>,
     fill: &'a Arc<Fill>,
     role: FillRole,
-    /// Nodes that failed to serve the blob. This task does not ask them again to fetch it on the region's behalf.
+    /// Nodes that failed to send the blob. Normally one node fetches a blob for its whole region. This task no longer
+    /// picks these nodes for that job.
     avoid: Vec<NodeId>,
     /// Nodes that sent corrupt bytes.
     corrupt_peers: Vec<NodeId>,
     /// Nodes that have some or all of the blob, in the order in which to try them.
     holders: Vec<Holder>,
-    /// Nodes that this download has already tried to copy the complete blob from, while it did not hold the lease (the
-    /// right to ask the upstream). Each node is tried only once in this way.
+    /// Nodes that this download has already asked for their complete copy, so that they are not asked again. This
+    /// covers only the attempts made without the lease, which is the right to ask the upstream.
     tried_without_lease: Vec<NodeId>,
     /// Whether this node asked another node to fetch the blob, and that node answered that the upstreams had failed.
     head_reported_failure: bool,
@@ -161,8 +163,8 @@ struct FillTask<'a> {
     header_timer: Pin<Box<tokio::time::Sleep>>,
     header_timer_pending: bool,
     owners_notified: bool,
-    /// Number of attempts to get an untrusted upstream's bytes through another node, instead of directly. At most
-    /// [`MAX_RELAYS`].
+    /// Counts the attempts to get the blob from an untrusted upstream by having another node forward it. At most
+    /// [`MAX_RELAYS`] are made.
     relays: usize,
 }
 
@@ -181,8 +183,8 @@ impl<'a> FillTask<'a> {
             FillRole::Replica(holders) => holders.as_slice().to_vec(),
             _ => Vec::new(),
         };
-        // `bound_origin` is set if the blob must come from one particular untrusted upstream. Before cluster version 6,
-        // such a download cannot be delegated to another node, so this node does it itself.
+        // Fetch the blob on this node if it must come from one particular untrusted upstream (`bound_origin`) and the
+        // cluster version is below 6. In those versions, other nodes cannot be asked to do such a download.
         let must_fetch = fill.bound_origin.is_some() && !core.cluster.view.load().meta.has_strict_proofs();
         Self {
             core,
@@ -221,7 +223,8 @@ impl<'a> FillTask<'a> {
 
     /// Reads from one source after another until the blob is complete.
     ///
-    /// This may open a writer and leave it in `writer`. The caller must close that writer, which is still usable.
+    /// If `writer` is `Some` on return, it holds the unfinished blob. The caller must then close it, either keeping or
+    /// discarding the partial file.
     async fn fetch(
         &mut self,
         writer: &mut Option<PartialWriter>,
@@ -372,7 +375,8 @@ impl<'a> FillTask<'a> {
                 tracing::debug!(digest = %self.fill.digest, "no room to store the blob, passing it through");
                 FillError::PassThrough(PassThroughReason::DiskFull)
             }
-            // Only the disk has failed, so the readers can still get the blob from the upstream without storing it.
+            // The disk has failed, but the upstream may still work. So stream the blob to the readers without storing
+            // it.
             error @ StorageError::Io { .. } => {
                 tracing::error!(digest = %self.fill.digest, error = %error, "disk error during a fill, passing the blob through");
                 FillError::PassThrough(PassThroughReason::DiskFailed)

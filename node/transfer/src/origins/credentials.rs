@@ -87,7 +87,8 @@ impl CredentialCache {
             tracing::error!(%error, "failed to read a secret");
             CredentialError::State
         })?;
-        // Do not fall back to anonymous access, which may see different content than the operator intended.
+        // Fail if the secret is missing, instead of contacting the upstream anonymously. The upstream may give
+        // anonymous clients different content than the operator intended.
         let Some(secret) = found else {
             self.forget(id, upstreams);
             return Err(CredentialError::Missing(id.clone()));
@@ -150,7 +151,7 @@ impl CredentialCache {
 struct SecretFields {
     username: Option<String>,
     access_token: Option<String>,
-    /// An alternative name for `accessToken`, which users tend to write for upstreams that use passwords.
+    /// Accepted in place of `accessToken`, because users tend to write `password` if the upstream uses passwords.
     password: Option<String>,
     access_key_id: Option<String>,
     secret_access_key: Option<String>,

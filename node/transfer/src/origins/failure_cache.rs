@@ -12,14 +12,16 @@ use crate::TransferError;
 /// request.
 pub(crate) struct FailureCache(TtlCache<(Digest, Origin), (TransferError, Instant)>);
 
-/// Maximum number of cached failures. They take about 1 MiB, and cover the blobs of many images failing at once.
+/// Maximum number of cached failures. This is enough even if the blobs of many images fail at once, and takes about 1
+/// MiB.
 const CAPACITY: usize = 4_096;
 
 /// How long a missing blob or a denied request is cached. This is short, because the blob may be pushed right after the
 /// request.
 const NOT_FOUND_TTL: Duration = Duration::from_secs(5);
 
-/// How long a digest mismatch is cached. Such an origin is broken or hostile, and each retry costs a full download.
+/// How long to remember that an upstream sent bytes that did not match the digest. Such an upstream is broken or
+/// hostile, and each retry costs a full download.
 const MISMATCH_TTL: Duration = Duration::from_secs(60);
 
 /// How long a throttling response without `Retry-After` is cached.
@@ -47,8 +49,10 @@ impl FailureCache {
         Some(TransferError::Upstream(Arc::new(UpstreamError::Throttled { host: host.clone(), retry_after })))
     }
 
-    /// Caches `error`, for as long as a retry would probably fail in the same way. General failures of the upstream,
-    /// such as timeouts, are not cached. The circuit breaker handles those.
+    /// Caches `error`, so that a request that would probably fail again is not repeated. The kind of error decides how
+    /// long it is cached.
+    ///
+    /// Timeouts and other signs of an outage are not cached, because the circuit breaker handles outages.
     pub(crate) fn remember(&self, digest: &Digest, origin: &Origin, error: &TransferError) {
         let lifetime = match error {
             TransferError::NotFound(_) => NOT_FOUND_TTL,

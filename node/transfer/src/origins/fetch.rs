@@ -23,11 +23,12 @@ pub trait Fetch: Send + Sync + 'static {
         shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
-    /// Returns whether the origin's claim to have a blob is believed without downloading the bytes.
+    /// Returns whether the upstream is believed when it says that it has a blob. An untrusted upstream must prove that
+    /// by sending the blob.
     fn is_trusted(&self, origin: &Origin) -> bool;
 
-    /// Returns the upstream host from which `origin` is fetched, or `None` if it cannot be determined. In that case,
-    /// calling `open` returns an error with the reason.
+    /// Returns the upstream host of `origin`. Returns `None` if the host cannot be determined; call `open` to get an
+    /// error that says why.
     fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost>;
 }
 

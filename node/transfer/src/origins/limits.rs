@@ -18,8 +18,11 @@ use tokio::{
     time::Instant,
 };
 
-/// How long a download waits for a free slot, if it streams straight to a client. A slot also becomes free when a slow
-/// client is cut off. Detecting a slow client takes two [`SPEED_WINDOW`]s, so this waits that long.
+/// How long to wait for a turn to stream a blob from the upstream straight to a client. Only a few such streams may run
+/// at once.
+///
+/// A slow client is cut off to make room, but detecting one takes two [`SPEED_WINDOW`]s. This timeout is long enough
+/// for that.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The minimum speed, in bytes per second, for a client whose blob is streamed straight from the upstream. Only a few
@@ -85,11 +88,11 @@ impl Drop for FillSlot {
     }
 }
 
-/// Limits how many *pass-through* downloads run per upstream. Such a download streams a blob to a client without
-/// storing it. The limit is lower than the upstream's total, which leaves room for downloads into the store.
+/// Limits the number of *pass-through* downloads from each upstream. Such a download streams a blob to a client without
+/// storing it. They may use only some of an upstream's concurrent requests, so that other downloads can still run.
 ///
-/// Anonymous callers get at most half of the pass-through slots. Otherwise they could occupy every slot with requests
-/// that are still waiting for the upstream.
+/// Anonymous callers get at most half of the pass-through slots. Otherwise their requests could hold every slot while
+/// they wait for the upstream.
 #[derive(Default)]
 pub(crate) struct PassThroughLimiter(Mutex<HashMap<String, Weak<HostSlots>>>);
 
@@ -115,8 +118,8 @@ impl HostSlots {
 
     /// Waits for a slot. Every caller needs a permit from the semaphore `all`.
     ///
-    /// Anonymous and background callers also need one from `anonymous`, and get that one first. In the other order,
-    /// they would hold a permit from `all` while waiting, and keep other callers out.
+    /// Anonymous and background callers also need a permit from `anonymous`. They take it first, so that they do not
+    /// occupy a permit from `all` while they wait.
     async fn acquire(self: Arc<Self>, class: Priority) -> Option<PassThroughSlot> {
         let anonymous = match class {
             Priority::Anonymous | Priority::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),

@@ -116,8 +116,8 @@ impl ResumedRead {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // The priority has no effect, because this request never reaches an upstream. Avoid `Background`, which
-            // releases before cluster version 6 cannot decode.
+            // Priorities only affect upstream requests, so the choice does not matter here. Just do not use
+            // `Background`, because nodes older than cluster version 6 cannot decode it.
             class: Priority::Authenticated,
             from,
             mode: WantMode::Copy,
@@ -128,8 +128,10 @@ impl ResumedRead {
     }
 }
 
-/// Returns the part of `bytes` that overlaps `rest`, or `None` if there is none. `position` is the offset of `bytes` in
-/// the blob. Advances both `position` and `rest`.
+/// Cuts a chunk of a blob down to the part that the reader still wants. Returns `None` if it wants none of the chunk.
+///
+/// `position` is the offset of `bytes` in the blob, and is moved past the chunk. `rest` is the range that is still
+/// wanted, and shrinks by the returned part.
 pub(crate) fn take_part(bytes: Bytes, position: &mut u64, rest: &mut ByteRange) -> Option<Bytes> {
     let from = *position;
     *position = from.saturating_add(bytes.len() as u64);

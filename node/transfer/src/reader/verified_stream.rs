@@ -30,7 +30,8 @@ pub(crate) struct VerifiedStream {
     len: u64,
     seen: u64,
     held_back: VecDeque<Bytes>,
-    /// Measures the client's speed. It also holds this download's slot in the per-upstream limit.
+    /// Measures how fast the client reads. Only a limited number of downloads per upstream may run at once, and the
+    /// monitor also holds this download's permit.
     speed_monitor: Option<ClientSpeedMonitor>,
     on_end: Option<OnStreamEnd>,
 }
@@ -61,7 +62,8 @@ impl VerifiedStream {
         })
     }
 
-    /// Hashes a piece, and returns the part of it that can be sent immediately.
+    /// Hashes the next bytes of the blob, and returns those that can be sent now. The end of the blob is held back
+    /// until the digest has matched.
     fn accept(&mut self, mut piece: Bytes) -> Result<Bytes, TransferError> {
         if let Some(hasher) = &mut self.hasher {
             hasher.update(&piece);

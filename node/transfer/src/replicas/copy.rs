@@ -93,8 +93,10 @@ impl Transfer {
         Ok(self.core.blobs.is_complete(digest).await?)
     }
 
-    /// Returns whether a replica of `len` bytes fits on this node. Space taken by a stored blob counts as free only if
-    /// other nodes are responsible for keeping that blob.
+    /// Returns whether a replica of `len` bytes fits on this node.
+    ///
+    /// Copies of blobs that other nodes are responsible for count as free space, because they can be evicted. All other
+    /// blobs count as used space.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -118,9 +120,8 @@ impl Transfer {
         {
             cluster.add_hint(digest, *nearest);
             match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
-                // Fall through, and ask `holders` directly. The attempt above asked one node to fetch the blob for the
-                // whole region. That node searches only the nodes that the hash rings assign the blob to, which may not
-                // include `holders`.
+                // The node that fetches for this region did not find the blob. It looks only on the nodes where the
+                // hash rings place the blob, so it may have missed `holders`. Ask them directly below.
                 Err(TransferError::NotFound(_)) => {}
                 taken => return taken,
             }

@@ -12,14 +12,15 @@ use crate::{
     cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
 };
 
-/// Decides which blobs may be evicted from this node's disk. A blob that is still needed may be evicted only if it can
-/// be fetched again:
-/// - A permanent blob, such as a pushed one, needs verified copies in other regions.
-/// - A cached blob needs an upstream for every repository that contains it.
+/// Decides which blobs may be evicted from this node's disk.
 ///
-/// A repository loses its upstream when its cache rule is deleted, goes offline or filters the repository out. The list
-/// of such repositories is cached until the cluster's configuration changes. That is safe, because a repository can get
-/// new cached blobs only through a cache rule.
+/// A blob that is still needed may be evicted only if it can be fetched again:
+/// - A permanent blob, such as a pushed one, must have verified copies in other regions.
+/// - For a cached blob, every repository that contains it must still have an upstream.
+///
+/// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
+/// keeps a list of those repositories, and rebuilds it only when the cluster's configuration changes. Pulls cannot make
+/// the list outdated, because they add cached blobs only to repositories that have an upstream.
 pub struct EvictionPolicy {
     view: Published<View>,
     /// This node's id. It is used to find the blobs that the hash ring assigns only to other nodes. Those are evicted

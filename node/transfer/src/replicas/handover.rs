@@ -23,24 +23,25 @@ const CONCURRENT_READS: usize = 2;
 /// Maximum number of background checks for repeated pushes that run at once. Such a check verifies a blob's existing
 /// replicas after a client pushes the same blob again.
 const MAX_REPEATED_PUSHES: usize = 64;
-/// How long this node remembers that its copy of a blob passed verification. Before another node evicts a blob, it asks
-/// for this copy to be verified. Often many nodes evict the same blob at about the same time, and one read then answers
-/// them all.
+/// How long this node remembers that its copy of a blob is intact, instead of reading the copy again.
+///
+/// Other nodes ask for that check before they evict their own copies. Many of them often evict the same blob at about
+/// the same time, so one read can answer them all.
 const VERIFICATION_TTL: Duration = Duration::from_secs(600);
-/// Maximum number of cached verifications, and also of blobs waiting for verification.
+/// The size limit of two collections: the cache of successful verifications, and the queue of blobs to verify.
 const MAX_BLOBS: usize = 16_384;
-/// Number of blobs to verify before eviction is tried again. Verification results expire, so a large batch could
-/// outlast its own first results.
+/// Number of blobs to verify before eviction is tried again. A verification is valid only for a limited time. In a
+/// large batch, the first ones could expire before the last one is done.
 const BATCH_SIZE: usize = 64;
-/// Number of other nodes that must have verified their copy of a blob before this node may evict its own.
+/// Before this node evicts a blob that the cluster must keep, this many other nodes must have verified their copies.
 ///
-/// Not all copies need to be verified. Otherwise a single node that is down would stop eviction in other regions, and
-/// their disks would fill up.
+/// Requiring all copies would be too strict. One node that is down would then stop eviction in other regions, and their
+/// disks would fill up.
 const COPIES_FOR_EVICTION: usize = 2;
-/// How long to wait before verifying queued blobs, so that eviction has time to mark them.
+/// A short delay before queued blobs are verified, which avoids a race with eviction.
 ///
-/// Eviction first queues a blob, and then marks it as "not evictable". A successful verification clears that mark. If
-/// the verification finished first, the mark would be set afterwards and would stay.
+/// Eviction queues a blob for verification, and then marks it as "not evictable". A successful verification clears that
+/// mark. Without the delay, verification could finish before the mark is set, and so fail to clear it.
 const START_DELAY: Duration = Duration::from_millis(100);
 
 /// Asks another node to read its copy of a blob, and to report whether the copy exists and is intact.
@@ -52,13 +53,14 @@ pub(crate) struct Verify;
 impl Protocol for Verify {
     const KIND: Kind = Kind(0x0209);
     const CLASS: Class = Class::Control;
-    /// Long enough for a large blob on a slow disk. If the node dies, the call fails immediately.
+    /// Long enough to read a large blob from a slow disk. The long deadline does not delay noticing a dead node,
+    /// because the call then fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
     /// The blob to verify, and the version of the requester's hash ring.
     ///
-    /// The receiver caches a successful check, but only for that ring version. After a ring change, other nodes rely on
-    /// the answer to delete their own copies, so the check must be fresh.
+    /// The receiver may answer from an earlier successful check, but only from one with the same ring version. After a
+    /// ring change, other nodes delete their copies based on this answer, so the blob must be read again.
     type Request = (Digest, u64);
     type Response = bool;
 }
@@ -109,8 +111,8 @@ impl Default for Handovers {
 }
 
 impl Handovers {
-    /// Returns whether the nodes that must keep the blob have verified their copies recently. If not, queues the blob
-    /// for background verification.
+    /// Returns whether enough other nodes have recently verified their copies of the blob, so that this node may evict
+    /// its own. If not, queues the blob for such a verification in the background.
     pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
         let is_confirmed = self.confirmed.get(digest).is_some();
         let mut pending = self.pending();
@@ -131,8 +133,8 @@ impl Handovers {
 }
 
 impl Transfer {
-    /// Starts the task that asks other nodes to verify their replicas of the blobs in `handovers`, so that the local
-    /// copies can be evicted. The task ends when the node stops.
+    /// Starts the task that makes the blobs in `handovers` safe to evict from this node. It does so by asking other
+    /// nodes to verify their own copies. The task ends when the node stops.
     pub fn confirm_handovers(self: &Arc<Self>, handovers: Arc<Handovers>) {
         let (transfer, drain) = (self.clone(), self.core.host.tasks.drain());
         self.core.host.tasks.spawn("handovers", async move {
@@ -190,11 +192,10 @@ impl Transfer {
         join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
     }
 
-    /// Has the remaining copies of a blob verified in the background. Call this when an already stored blob is pushed
-    /// again.
+    /// Asks the other nodes that must keep a blob to check their copies for damage. The checks run in the background.
+    /// Call this when a client pushes a blob that is already stored.
     ///
-    /// Asks the other nodes that must keep the blob. Nodes in `verified` are skipped, because the push has checked
-    /// their copies.
+    /// Skips the nodes in `verified`, because the push has already checked their copies.
     pub(crate) fn verify_remaining(&self, digest: Digest, verified: &[NodeId]) {
         let mut keepers = self.other_keepers(&digest);
         keepers.retain(|node| !verified.contains(node));

@@ -21,8 +21,8 @@ use crate::{
 const WRITE_QUORUM: usize = 2;
 /// Maximum number of nodes that are asked, one after another, to store a copy.
 const MAX_NODES_TRIED: usize = 4;
-/// How long a newly copied blob is held open to protect it from eviction. This gives the node that asked for the copy
-/// time to record it in the replicated state.
+/// How long a newly copied blob is protected from eviction, by keeping it open. In this time, the node that asked for
+/// the copy can record the blob in the replicated state.
 const PIN_DURATION: Duration = Duration::from_secs(10);
 
 /// The result of asking a node to store a blob.
@@ -47,11 +47,10 @@ struct StoreCopyRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// Whether the receiver should spread the blob within its own region. Applies only to a blob that comes from
-    /// another region.
+    /// Whether the other nodes in the receiver's region that must keep the blob should copy it too. Applies only to a
+    /// blob that comes from another region.
     ///
-    /// The receiver then tells every other node that must keep the blob there to copy it. They start while the blob is
-    /// still arriving, so all copies finish together.
+    /// The receiver notifies those nodes while the blob is still arriving, so all copies finish together.
     with_owners: bool,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     rate_limit: Option<ByteLen>,
@@ -79,7 +78,8 @@ impl Transfer {
     /// Cancel safe, but copying that has started may continue.
     ///
     /// # Errors
-    /// [`TransferError::NotFound`] if no node has the blob. Also fails if the local store does.
+    /// - [`TransferError::NotFound`] if no node has the blob.
+    /// - A storage error if this node's blob store fails.
     pub async fn reach_write_quorum(
         &self,
         digest: &Digest,
@@ -107,8 +107,8 @@ impl Transfer {
             }
         }
         let request = from(&[cluster.node]);
-        // If this node is being drained, it may be removed at any moment, and its copy with it. Try for one extra copy
-        // then.
+        // Try to make one extra copy if this node is being drained. It may be removed from the cluster at any moment,
+        // and its own copy would then be gone.
         let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
         for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(MAX_NODES_TRIED) {
             if self.request_copy(node, &request).await == StoreOutcome::Stored {
@@ -146,8 +146,8 @@ impl Transfer {
     /// Like [`Transfer::store_on`], but the copy is limited to `bytes_per_second`. The limit is lifted as soon as a
     /// client waits for the blob.
     ///
-    /// `node` does not pass the blob on to other nodes while it arrives. Those nodes would not know about the limit, so
-    /// they could not lift it when their own clients wait.
+    /// `node` does not forward the blob to other nodes during the copy. Otherwise their clients would be stuck with the
+    /// slow download, because those nodes do not know about the limit and cannot lift it.
     pub async fn store_throttled_on(
         &self,
         node: NodeId,
@@ -260,8 +260,8 @@ impl Transfer {
 
 impl Serve<StoreCopy> for Transfer {
     async fn serve(self: Arc<Self>, _: Peer, request: StoreCopyRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
-        // The requester will rely on an existing copy, so verify it first. A damaged copy is quarantined here and
-        // copied again below.
+        // If this node already has the blob, verify it, because the requester will rely on this copy. A damaged copy is
+        // quarantined, and `store_locally` then fetches a new one.
         self.core.blobs.verify(&request.digest).await.map_err(|error| Fault::failed(&error))?;
         match self.store_locally(&request).await {
             Ok(kept) => Ok(Answer::head(kept)),

@@ -143,7 +143,8 @@ impl Session {
     }
 }
 
-/// Parses the reply. Its token is already an encoded Basic credential.
+/// Extracts the registry login from ECR's reply to `GetAuthorizationToken`. The token in the reply is already encoded
+/// for Basic authentication, so it is used as it is.
 fn password(reply: &[u8], now: Timestamp) -> Option<Token> {
     let output: GetAuthorizationTokenOutput = json::decode(reply).ok()?;
     let data = output.authorization_data.into_iter().next()?;

@@ -17,11 +17,11 @@ const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
 /// Checks that the credential for the upstream `host` may be sent to the token service `realm`. `base` is the
 /// upstream's address.
 ///
-/// On success, returns whether the operator or the upstream chose this token service. The caller needs that to decide
+/// On success, returns who chose this token service: the operator or the upstream. The caller uses that to decide
 /// whether the service may have a private IP address.
 ///
 /// # Errors
-/// Returns the reason if the service may not receive the credential.
+/// Fails with the reason if the service must not receive the credential.
 pub(crate) fn check_realm(
     host: &str,
     base: &Origin,

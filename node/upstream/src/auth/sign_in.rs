@@ -55,11 +55,12 @@ impl Session {
         self.send_to_hop(ask, hop, Some(learned), Some(granted)).await
     }
 
-    /// Sends a request to one server, `hop`. If the server refuses it, signs in again and retries a limited number of
-    /// times.
+    /// Sends a request to one server, `hop`. If the server refuses the request, signs in again and retries a limited
+    /// number of times.
     ///
-    /// It retries only when that could help: the refused token came from the cache, or the server now asks for a
-    /// different way to sign in.
+    /// A retry is made only where it could help:
+    /// - The refused token came from the cache, so a new one may work.
+    /// - The server now asks for a different way to sign in.
     pub(crate) async fn send_to_hop(
         &self,
         ask: &RegistryRequest,
@@ -73,8 +74,8 @@ impl Session {
             let answer =
                 self.send(OutgoingRequest::to(hop, ask.method.clone(), ask.headers(authorization.as_ref()))).await?;
             if !is_refusal(answer.status, authorization.as_ref()) {
-                // The upstream accepted the request, so remember the token scope for later requests. Doing that any
-                // earlier could store a scope that does not work.
+                // Remember the token scope for later requests. This is done only now, because the upstream's acceptance
+                // shows that the scope works.
                 if let Some(learned) = learned.filter(|learned| learned.scope.is_some() && hop.redirects == 0) {
                     self.learn(name, learned);
                 }
@@ -87,13 +88,13 @@ impl Session {
                 }
                 _ => false,
             };
-            // The challenge may ask for a token scope other than this repository's name. That happens when a redirect
-            // target or a proxy knows the repository under another name.
+            // A token's scope normally names this repository. But a proxy or a redirect target may know the repository
+            // under another name, and ask for that name in its challenge. `named_scope` is set in that case.
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
-                // The upstream rejected a cached token, which may just have expired. Reuse the old challenge to get a
-                // fresh token. Do that even if the new challenge asks for Basic authentication: Harbor answers an
-                // expired token that way.
+                // The upstream rejected a cached token, probably because it has expired. Get a fresh token in the same
+                // way as before. Do so even if the upstream now asks for Basic authentication, because that is how the
+                // Harbor registry responds to an expired token.
                 Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
                     old.clone()
                 }
@@ -133,8 +134,8 @@ impl Session {
         }
     }
 
-    /// Tries to sign in after a response (`answer`) that did not clearly ask for it. Returns `None` if signing in is
-    /// not possible.
+    /// Tries to sign in, although the upstream's response `answer` did not clearly demand authentication. Returns
+    /// `None` if signing in is not possible.
     ///
     /// Signing in needs a `WWW-Authenticate` challenge. If `answer` has none, this requests `/v2/` to get one, as
     /// docker and skopeo do.
@@ -163,9 +164,9 @@ impl Session {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
                 Err(error) if self.has_credential() => return Err(error),
-                // This node has no credential, and the upstream gives no anonymous token. That is not an error, because
-                // the upstream may not have required a token at all. The caller keeps the response that it already has
-                // (`answer`).
+                // Getting an anonymous token failed, and there is no credential to try. Ignore the error, because it
+                // was only a guess that the upstream wants a sign-in. The caller then uses `answer`, the response to
+                // its original request.
                 Err(_) => {}
             }
         }

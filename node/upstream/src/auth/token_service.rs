@@ -30,8 +30,8 @@ const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 const REFRESH_TOKEN_USER: &str = "<token>";
 
 impl Session {
-    /// Answers an authentication challenge from the host `hop`. Returns the authorization with which to pull from the
-    /// repository `name`.
+    /// Signs in as the `WWW-Authenticate` challenge `learned` demands. Returns the authorization for pulling from the
+    /// repository `name`. `hop` is the host that sent the challenge.
     pub(crate) async fn authorize(
         &self,
         name: Option<&Name>,
@@ -75,8 +75,8 @@ impl Session {
         if own.https && !origin.https {
             return Err(blocked(BlockReason::RealmDowngrade));
         }
-        // A token obtained with the credential grants the same access, and it goes to the host that asked for it. So if
-        // that host is not trusted with the credential, request an anonymous token.
+        // Use the credential only if `challenger` is trusted with it, and otherwise request an anonymous token. The
+        // token will be sent to `challenger`, and grants the same access as the credential that obtained it.
         let with_credential = self.has_credential() && challenger.gets_credential;
         let named_by = match realm::check_realm(
             &self.site.name,
@@ -87,8 +87,9 @@ impl Session {
         ) {
             Ok(named_by) => named_by,
             Err(reason) if with_credential => return Err(blocked(reason)),
-            // This token service must not get the credential, but an anonymous request is fine. Record who named the
-            // service, because that decides which network addresses it may have.
+            // The token service is not trusted with credentials, but this request has none, so go ahead. Note whether
+            // the operator or the upstream chose the service's host. That decides which IP addresses this node may
+            // connect to.
             Err(_) if self.shared.listed.contains(&origin) => NamedBy::Operator,
             Err(_) => NamedBy::Upstream { from_loopback },
         };

@@ -21,15 +21,15 @@ const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 /// Upper bound on a token's lifetime, which limits the effect of a wrong value from the service.
 const MAX_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// After a failed refresh, how long the old token is used before the next attempt.
+/// How long to wait before retrying a failed token refresh. The old token is used in the meantime.
 const REFRESH_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct TokenKey {
     /// The number of the account that the token belongs to.
     pub(crate) account: u64,
-    /// Whether the token was requested without the credential. Only such a token may be sent to a host that is not
-    /// trusted with the credential.
+    /// Whether the token was requested anonymously. A host that must not get the account's credential may only be sent
+    /// anonymous tokens.
     pub(crate) anonymous: bool,
     pub(crate) realm: Url,
     pub(crate) service: Option<String>,
@@ -126,7 +126,8 @@ impl TokenCache {
     }
 
     fn lock(&self) -> MutexGuard<'_, LruMap<TokenKey, Token>> {
-        // The cache stays valid after a panic: each lock holder makes one call, and a lost entry is fetched again.
+        // Ignoring poisoning is safe: each holder of the lock makes a single call on the cache. At worst a token is
+        // lost, and is fetched again.
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -164,8 +165,8 @@ impl Token {
     }
 
     fn with_lifetime(header: String, seconds: f64) -> Option<Self> {
-        // A lifetime of zero or less is treated as the service's mistake. The token is still used for the current
-        // request, but not again.
+        // Tolerate a token service that wrongly reports a lifetime of zero or less. Its token is used for the current
+        // request only.
         let lifetime = Duration::try_from_secs_f64(seconds).unwrap_or_default().min(MAX_LIFETIME);
         let mut header = HeaderValue::try_from(header).ok()?;
         header.set_sensitive(true);

@@ -58,10 +58,10 @@ impl Breaker {
         Self { upstream, state: Mutex::default(), gauge }
     }
 
-    /// Admits one request.
+    /// Asks for permission to send one request to the upstream.
     ///
     /// # Errors
-    /// Returns how long to wait if the circuit is open.
+    /// Fails while requests are paused because the upstream has been failing. The error says how long to wait.
     pub(crate) fn admit(self: &Arc<Self>) -> Result<BreakerPermit, Duration> {
         let mut state = self.lock();
         let trial = match &mut state.open {

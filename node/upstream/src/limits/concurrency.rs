@@ -10,9 +10,8 @@ use tokio::{
 
 use crate::{Priority, SharedPriority};
 
-/// The smallest number of concurrent requests to an upstream that a node is allowed. The nodes divide the upstream's
-/// limit among themselves. In a large cluster, a node's share could otherwise be too small to fetch an image's layers
-/// in parallel.
+/// The nodes divide an upstream's limit on concurrent requests among themselves, and this is the minimum share of one
+/// node. Without a minimum, a node in a large cluster could not fetch an image's layers in parallel.
 const MIN_SLOTS_PER_NODE: usize = 8;
 
 /// Limits this node to its share of the concurrent requests that the whole cluster may send to an upstream.
@@ -51,11 +50,12 @@ impl NodeShareLimiter {
 
 /// Limits the requests in flight to one upstream. Each request takes one slot.
 ///
-/// - Blob downloads are slow, so they may use only three quarters of the slots.
-/// - Cache misses of anonymous callers may use at most half, however many are waiting.
-/// - Checks of cached tags (revalidations) may also use at most half.
-/// - Prefetches have their own queue, and may use at most half of the blob slots.
-/// - Prefetches and anonymous callers together may use at most three quarters.
+/// Some kinds of requests may use only part of the slots:
+/// - Blob downloads: three quarters, because they are slow.
+/// - Requests for anonymous callers: half.
+/// - Checks whether a cached tag has changed: half.
+/// - Prefetches: half as many as blob downloads. They wait in their own queue.
+/// - Prefetches and anonymous callers together: three quarters.
 pub(crate) struct ConcurrencyLimiter {
     total: Lane,
     anonymous: Lane,

@@ -39,7 +39,8 @@ struct PauseEnds {
 
 impl Pauses {
     fn lock(&self) -> MutexGuard<'_, PauseEnds> {
-        // The values stay valid after a panic, because lock holders only assign them.
+        // Ignoring poisoning is safe: code that holds the lock only assigns whole values, so a panic leaves none
+        // half-changed.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

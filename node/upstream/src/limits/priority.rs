@@ -14,10 +14,10 @@ pub enum Priority {
     /// A cache miss of a signed-in caller, or the node's own work.
     #[default]
     Authenticated,
-    /// A prefetch that no client waits for. This is the lowest priority.
+    /// A prefetch that no client waits for. This is the lowest priority, although it is declared last.
     ///
-    /// Do not move it to the top of the list: nodes send a priority as its position in this enum, so the positions must
-    /// not change. Nodes below cluster version 6 do not understand this variant.
+    /// Do not reorder the variants, because nodes send each other a priority as its position in this enum. Nodes below
+    /// cluster version 6 do not understand this variant.
     Background,
 }
 
@@ -34,8 +34,8 @@ impl PartialOrd for Priority {
     }
 }
 
-/// The priority of work that several callers share. It rises to that of the highest-priority caller, so that joining
-/// shared work never makes a caller wait longer than it would alone.
+/// The priority of work that several callers wait for. It rises when a more urgent caller joins. Otherwise that caller
+/// could wait longer than if it did the work alone.
 #[derive(Clone, Debug)]
 pub struct SharedPriority(watch::Receiver<Priority>);
 

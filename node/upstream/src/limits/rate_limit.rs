@@ -11,8 +11,8 @@ use tokio::time::Instant;
 
 use crate::requests::headers;
 
-/// The last tenth of an upstream's rate limit is held in reserve; this is the divisor. Only requests of signed-in
-/// callers and checks of cached tags may use the reserve.
+/// The last `1 / RESERVE_DIVISOR` of an upstream's rate limit is reserved. It may be used only for signed-in callers,
+/// and for checking whether cached tags have changed.
 const RESERVE_DIVISOR: u64 = 10;
 
 /// How long the values from an upstream's rate limit headers are used at most. Without an expiry, a nearly exhausted
@@ -51,8 +51,11 @@ impl RateLimitTracker {
         (*self.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
     }
 
-    /// Returns how long anonymous callers must wait, or `None` if they need not. The last tenth of the upstream's rate
-    /// limit is reserved for signed-in callers and for checking cached tags.
+    /// Returns how long anonymous callers must wait before they may use the upstream again, or `None` if they may use
+    /// it now.
+    ///
+    /// They must wait when less than a tenth of the upstream's rate limit is left. That rest is reserved for signed-in
+    /// callers and for checking cached tags.
     pub(crate) fn reserved_for(&self) -> Option<Duration> {
         let RateLimitReport { limit, remaining, until } = (*self.lock())?;
         let left = until.saturating_duration_since(Instant::now());

@@ -49,8 +49,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RemoteEnd {
     Direct(SocketAddr),
-    /// The connection goes through a proxy. The value says who chose the destination host, because a host that the
-    /// operator chose is checked less strictly.
+    /// The connection goes through a proxy. The value says who named the destination host. Stricter checks apply if
+    /// that was not the operator.
     Proxied(NamedBy),
 }
 
@@ -94,8 +94,9 @@ impl Connector {
 
     /// Returns whether an existing connection may be reused for a request to `origin`.
     ///
-    /// The allowed addresses depend on who chose the destination (`named_by`). For example, the operator may configure
-    /// a private address that an upstream may not redirect to. Reusing a connection must not bypass that rule.
+    /// This prevents reuse from bypassing the address rules, which depend on who chose the destination (`named_by`).
+    /// For example, a private address is allowed if the operator configured it. The same address can be forbidden as
+    /// the target of an upstream's redirect.
     pub(crate) fn permits(&self, named_by: NamedBy, origin: &Origin, peer: RemoteEnd) -> bool {
         match peer {
             RemoteEnd::Direct(address) => self.destinations.check_address(named_by, origin, address).is_ok(),

@@ -25,7 +25,7 @@ pub(crate) enum NamedBy {
     /// `from_loopback` is set if that upstream runs on this machine, as in tests and development. Such an upstream may
     /// direct the node to other loopback addresses.
     Upstream { from_loopback: bool },
-    /// An API caller, in a webhook's URL. Callers are trusted less than the operator.
+    /// The address came from a webhook URL that an API caller set. Callers are trusted less than the operator.
     Caller,
 }
 
@@ -60,8 +60,8 @@ impl Destinations {
         if self.is_drill { Err(BlockReason::Drill) } else { Ok(()) }
     }
 
-    /// Checks whether this node may connect to `address`. The host name in `origin` resolved to that address, and
-    /// `named_by` says who chose the host name.
+    /// Checks whether this node may connect to `address`, to which the host name in `origin` has resolved. `named_by`
+    /// says whether the operator or an upstream supplied that host name.
     pub(crate) fn check_address(
         &self,
         named_by: NamedBy,

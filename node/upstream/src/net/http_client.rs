@@ -47,7 +47,8 @@ pub(crate) struct HttpClient {
 /// The TLS settings and metrics to use for a request. Each upstream has one profile, and the webhooks share another.
 #[derive(Clone)]
 pub(crate) struct ClientProfile {
-    /// Identifies the set of trusted TLS roots. A pooled connection is only reused for requests with the same number.
+    /// Identifies the root certificates that this profile trusts. Profiles with different numbers never share a pooled
+    /// connection.
     pub(crate) number: u64,
     pub(crate) tls: Arc<ClientConfig>,
     pub(crate) metrics: HostMetrics,
@@ -110,8 +111,8 @@ impl HttpClient {
         HeaderValue::try_from(hops.join(", ")).ok()
     }
 
-    /// Sends a request. If it used a pooled connection that turns out to be closed, the request is sent again. That
-    /// also applies to requests with a body.
+    /// Sends a request. If a connection from the pool turns out to be closed, sends the request again, even if it has a
+    /// body.
     ///
     /// Cancel safe: cancelling closes the connection.
     pub(crate) async fn send(

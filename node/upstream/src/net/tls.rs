@@ -17,14 +17,15 @@ pub(crate) struct TrustedRoots {
 }
 
 impl TrustedRoots {
-    /// Loads the system's roots, and those in the global `ca_file` if given.
+    /// Loads the system's root certificates, and adds the certificates in `ca_file` if given. They are trusted for all
+    /// upstreams.
     pub(crate) fn load(ca_file: Option<&Path>) -> Result<Self, UpstreamConfigError> {
         let mut roots = TrustStore::default();
         let found = rustls_native_certs::load_native_certs();
         for error in &found.errors {
             tracing::warn!(%error, "cannot read some of the system's root certificates");
         }
-        // Skip certificates that rustls rejects, which some systems' bundles contain, so that the others still work.
+        // Some systems ship certificates that rustls rejects. Skip those, so that the others still work.
         let usable = roots.add_parsable_certificates(found.certs);
         if usable == 0 && ca_file.is_none() {
             tracing::warn!("this system has no root certificates: https upstreams without a ca_file cannot be reached");
@@ -58,8 +59,9 @@ fn add(roots: &mut TrustStore, key: &str, path: &Path) -> Result<(), UpstreamCon
 
 fn client_config(roots: TrustStore) -> Result<Arc<ClientConfig>, UpstreamConfigError> {
     let mut config = roots.into_client_config().map_err(UpstreamConfigError::Tls)?;
-    // Do not offer HTTP/2. Blobs are few and large, so its flow control and framing cost more than the saved
-    // connections. With HTTP/1.1, an aborted body also affects no other request.
+    // Offer only HTTP/1.1. HTTP/2 would save connections, but that matters little for a few large blobs. Its flow
+    // control and framing would cost more than it saves. With HTTP/1.1, aborting one download also cannot affect
+    // another.
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }

@@ -28,10 +28,11 @@ use crate::{
     session::Session,
 };
 
-/// How often in a row to try resuming a download without receiving a byte. The pauses between these attempts add up to
-/// about 12 s. They can add up to minutes if the upstream asks for longer waits.
+/// Maximum consecutive attempts to resume a download. The count restarts whenever bytes arrive. The pauses between the
+/// attempts add up to about 12 s, or to minutes if the upstream asks for longer waits.
 const MAX_ATTEMPTS: u32 = 8;
-/// The longest wait to accept from an upstream in the middle of a download. If it asks for more, the download fails.
+/// The longest delay that an upstream may demand before an interrupted download is resumed. If it demands more, the
+/// download fails.
 const MAX_WAIT: Duration = Duration::from_secs(60);
 
 /// One response that carries a blob from some offset on.
@@ -48,8 +49,8 @@ struct BlobResponse {
 /// The outcome of the first request for a blob.
 enum FirstResponse {
     Streaming(BlobResponse),
-    /// The whole body has already been read and checked against the digest. That was necessary because the headers did
-    /// not show whether the body is really the blob.
+    /// The whole body has already been read and checked against the digest. This is done if the headers leave doubt
+    /// that the body is the blob. It could be an error page, for example.
     Scanned(Scanned),
 }
 
@@ -63,8 +64,8 @@ struct ResumingDownload {
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
     /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
     gzipped: bool,
-    /// Whether this blob was already downloaded once and matched its digest. If so, a response is accepted even with an
-    /// HTML content type, which would otherwise be taken for an error or login page.
+    /// Whether the blob was already downloaded once to find its length, and matched its digest. If so, an HTML content
+    /// type on a later response is accepted. Normally it is taken as a sign of an error or login page.
     scanned: bool,
     /// Resumptions since the last byte was received.
     attempts: u32,
@@ -170,7 +171,7 @@ async fn first_request(
 }
 
 impl BlobResponse {
-    /// Validates the response to a request for the bytes from `from` on.
+    /// Validates the response to a blob request. `from` is the offset of the first requested byte.
     fn new(session: &Session, answer: FinalResponse, from: u64) -> Result<Self, UpstreamError> {
         let FinalResponse { status, headers, body, .. } = answer;
         let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };

@@ -14,16 +14,16 @@ use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::Re
 
 /// Maximum number of pages in one list. It is high because some registries send only 50 or 100 tags per page.
 const MAX_PAGES: usize = 2_000;
-/// Maximum total size of all pages of a tag list. It is large because Google's registries also describe every manifest
-/// in the list.
+/// Maximum total size of all pages of a tag list. It is large because Google's registries add details about every
+/// manifest to their tag lists.
 const TAGS_LIMIT: ByteLen = ByteLen::mib(32);
 /// Maximum tags of one repository.
 const MAX_TAGS: usize = 200_000;
 
 #[derive(Deserialize)]
 struct TagPage {
-    /// The tags; registries send `null` if there are none. The key is required, because otherwise any JSON object would
-    /// be mistaken for an empty list.
+    /// The tags, or `null` if there are none. The JSON must contain this field even then. Otherwise any JSON object
+    /// would be mistaken for an empty list.
     #[serde(deserialize_with = "Option::deserialize")]
     tags: Option<Vec<String>>,
 }
@@ -91,7 +91,8 @@ impl Upstream {
                 Some(Value::Null) => Vec::new(),
                 _ => return Err(pages.malformed("its list of referrers is not an index")),
             };
-            // Pages overlap when a referrer is added while they are read.
+            // Drop entries that were already on an earlier page. Such duplicates occur if the upstream adds a referrer
+            // between two page requests.
             entries.retain(|entry| entry["digest"].as_str().is_none_or(|digest| !earlier.contains(digest)));
             earlier.extend(entries.iter().filter_map(|entry| entry["digest"].as_str().map(str::to_owned)));
             manifests.append(&mut entries);
@@ -157,8 +158,8 @@ impl<'a> Pages<'a> {
         let url = Url::parse(&format!("{}{current}", base.as_str().trim_end_matches('/')));
         let url = url.and_then(|url| url.join(link)).map_err(|_| self.malformed("its Link header is not a URL"))?;
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
-        // Take only the link's query, which says where the next page starts. The host and repository in the link may be
-        // wrong for this node, if the registry is behind a proxy or a redirect.
+        // Use only the link's query string, which says where the next page starts. Do not use its host or repository
+        // name. A registry behind a proxy or a redirect may put names there that do not work from this node.
         if url.path().ends_with(&self.endpoint) {
             return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
         }

@@ -28,7 +28,7 @@ pub(crate) struct Hop {
 }
 
 impl Session {
-    /// Returns the hop to which a response redirects, or `None` if it is not a redirect.
+    /// Returns the target of a redirect, or `None` if `answer` is not a redirect.
     pub(crate) fn redirect(&self, from: &Hop, answer: &UpstreamResponse) -> Result<Option<Hop>, UpstreamError> {
         if !is_redirect(answer.status) {
             return Ok(None);

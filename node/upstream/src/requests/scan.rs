@@ -1,5 +1,5 @@
-//! Reads an entire response and verifies it against a blob's digest. Used when the headers do not reliably show that
-//! the body is the blob, or how long it is.
+//! Downloads a whole blob to check its digest and to count its bytes. This is needed when the response headers leave
+//! doubt about the blob's length, or about whether the body is the blob at all.
 
 use std::time::Duration;
 
@@ -15,9 +15,10 @@ use crate::{
     session::Session,
 };
 
-/// The size up to which a response body counts as small. This has two effects:
-/// - A small text body is verified before use, because it could be an error or login page instead of the blob.
-/// - A small body is kept in memory after it has been verified.
+/// Response bodies up to this size get special treatment:
+/// - If the content type is text, the body is checked against the digest before it is used. It could be an error or
+///   login page instead of the blob.
+/// - Once checked, the body is kept in memory.
 const SMALL_BODY_LIMIT: ByteLen = ByteLen::mib(1);
 /// Time limit for reading and verifying one response body. Without it, a body of unknown length might never end.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -31,11 +32,11 @@ pub(crate) struct Scanned {
     pub(crate) gzipped: bool,
 }
 
-/// Returns whether a successful response looks so suspicious that its body must be checked against `digest`. `len` is
-/// the length that the response reports.
+/// Returns whether a successful response might not be the blob, so that its body must be checked against `digest`.
+/// `len` is the length that the response reports.
 ///
-/// Some servers answer every path with 200 and an empty body or a short text. The headers alone cannot expose them,
-/// because storage services also label real blobs as text or as gzip-encoded.
+/// Some servers answer every path with 200 and an empty body or a short text. Only the body can tell such an answer
+/// from a real blob, because real blobs are sometimes labelled as text or gzip too.
 pub(crate) fn needs_scan(headers: &HeaderMap, len: Option<u64>, digest: &Digest) -> bool {
     let names_another = headers::content_digest(headers).is_some_and(|named| named != *digest);
     let may_be_page = (headers::is_text(headers) || names_another) && len.is_none_or(|len| len <= SMALL_BODY_LIMIT.0);
@@ -73,7 +74,7 @@ pub(crate) async fn scan(session: &Session, answer: FinalResponse, digest: &Dige
     })
 }
 
-/// The running hash and length of a stream, and its bytes while it is small.
+/// Hashes a stream and counts its bytes. Also keeps the bytes in memory, unless they exceed `SMALL_BODY_LIMIT`.
 struct StreamHasher {
     hash: digest::Context,
     len: u64,

@@ -42,8 +42,8 @@ impl BlobStat {
 pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
-        // Keep the circuit breaker from counting one failure twice, for this HEAD and again for the GET that follows
-        // it. The breaker ignores the failure of a request whose `failed` flag is already set.
+        // Hide a failure of this HEAD request from the circuit breaker, by setting `failed` in advance. A failed HEAD
+        // is followed by a GET, so the breaker would otherwise count one outage twice.
         let head = RegistryRequest { failed: AtomicBool::new(true), ..ask(Method::HEAD, name, digest, 0) };
         match send(session, &head).await {
             Ok(answer) => {
@@ -71,8 +71,10 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
     Ok(stat)
 }
 
-/// Finds the blob's length with one GET. Returns `None` if `request` asks only for the first byte and the response does
-/// not reveal the length. The caller then requests the whole blob.
+/// Finds the blob's length with one GET request.
+///
+/// If `request` asks only for the first byte, the response may not reveal the length. The result is then `None`, and
+/// the caller should try again with a request for the whole blob.
 async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> Result<Option<BlobStat>, UpstreamError> {
     let answer = match send(session, request).await {
         // The request for the first byte failed, so let the caller try again without a range. Some servers reject all

@@ -94,8 +94,10 @@ impl ListEntry {
     }
 }
 
-/// Returns the tags of an image that did not fit on the previous page, which ended with the entry `last`. The list is
-/// empty if the image no longer exists.
+/// Continues a listing whose previous page may have ended in the middle of an image's tags. `last` is the final entry
+/// of that page.
+///
+/// Returns the image's remaining tags, or none if the image no longer exists.
 async fn remaining_tags(
     call: Call<'_>,
     name: &Name,

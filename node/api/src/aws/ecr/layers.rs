@@ -129,8 +129,8 @@ impl Handle for CompleteLayerUpload {
                     return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());
                 }
             }
-            // The upload may be unknown because an earlier attempt of this call finished it, but then failed to record
-            // the layer or to reply. `finish` below handles such a retry.
+            // An unknown upload is not an error yet, because this call may be a retry. The first attempt may have
+            // closed the upload, and then failed to record the layer or to reply. `finish` below handles that case.
             Err(ServiceError::Push(PushError::UnknownUpload)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -309,7 +309,8 @@ impl Handle for ListImageReferrers {
         let images = &call.services().images;
         let (mut found, next) = images.referrers(permit, &name, &subject, &filter, after.as_ref(), page.limit())?;
         if page.after.is_none() {
-            // The upstream's referrers are added to the first page, as in the distribution API.
+            // The first page also includes the referrers that the upstream lists. The OCI distribution API of this node
+            // does the same.
             let upstream_referrers = images.upstream_referrers(permit, &target, &subject, &filter).await;
             let failed =
                 |error: ServiceError| upstream_failure(call, &error, "UnableToListUpstreamImageReferrersException");
@@ -378,8 +379,8 @@ fn upload_failure(error: ServiceError, upload_id: &str, name: &Name, registry_id
     }
 }
 
-/// Converts a service error to an AWS error. A failure of the upstream gets the error code `code`. It is a parameter
-/// because AWS uses different codes for images, layers and referrers.
+/// Converts a service error to an AWS error. If the upstream failed, the result has the error code `code`. The caller
+/// chooses this code, because AWS uses different ones for images, layers and referrers.
 fn upstream_failure(call: Call<'_>, error: &ServiceError, code: &'static str) -> Failure {
     let error = AwsError::from_service(error, &call.app.account_id());
     error.replace_code(ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE, ErrorCode(code)).into()
@@ -389,8 +390,8 @@ fn is_list(media_type: Option<&str>, manifest: &[u8]) -> bool {
     Manifest::parse(media_type, manifest).is_ok_and(|manifest| !manifest.children.is_empty())
 }
 
-/// Returns the registry id and the repository name, and fails if the repository does not exist. These calls never
-/// create it.
+/// Returns the registry id and the parsed repository name. Fails if the repository does not exist; it is never created
+/// here.
 async fn existing_repository(call: Call<'_>, registry: Option<&str>, name: &str) -> Result<(String, Name), Failure> {
     let registry_id = call.registry_of(registry, name)?;
     let name = repository("repositoryName", name)?;

@@ -63,7 +63,8 @@ impl Handle for UntagResource {
         resource(&input.resource_arn)
     }
 
-    /// Returns the tag keys with empty values, because the request contains only keys.
+    /// Returns the tags to be removed, so that policy conditions can refer to them. Their values are empty, because the
+    /// request contains only the keys.
     fn tags(input: &UntagResourceInput) -> Tags {
         input.tag_keys.iter().flatten().map(|key| (key.clone(), String::new())).collect()
     }

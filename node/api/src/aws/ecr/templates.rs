@@ -165,8 +165,8 @@ impl Handle for DeleteRepositoryCreationTemplate {
     }
 }
 
-/// Combines new exclusion `filters` with the template's current tag mutability mode. This is for updates that set the
-/// filters but not the mode.
+/// Builds a template's tag mutability setting for an update that gives only `filters`, the tags to exempt. The mode
+/// (mutable or immutable) is taken from the stored template.
 async fn with_stored_mode(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result<Mutability, Failure> {
     let named = std::slice::from_ref(prefix);
     let found = call.services().templates.describe(call.permit, Some(named), None, 1).await?;

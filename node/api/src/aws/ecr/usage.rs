@@ -1,4 +1,5 @@
-//! Pull time update exclusions (principals whose pulls do not update an image's last pull time), and archiving images.
+//! Handlers for archiving images, and for ECR's *pull time update exclusions*. An exclusion names a principal. Pulls by
+//! that principal leave an image's last pull time unchanged.
 
 use flotilla_aws::{ErrorCode, ecr::*};
 use flotilla_oci::{Digest, Name};
@@ -105,7 +106,8 @@ impl Call<'_> {
     /// Looks up the image that `input` names.
     ///
     /// # Errors
-    /// Fails with `RepositoryNotFoundException` or `ImageNotFoundException`.
+    /// `RepositoryNotFoundException` if the repository does not exist. `ImageNotFoundException` if it has no such
+    /// image.
     pub(in crate::aws) async fn image(&self, input: ImageInput) -> Result<FoundImage, Failure> {
         let ImageInput { repository_name, image_id, registry_id } = input;
         let (registry_id, repository, requested, id) =

@@ -59,7 +59,8 @@ serve!(ListEntitiesForPolicy, |call, input| {
     let roles = roles.filter(|role| role.policies.attached.contains(arn));
     let users = principals.all::<User>(call.permit).into_iter().map(|user| user.value);
     let users = users.filter(|user| user.policies.attached.contains(arn));
-    // Permissions boundaries are not supported, so a filter that asks for them matches nothing.
+    // Flotilla does not support IAM permissions boundaries. So if the request asks who uses the policy as a boundary,
+    // the list is empty.
     let is_boundary = input.policy_usage_filter.as_deref() == Some("PermissionsBoundary");
     let page = Page::read::<Self>(call, input.marker.as_deref(), input.max_items)?;
     let mut found: Vec<Entity> = roles

@@ -61,8 +61,10 @@ fn matches_filter(filter: &Filter, secret: &Secret) -> bool {
     })
 }
 
-/// Returns whether the secret matches one filter value, by prefix. Names and tags are case-sensitive; `description` and
-/// `all` are not.
+/// Returns whether the part of the secret that `key` selects begins with `value`.
+///
+/// The keys `name`, `tag-key` and `tag-value` are case-sensitive. The keys `description` and `all` ignore case, and
+/// also match at the start of each word.
 fn matches_value(key: &str, value: &str, secret: &Secret) -> bool {
     let mut keys = secret.tags.keys();
     let mut values = secret.tags.values();
@@ -80,7 +82,8 @@ fn matches_value(key: &str, value: &str, secret: &Secret) -> bool {
             let texts = [Some(secret.name.as_str()), secret.description.as_deref()];
             texts.into_iter().flatten().chain(keys.map(String::as_str)).chain(values.map(String::as_str)).any(words)
         }
-        // The remaining filters never match: no secret has an owning service or a different primary region.
+        // The other filters are `owning-service` and `primary-region`. They never match, because Flotilla's secrets are
+        // neither managed by an AWS service nor replicated from another region.
         _ => false,
     }
 }

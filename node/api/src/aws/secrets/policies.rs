@@ -23,7 +23,8 @@ use super::{
     resource,
 };
 
-/// Checks only the outline of a policy. Its statements are not validated, because they are never evaluated.
+/// Checks only that the policy is JSON with a `Statement` that is an object or a list of objects. Nothing more is
+/// needed, because the policies of secrets are never evaluated.
 fn check(text: &str) -> Result<(), &'static str> {
     let document: Option<Value> = serde_json::from_str(text).ok();
     match document.as_ref().and_then(|document| document.get("Statement")) {

@@ -65,13 +65,15 @@ fn find_client(
 }
 
 fn lines<'a>(headers: &'a HeaderMap, name: &'static str) -> impl Iterator<Item = &'a str> {
-    // Treat a value that is not text as an empty address. `find_client` cannot parse that, so it trusts nothing before
-    // it.
+    // Turn a header that is not text into an empty string, instead of skipping it. `find_client` reads the addresses
+    // from last to first, and stops at an invalid one. It thus never trusts an address that precedes this header.
     headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default())
 }
 
-/// Splits one `Forwarded` header into its elements. A header with unbalanced quotes is treated as unreadable, and
-/// yields one empty element. Otherwise a client could leave a quote open to hide the element that a proxy appends.
+/// Splits one `Forwarded` header into its comma-separated elements.
+///
+/// If a quote is left open, returns a single empty element, which stands for an unreadable header. A client could use
+/// an open quote to hide the element that a proxy appends.
 fn elements(line: &str) -> Vec<&str> {
     if line.matches('"').count() % 2 == 1 {
         return vec![""];

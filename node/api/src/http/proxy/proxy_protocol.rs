@@ -14,7 +14,7 @@ const MAX_REST_BYTES: usize = 520;
 pub(in crate::http) enum ProxyHeaderError {
     #[error("failed to read the PROXY header")]
     Read(#[from] std::io::Error),
-    /// Version 1 (the text form) and plain HTTP both end up here.
+    /// The connection begins with something else, such as plain HTTP or a version 1 (text) PROXY header.
     #[error("the connection does not begin with a PROXY header of version 2")]
     NotVersion2,
     #[error("a PROXY header of {0} bytes is too long")]
@@ -23,8 +23,10 @@ pub(in crate::http) enum ProxyHeaderError {
     Malformed,
 }
 
-/// Reads exactly the header, and returns the client's address. Returns `None` for the proxy's own connections, such as
-/// health checks, and for unsupported address families.
+/// Reads the PROXY header from `stream`, without consuming any bytes after it. Returns the client's address.
+///
+/// Returns `None` if the address family is unsupported, or if the proxy connected on its own behalf, as for a health
+/// check.
 pub(in crate::http) async fn read(stream: &mut (impl AsyncRead + Unpin)) -> Result<Option<IpAddr>, ProxyHeaderError> {
     let mut head = [0; HEAD_BYTES];
     stream.read_exact(&mut head).await?;

@@ -168,8 +168,10 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
     }
 }
 
-/// Converts a failure to map an image name to a repository. The message omits the cache rules involved, because not
-/// every client may see them. The log and `flotilla rule check` show them.
+/// Builds the client's error for an image name that maps to no repository.
+///
+/// The message does not name the cache rules involved, because not every client is allowed to see them. Operators find
+/// them in the log, or with `flotilla rule check`.
 fn from_unmapped(unmapped: &MappingError) -> OciError {
     let unknown = |text: String| OciError::new(StatusCode::NOT_FOUND, ErrorCode::NameUnknown, text);
     let why = |reason, error: OciError| {
@@ -246,8 +248,8 @@ fn from_push(error: &PushError) -> OciError {
     }
 }
 
-/// Converts a failure to reach the disaster recovery regions. The message itself states the cause, because `docker
-/// push` shows only the message and not the hint.
+/// Returns the 503 error for a change that failed because the disaster recovery regions could not be reached. The cause
+/// goes into the error's message rather than its hint, because `docker push` shows only the message.
 fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
     let error = OciError::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unavailable, apart.to_string())
         .retry_after(Duration::from_secs(5));

@@ -79,7 +79,8 @@ impl ResourceHandler for ManagedPolicies {
         attributes(&arn(context, "policy", resource))
     }
 
-    /// Returns the policy and one attachment for each user and role that it names.
+    /// Splits the template's resource into several: the policy itself, and one attachment for each entry in its `Users`
+    /// and `Roles`.
     fn expand(
         &self,
         context: &DeployContext,

@@ -158,8 +158,8 @@ impl ResourceHandler for Policies {
         Some(&KIND)
     }
 
-    /// Returns the part of the id that names the user or role. Policies with the same result are changed one at a time,
-    /// because the server stores all policies of a user or role in one record.
+    /// Returns the part of the id that names the policy's user or role. The server stores all policies of a user or
+    /// role in one record. Using this key ensures that those policies are changed one at a time.
     fn record_key<'a>(&self, id: &'a str) -> &'a str {
         let policy_id = PolicyId::parse(id);
         id.strip_suffix(policy_id.policy).unwrap_or(id)

@@ -71,8 +71,9 @@ trait Setting: Sync {
     /// Returns the registry's id and the setting's properties, or `None` if the setting does not exist.
     fn read<'a>(&'a self, session: &'a Session) -> Pending<'a, Option<(String, Properties)>>;
 
-    /// Returns whether the setting still has its default value. Override this only for a setting that always exists.
-    /// Other settings show that they are unset by returning `None` from `read`.
+    /// Returns whether these properties are just the defaults, which means that nobody has configured the setting.
+    ///
+    /// Override this only if `read` returns `Some` even for a setting that was never configured.
     fn is_unset(&self, _: &Properties) -> bool {
         false
     }

@@ -211,7 +211,8 @@ pub(super) fn tags(change: &Update<'_>) -> (Vec<Tag>, Vec<String>) {
     (wanted, removed)
 }
 
-/// Converts the mutability exclusion filters, whose members have different names in templates and in the API.
+/// Converts the template's `ImageTagMutabilityExclusionFilters` to the form that the API takes. The two forms use
+/// different field names.
 pub(super) fn filters(wanted: &Properties) -> Option<Vec<ImageTagMutabilityExclusionFilter>> {
     let filters = wanted.get("ImageTagMutabilityExclusionFilters")?.as_array()?;
     let part = |filter: &Value, name: &str| filter.get(name).and_then(Value::as_str).unwrap_or_default().to_owned();

@@ -21,7 +21,7 @@ const RECOMMENDED_OPEN_FILES: u64 = 65_536;
 /// The socket buffer size that peer connections request. With less, the kernel drops packets on fast links.
 const SOCKET_BUFFER: ByteLen = ByteLen::mib(4);
 
-/// A date before this program was released (2026-11-01). A clock that shows an earlier time is wrong.
+/// A fixed date, 2026-11-01, that lies before this program's release. A clock that shows an earlier time is wrong.
 const EARLIEST_PLAUSIBLE_TIME: Timestamp = Timestamp(1_793_491_200_000);
 
 /// Median fsync time above which the check warns. Every write waits for an fsync on a majority of the nodes.

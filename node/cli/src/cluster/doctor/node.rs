@@ -9,10 +9,10 @@ use crate::{error::CliError, output::duration, session::Session};
 /// less than this means that renewal has failed.
 const CERTIFICATE_WARNING_S: f64 = 14.0 * 86_400.0;
 
-/// The difference between the nodes' clocks above which the check warns.
+/// The check warns if the nodes' clocks differ by more than this.
 ///
-/// Above [`MAX_CLOCK_OFFSET_MS`] the check fails. A leader whose clock is that far off stops advancing the timestamps
-/// in the Raft log.
+/// It fails if they differ by more than [`MAX_CLOCK_OFFSET_MS`]. A leader whose clock is that far off no longer trusts
+/// it, so the cluster's recorded time stands still.
 const CLOCK_WARNING_MS: f64 = 1_000.0;
 const MAX_CLOCK_OFFSET_MS: f64 = 5_000.0;
 

@@ -78,8 +78,8 @@ fn step(status: &GetStatusOutput, id: &str) -> Result<Option<ProgressUpdate>, Cl
         return Ok(None);
     }
     let name = &node.node_name;
-    // Count repairs as well as rebalancing, because a drain can cause both. A node reports a move as a repair if it
-    // finds only one copy of the blob. That happens during a drain that leaves only two nodes.
+    // Count repairs too, because the nodes report some of a drain's moves as repairs. They do so whenever they find
+    // only one copy of a blob. For example, that happens in a drain that leaves only two nodes.
     let moving = || status.cluster.repair.iter().chain(&status.cluster.rebalance);
     let sum = |of: fn(&MoveProgress) -> u64| moving().map(of).fold(0, u64::saturating_add);
     let (bytes_left, bytes_moved) = (sum(|moving| moving.bytes_left), sum(|moving| moving.bytes_moved));

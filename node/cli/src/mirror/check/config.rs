@@ -19,7 +19,8 @@ pub(super) struct Target {
     pub(super) authorization: Option<Secret>,
 }
 
-/// Returns the `config_path` setting from a containerd configuration, or from a file that it imports without wildcards.
+/// Returns the `config_path` setting from containerd's configuration `file`. Also searches the files listed in its
+/// `imports`, but does not expand wildcards in their names.
 pub(super) fn config_path(file: &Path) -> Result<String, String> {
     let config = read(file)?;
     if let Some(found) = in_config(&config) {
@@ -70,8 +71,9 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let folder = file.parent().unwrap_or(Path::new("/")).to_owned();
     let tables = hosts.get("host").and_then(Value::as_table).into_iter().flatten();
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
-    // Check `server` too if it is a Flotilla node. Normally it is the upstream registry, but `flotilla mirror` puts a
-    // node there for `--fail-closed` and `--ecr-hosts`. Only then does the file have `capabilities` at its top level.
+    // The `server` key normally names the upstream registry, which is not checked. With `--fail-closed` or
+    // `--ecr-hosts`, `flotilla mirror` writes a Flotilla node there instead, so check that node too. A top-level
+    // `capabilities` key marks this case.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
         targets.extend(target(url, Some(&hosts), &folder));
     }

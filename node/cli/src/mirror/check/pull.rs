@@ -13,7 +13,8 @@ use crate::{
     image::ACCEPT,
 };
 
-/// Timeout of the test request. A first pull waits for the upstream, so this is as long as containerd waits.
+/// Timeout of the test request, the same as containerd's. It is long because the node may first have to fetch the image
+/// from the upstream.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An image reference, split into registry host, repository, and tag or digest.

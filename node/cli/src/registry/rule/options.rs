@@ -24,7 +24,7 @@ pub struct RuleOptions {
     /// Allow anonymous pulls although the rule has a credential
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub anonymous: Option<bool>,
-    /// Fetch only images whose names at the upstream match; `*` matches any text. May be repeated
+    /// Fetch only images whose upstream name matches this pattern; `*` matches any text. May be repeated
     #[arg(long, value_name = "GLOB", value_delimiter = ',')]
     pub allow: Vec<String>,
     /// Remove the restriction of --allow
@@ -45,8 +45,8 @@ pub struct RuleOptions {
     /// What to do with a stored tag that no longer exists upstream
     #[arg(long, value_name = "WHAT", value_parser = ["serve", "hide"])]
     pub on_upstream_missing: Option<String>,
-    /// Which platforms of a pulled image to fetch completely in the background: those that clients pull (the default),
-    /// all, or none
+    /// When an image is pulled, fetch these of its platforms completely in the background: the ones that clients have
+    /// pulled (the default), all, or none
     #[arg(long, value_name = "PLATFORMS", value_parser = ["pulled", "all", "none"])]
     pub prefetch: Option<String>,
 }

@@ -120,7 +120,8 @@ impl Instruction {
         }
     }
 
-    /// Returns the terminator of each here-document that the instruction opens, and whether tabs may precede it.
+    /// Finds the here-documents that the instruction starts, such as `<<EOF`. For each one, returns the word that ends
+    /// it, and whether that word may be indented with tabs, as with `<<-EOF`.
     fn heredocs(&self) -> Vec<(String, bool)> {
         let mut found = Vec::new();
         if !["ADD", "COPY", "RUN"].contains(&self.keyword.as_str()) {
@@ -164,7 +165,7 @@ fn word_ranges(text: &str, escape: char) -> Vec<Range<usize>> {
 }
 
 impl<'a> Word<'a> {
-    /// Returns the rest of the word if it begins with `prefix`, in any case.
+    /// Returns the rest of the word if it begins with `prefix`. The comparison is case-insensitive.
     pub(super) fn after(self, prefix: &str) -> Option<Self> {
         let (head, text) = self.text.split_at_checked(prefix.len())?;
         head.eq_ignore_ascii_case(prefix).then_some(Self { text, start: self.start + prefix.len() })

@@ -1,4 +1,5 @@
-//! Finds the images that damaged blobs belong to, and publishes an event for each blob and repository.
+//! Publishes events about damaged blobs, and looks up which images are affected. A blob gets one event per affected
+//! repository.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -15,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::Replicas;
 
-/// Maximum number of repositories listed for a blob, and of images listed for each repository.
+/// Limits the size of a report about a damaged blob. It names at most this many repositories, and at most this many
+/// images in each.
 const MAX_NAMES: usize = 5;
 /// Number of damage events that are written in one Raft log entry. This many fit even if all names have the maximum
 /// length.
@@ -51,8 +53,8 @@ impl Replicas {
         }
     }
 
-    /// Builds an event for each damaged or repaired blob that has not been reported yet. Looks up which images contain
-    /// the blob, and names them both in the event and in this node's integrity report.
+    /// Builds an event for each damaged or repaired blob that has not been reported yet. Each event names images that
+    /// contain the blob. The same names are also added to this node's integrity report.
     async fn build_damage_events(&self) -> Vec<EventKind> {
         let changes: Vec<(Digest, CopyState)> = self.damage.state().unreported.iter().copied().collect();
         if changes.is_empty() {

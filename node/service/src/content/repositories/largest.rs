@@ -12,7 +12,7 @@ use crate::{Permit, ServiceError};
 
 /// Number of links (records that a repository has a blob) read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
-/// How many repositories the result lists, and also how many cache rules.
+/// Maximum length of each of the two lists in [`Largest`].
 const TOP_COUNT: usize = 3;
 
 /// The largest repositories and cache rules by total layer size, largest first. A shared layer counts for each

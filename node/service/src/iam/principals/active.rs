@@ -10,13 +10,13 @@ pub(crate) struct ActivePrincipal {
     pub(crate) ends_at: Option<Timestamp>,
 }
 
-/// Checks that the principal of an access key is still active. Returns `None` if the principal was deleted or has
-/// expired.
+/// Checks that the owner of an access key is still active. Returns `None` if the owner was deleted or has expired.
 ///
-/// A missing principal really was deleted, even if this node lags behind the leader. The reason is that a key never
-/// exists without its principal:
+/// There is no need to catch up with the leader first. Any state that contains a key also contains its owner:
 /// - A robot account is created and deleted together with its keys.
 /// - A user can only be deleted after its keys.
+///
+/// So a missing owner was really deleted, and is not just too new for this node to know.
 ///
 /// # Errors
 /// Fails if the state cannot be read.

@@ -80,10 +80,10 @@ impl Principals {
         self.documents.change(permit, holder, put).await.map(drop)
     }
 
-    /// Removes an inline policy.
+    /// Removes the inline policy `name` from the user or role `holder`.
     ///
     /// # Errors
-    /// `Refused(NoDocument)` if the user or role, or the policy, does not exist.
+    /// `Refused(NoDocument)` if the holder or the policy does not exist.
     pub async fn remove_policy<T: PolicyHolder>(
         &self,
         permit: Permit<'_>,
@@ -133,6 +133,8 @@ impl Principals {
         self.documents.change(permit, holder, attach).await.map(drop)
     }
 
+    /// Detaches the managed policy `arn` from the user or role `holder`.
+    ///
     /// # Errors
     /// `Refused(NoDocument)` if the user or role does not exist, or the policy is not attached to it.
     pub async fn detach<T: PolicyHolder>(

@@ -120,6 +120,8 @@ impl Principals {
         self.own_policy(arn).await
     }
 
+    /// Returns a managed policy together with its version `number`.
+    ///
     /// # Errors
     /// `Refused(NoDocument)` if the policy or the version does not exist.
     pub async fn policy_version(
@@ -171,6 +173,8 @@ impl Principals {
         Ok((policy, version))
     }
 
+    /// Makes version `number` the default version of a managed policy.
+    ///
     /// # Errors
     /// `Refused(NoDocument)` if the policy or the version does not exist.
     pub async fn set_default_version(&self, permit: Permit<'_>, arn: &str, number: u32) -> Result<(), ServiceError> {
@@ -231,8 +235,10 @@ impl Principals {
         if arn_matches { Ok(entry) } else { Err(no_policy(arn)) }
     }
 
+    /// Checks that `arn` names a policy that can be attached to a user or role.
+    ///
     /// # Errors
-    /// `Refused(NoDocument)` if the ARN is neither a policy of this cluster nor a supported AWS-managed policy.
+    /// `Refused(NoDocument)` unless it is one of this cluster's policies or a supported AWS-managed policy.
     pub(super) async fn check_attachable(&self, arn: &str) -> Result<(), ServiceError> {
         match managed::text(arn) {
             Some(_) => Ok(()),

@@ -48,7 +48,8 @@ impl KeyUses {
         );
     }
 
-    /// Proposes the collected uses. On failure they are dropped, because the next use of a key supersedes them anyway.
+    /// Writes to the replicated state when each access key was last used. A failed write is not retried, because the
+    /// key's next use will be recorded anyway.
     pub(crate) async fn flush(&self, proposer: &Proposer) {
         let pending: Vec<_> = self.0.take().into_iter().collect();
         for uses in pending.chunks(KEYS_PER_COMMAND) {

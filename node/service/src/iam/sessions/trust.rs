@@ -79,12 +79,12 @@ pub(super) async fn check(
             // The role's trust policy allows the caller. As in AWS, the caller's own policies normally have to allow
             // the action too.
             //
-            // There is one exception: the trust policy names the caller directly, not just the caller's account. Then
-            // only an explicit Deny in the caller's own policies stops it. To detect this case, evaluate the trust
-            // policy again with an empty account id, which matches no account.
+            // That is not required if the trust policy names the caller itself, rather than its whole account. Such a
+            // caller is refused only by an explicit Deny in its own policies. To detect this case, evaluate the trust
+            // policy again with an empty account id, so that statements about the account no longer match.
             //
-            // The exception never applies to a caller with a session policy. That caller could otherwise escape the
-            // session policy by assuming another role.
+            // A caller with a session policy never gets this shortcut. It could otherwise escape the session policy by
+            // assuming another role.
             if caller.session_policy.is_none() && allows(&trust, &request("")) {
                 let permit = access.allow_unchecked(caller, ASSUME_ROLE);
                 let simulation = access.simulate(permit, caller, ASSUME_ROLE, &Resource::Cluster)?;

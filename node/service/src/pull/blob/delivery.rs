@@ -23,8 +23,8 @@ use tokio::time::{Instant, sleep};
 use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
-/// Only one request at a time may start downloading a blob. Other requests wait this long for that download to start,
-/// so that they can share it.
+/// How long a request waits for another request to start downloading the same blob, so that the two can share the
+/// download. Only one request at a time may start such a download.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
 /// How long to wait for the upstream to start sending the blob. After that, the client gets its response headers
 /// anyway, because containerd gives up if it gets none within 30 s.
@@ -34,21 +34,25 @@ const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
 /// The client receives nothing during the wait. The limit must therefore stay below one minute, after which load
 /// balancers cut off a silent response.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
-/// The pause between two attempts to claim the right to download. It doubles each time, up to `max`.
+/// Only one request at a time may download a blob from an untrusted upstream. This is the pause between a waiting
+/// request's attempts to get its turn. It doubles each time, up to `max`.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// The exclusive right to download one blob from one untrusted host. Such a host must send the blob to prove that it
-/// really has it.
+/// A cluster-wide lock on downloading one blob from one untrusted host.
 ///
-/// The right ends when the download fails, or when the state records that the repository has the blob.
+/// Such a host must send the whole blob before a repository may serve it. Otherwise the host could get access to
+/// someone else's cached blob just by claiming to have it. One download is enough proof for all nodes, so the lock
+/// prevents duplicates.
+///
+/// The lock is released when the download fails, or when the blob has been recorded for the repository.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Signals that the blob is now recorded as part of the repository. The next node that wants to download the blob
-    /// gets this signal, and looks for the record instead of downloading again.
+    /// Marks the download as done, once the blob has been recorded for the repository. The next node that acquires this
+    /// lock then looks for that record instead of downloading the blob again.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.mark_done());
     }
@@ -56,13 +60,13 @@ impl Delivery {
 
 /// The result of waiting for the right to download a blob from an untrusted upstream.
 enum WaitOutcome {
-    /// The download is no longer needed. During the wait, either the blob was recorded for the repository, or the
-    /// upstream became trusted for this blob.
+    /// The upstream no longer has to prove that it has the blob. During the wait, either the blob was added to the
+    /// repository, or the upstream became trusted for this blob.
     NotNeeded,
-    /// The request can now read the blob.
-    /// - `source` is the upstream repository to read from. It is the request's own, unless a running download already
-    ///   uses another one.
-    /// - `delivery` is the right to start a download. Without it, the request may only join the running download.
+    /// The wait is over, and the request can read the blob.
+    /// - `source` is the upstream repository to read from. When joining a running download, this is the repository that
+    ///   the download uses. Otherwise it is the one that the request named.
+    /// - `delivery` is the right to start a new download. If it is `None`, the request may only join the running one.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -71,10 +75,10 @@ enum WaitOutcome {
 }
 
 impl BlobProver {
-    /// Makes an untrusted upstream prove that it has the blob, by downloading the blob from it. If such a download is
-    /// already running, joins it. All requests on this node for the same blob and repository share the result.
+    /// Downloads the blob from an untrusted upstream, to prove that the upstream really has it. Joins such a download
+    /// if one is already running. All requests on this node for the same blob and repository share the result.
     ///
-    /// Returns `None` if the proof became unnecessary while this call was waiting to start.
+    /// The call may first have to wait for its turn. It returns `None` if no proof is needed any more after that wait.
     pub(super) async fn prove_by_bytes(
         self: &Arc<Self>,
         target: &Target,
@@ -92,8 +96,8 @@ impl BlobProver {
         }))
     }
 
-    /// Streams the blob from an untrusted upstream to one client, as proof that the upstream has it. A stored copy is
-    /// no such proof, so it is not used.
+    /// Streams the blob from an untrusted upstream to one client, to prove that the upstream really has it. Any copy
+    /// that is already stored is ignored, because it proves nothing about this upstream.
     ///
     /// If the bytes match the digest, the blob is recorded as belonging to the repository. Returns `None` if another
     /// client's download has already provided the proof.
@@ -190,9 +194,10 @@ impl BlobProver {
         Ok(Some(blob))
     }
 
-    /// Downloads the blob into the store, or joins its running download. Once the digest has matched, records that
-    /// `target`'s repository has the blob. Returns `None` if the blob is already stored here or is arriving from
-    /// elsewhere.
+    /// Downloads the blob from an untrusted upstream into the store, or joins such a download. Once the digest has
+    /// matched, records that `target`'s repository has the blob.
+    ///
+    /// Returns `None` if this node already has the blob, or is downloading it from a different source.
     ///
     /// - `origin` is the upstream repository that `target` caches.
     /// - `source` is the upstream repository to download from. It is `origin`, or another repository on the same host.
@@ -212,8 +217,8 @@ impl BlobProver {
         let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
         let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &priority, &done).await {
-            // This request tried to share a download from another repository of the same host, `source`. Ignore its
-            // failure, because the request's own repository, `origin`, may still work.
+            // The shared download failed, but it came from `source`, another repository on the same host. Ignore the
+            // error, because a download from this request's own repository, `origin`, may still work.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -223,10 +228,10 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits until this request may download the blob from the upstream of `origin`. Only one request at a time may do
-    /// so. Gives up after `max_wait`.
+    /// Waits for this request's turn to download the blob from the upstream. Requests for the same blob and upstream
+    /// take turns, so that they do not all download it at once. Gives up after `max_wait`.
     ///
-    /// If `can_follow` is set, this request may instead join another request's download.
+    /// If `can_follow` is set, this request may share another request's download instead of waiting for its own turn.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -271,9 +276,8 @@ impl BlobProver {
     /// Claims the exclusive right to download the blob from `host`.
     ///
     /// # Errors
-    /// Fails if the right is taken. The error says by whom:
-    /// - `Some(node)`: a request on that node.
-    /// - `None`: another request on this node, which may still be claiming the right.
+    /// Fails if another request has the right or is just claiming it. The error is the id of the node where that
+    /// request runs, or `None` for this node.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
         if !self.context.view.load().meta.has_strict_proofs() {
@@ -282,9 +286,8 @@ impl BlobProver {
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
         let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
-            // Another node held this right just before, so it has probably downloaded the blob already. Catch up with
-            // the leader, so that this node sees any record of that download. An error is ignored, because it costs
-            // only one extra download.
+            // Another node held the lease just before, so it has probably downloaded the blob already. Catch up with
+            // the leader to find out. If that fails, carry on: at worst, the blob is downloaded once more.
             let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })

@@ -1,6 +1,7 @@
-//! Records links. A link is the record in the replicated state that lets a repository serve a blob. It is written once
-//! the blob's bytes have matched the digest, whether they were stored or only streamed to a client. This module also
-//! waits for links that are about to be recorded.
+//! Records that a repository has a blob, and waits for such records to appear.
+//!
+//! The record is called a *link*, and is part of the replicated state. It lets the repository serve the blob. A link is
+//! written once the downloaded bytes have matched the digest, even if they were not stored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,11 +20,13 @@ use tokio::time::timeout;
 use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
-/// How long a pull waits before it fails, when the upstream is unavailable. Another node may have just fetched the
-/// blob, and be about to record that the repository has it. The wait is long enough for a leader election.
+/// When the upstream is unavailable, a pull waits this long before it fails. Another node may have just fetched the
+/// blob. If that node records the blob in time, the pull can still succeed.
+///
+/// Recording needs a leader, so the wait is long enough for an election.
 const LINK_WAIT: Duration = Duration::from_secs(2);
 
-/// A guard that exists until a pulled blob is recorded for its repository. Shutdown waits for all such guards.
+/// A guard that delays shutdown until the replicated state has recorded that a repository has a newly pulled blob.
 struct PendingLink(Arc<BlobProver>);
 
 impl PendingLink {
@@ -45,11 +48,11 @@ impl BlobProver {
     /// Returns the blob's length if the repository may serve it. That requires a *link*: the record that the repository
     /// has the blob.
     ///
-    /// Below cluster version 6, a link in a cache repository may be wrong. Nodes at those versions take a mere redirect
-    /// as proof that the upstream has a blob. Such a link is therefore trusted only if an image of the repository
-    /// refers to the blob.
+    /// Below cluster version 6, a repository that caches an upstream may have false links. In those versions, a node
+    /// creates a link even if the upstream only answers with a redirect, which does not prove that it has the blob. So
+    /// a link in such a repository counts only if one of the repository's images refers to the blob.
     ///
-    /// The upgrade to version 6 deletes the untrusted links (`state/apply/unproven_links.rs`).
+    /// The upgrade to version 6 deletes the links that fail this test (`state/apply/unproven_links.rs`).
     pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
         let view = self.context.view.load();
         let tables = view.tables();
@@ -67,8 +70,8 @@ impl BlobProver {
 
     /// Returns a callback that records the blob as part of the repository.
     ///
-    /// Run the callback only after the whole blob has been streamed to a client and has matched its digest. Until then,
-    /// the upstream has not proven that it has the blob.
+    /// Call it only after the whole blob has been streamed to a client and has matched its digest. Only that proves
+    /// that the upstream has the blob, and so that the repository may serve it.
     pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
@@ -84,11 +87,11 @@ impl BlobProver {
         })
     }
 
-    /// Spawns a task that records that the repository has the blob. The task does so as soon as the downloaded bytes
-    /// match the digest. Other nodes need the record quickly, because the client's next request may go to any of them.
+    /// Records in the background that the repository has the blob, as soon as the downloaded bytes match the digest.
+    /// Other nodes need the record quickly, because the client's next request may go to any of them.
     ///
-    /// `proven` holds the version of the cache rule. The task records nothing if the rule has changed since that
-    /// version. The caller must therefore obtain `proven` before it asks the upstream.
+    /// Nothing is recorded if the cache rule has changed since the upstream was asked. To make that check possible,
+    /// create `proven` before asking the upstream: it notes the rule's version.
     pub(super) fn spawn_link(
         self: &Arc<Self>,
         target: &Target,
@@ -120,8 +123,8 @@ impl BlobProver {
             {
                 return;
             }
-            // Give up if the cache rule or its credential has changed since the upstream was asked. The new one might
-            // not have access to the blob.
+            // Do not record the blob if the cache rule or its credential has changed since the upstream was asked. With
+            // the new settings, the upstream might deny access to the blob.
             if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
@@ -134,8 +137,10 @@ impl BlobProver {
         });
     }
 
-    /// Waits for a running download of this blob for this repository, until its digest has been checked. If the digest
-    /// matches, the repository may then serve the blob. Returns `false` at once if there is no such download.
+    /// If the blob is being downloaded for this repository, waits until its digest has been checked and returns `true`.
+    /// Otherwise returns `false` at once.
+    ///
+    /// After a successful check, the repository is allowed to serve the blob.
     pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
@@ -143,10 +148,10 @@ impl BlobProver {
         true
     }
 
-    /// Checks once more whether the repository has the blob, after the request to its upstream ended in `failure`.
-    /// Another node may have just pulled the blob, without this node knowing yet.
+    /// Returns whether the repository has the blob after all, although asking its upstream ended in `failure`. Another
+    /// node may have just pulled the blob, and this node may not know that yet.
     ///
-    /// This node first catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
+    /// To find out, this node catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
     /// unavailable, it also waits briefly for another node to record the blob.
     ///
     /// # Errors
@@ -211,8 +216,8 @@ impl BlobProver {
     /// Handles a refused attempt to record that `repository` has a blob. The refusal is only logged and counted,
     /// because it costs little: the next pull repeats one HEAD request to the upstream.
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
-        // The repository was deleted and created again. Forget the upstream's confirmation, which was for the old
-        // repository.
+        // `Moved` means that the repository was deleted and created again. The upstream confirmed the blob only for the
+        // old repository, so forget that confirmation.
         if *refusal == Refusal::Moved {
             self.current_proof.remove(&(repository.clone(), *digest));
         }

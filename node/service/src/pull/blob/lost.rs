@@ -22,12 +22,12 @@ const MAX_WAIT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl BlobProver {
-    /// Returns whether a pushed or replicated blob is certainly lost, because no node has a copy.
+    /// Returns whether a blob is lost for good: it had to be kept permanently, but no node has a copy.
     ///
-    /// A lost blob must be reported to clients as missing. Otherwise a client that pushes the image again would skip
-    /// the blob's upload.
+    /// Clients must be told that such a blob is missing. Otherwise a client that pushes the image again would skip the
+    /// blob's upload.
     ///
-    /// In a repository that only caches an upstream, no blob counts as lost, because the upstream can send it again.
+    /// Returns `false` for a repository that only caches an upstream, because the upstream can send the blob again.
     pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
         let view = self.context.view.load();
         let is_durable = view.tables().blob(digest)?.is_some_and(|record| record.is_durable());

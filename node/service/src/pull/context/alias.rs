@@ -1,5 +1,5 @@
-//! Decides whether content may be served from a repository's alias, such as `hub/library/nginx` for `hub/nginx`. Pulls
-//! and listings follow the same rules.
+//! Decides whether content may be served from a repository's *alias*, for both pulls and listings. An alias is another
+//! local repository that caches the same upstream repository, such as `hub/library/nginx` for `hub/nginx`.
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
@@ -19,8 +19,8 @@ impl PullContext {
         target.alias.as_ref().filter(|_| target.origin.is_some() || is_offline())
     }
 
-    /// Returns the repository's second name for use in listings. Like [`PullContext::alias`], but returns `None` if an
-    /// operator has blocked either name.
+    /// Returns the repository's alias, such as `hub/library/nginx` for `hub/nginx`, for use in listings. Unlike
+    /// [`PullContext::alias`], it returns `None` if an operator has blocked either name.
     pub(in crate::pull) fn usable_alias<'a>(&self, target: &'a Target) -> Option<&'a Name> {
         let is_open = |repository: &Name| self.blocks.check(&self.view.load(), repository, None, None).is_ok();
         self.alias(target).filter(|alias| is_open(alias) && is_open(&target.repository))

@@ -25,7 +25,7 @@ use crate::{
     pull::{Freshness, failure::Failure, import::VerifiedManifest},
 };
 
-/// The index of a subject without referrers (distribution spec 1.1, "Listing Referrers").
+/// An empty list of referrers. The OCI distribution API represents it as an image index without manifests.
 const EMPTY: &[u8] = br#"{"schemaVersion":2,"mediaType":"application/vnd.oci.image.index.v1+json","manifests":[]}"#;
 
 /// A short period with two uses:
@@ -36,7 +36,8 @@ const SHORT_TTL: Duration = Duration::from_secs(30);
 /// Maximum time that a client waits for a list to be written to or read from the replicated state.
 const STATE_WAIT: Duration = Duration::from_secs(2);
 
-/// The upstream's referrers of an image. [`crate::Images::referrers`] lists the locally stored ones.
+/// The artifacts that refer to an image, such as signatures, as listed by the upstream. For the locally stored ones,
+/// see [`crate::Images::referrers`].
 #[derive(Clone, Debug)]
 pub struct ListedReferrers {
     /// An image index with referrers of all artifact types.
@@ -98,7 +99,8 @@ impl ListFetcher {
         }
     }
 
-    /// Fetches a stored list again, however fresh it is. The stored list stays if that fails.
+    /// Fetches the referrers of `subject` from the upstream again, even if the stored list is still fresh. Does nothing
+    /// if no list is stored. If the fetch fails, the stored list is kept.
     pub(in crate::pull) async fn refresh_referrers(
         self: &Arc<Self>,
         caller: &Caller,
@@ -132,9 +134,11 @@ impl ListFetcher {
         stored.map(List::from).into_iter().chain(self.lists.get(&key, rule_version)).max_by_key(|list| list.listed_at)
     }
 
-    /// Returns the list of manifests that refer to `subject`, as an OCI index, without asking the upstream. It prefers
-    /// the newest list that was cached from the upstream. Returns `None` if nothing is known about the subject's
-    /// referrers.
+    /// Answers a request for the referrers of `subject` without asking the upstream. Referrers are manifests that are
+    /// attached to an image, such as signatures.
+    ///
+    /// Returns an OCI index, preferably the newest one that was cached from the upstream. Returns `None` if nothing is
+    /// known about the referrers.
     fn fallback_referrers(&self, target: &Target, subject: &Digest) -> Result<Option<Bytes>, StoreError> {
         let (view, repository) = (self.context.view.load(), &target.repository);
         let tables = view.tables();
@@ -155,10 +159,10 @@ impl ListFetcher {
         Ok(stored_suffice.then_some(Bytes::from_static(EMPTY)))
     }
 
-    /// Writes an image's list of referrers from memory to the replicated state, if it is not there yet.
+    /// Saves an image's list of referrers in the replicated state, if the list is only in memory so far.
     ///
-    /// This is needed for clients that ask for the referrers before they pull the image, as admission controllers do.
-    /// The list cannot be written at that point, because the repository does not have the image yet.
+    /// Some clients, such as admission controllers, ask for the referrers before they pull the image. A list cannot be
+    /// saved until the repository has the image, so this function saves it later.
     pub(in crate::pull) fn record_cached_referrers(self: &Arc<Self>, target: &Target, subject: &Digest) {
         let key = ListKey::Referrers(target.repository.clone(), *subject);
         if let Some(list) = self.lists.get(&key, self.context.rule_version(target))
@@ -202,8 +206,8 @@ impl ListFetcher {
             return Ok(view.tables().image(&target.repository, subject)?.is_some());
         };
         let differs = (stored.digest, stored.rule_version) != (list.digest, list.rule_version);
-        // Even an unchanged list is written again once per validation period, to renew its timestamp. Otherwise the
-        // other nodes would treat the stored list as expired.
+        // A stored list expires once it is older than the validation period. So write it again at that age even if it
+        // is unchanged, or the other nodes would treat it as expired.
         let is_due = list.listed_at.since(stored.listed_at) >= self.validation_period(origin).max(SHORT_TTL);
         Ok(stored.listed_at <= list.listed_at && (differs || is_due))
     }

@@ -1,8 +1,8 @@
-//! Lists the tags of a repository: the upstream's tags merged with the stored ones, or only the stored ones if the
-//! upstream is unavailable.
+//! Lists the tags of a repository, by merging the upstream's tags with the stored ones.
 //!
-//! An expired upstream list is never used as the fallback. Clients such as Helm choose a version from the list, and in
-//! an outage only a stored version can be served.
+//! If the upstream is unavailable, only the stored tags are listed. An outdated copy of the upstream's list is
+//! deliberately not used. A client such as Helm could pick a tag from it that is not stored, and the pull would then
+//! fail.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -23,8 +23,8 @@ use crate::{
     pull::{Freshness, context::shares, failure::Failure},
 };
 
-/// How long an upstream's tag list is served from memory. If the cache rule revalidates tags more often than this, its
-/// interval is used instead.
+/// The longest time for which an upstream's tag list is served from memory. If the cache rule has a shorter interval
+/// for checking tags against the upstream, that interval applies instead.
 const LIST_TTL: Duration = Duration::from_secs(10);
 /// How much longer a cached list is served for requests after the first page. This lets a paginating client finish with
 /// the list that it started with.

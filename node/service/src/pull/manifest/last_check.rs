@@ -44,8 +44,10 @@ impl Serve<LastCheck> for ManifestResolver {
 }
 
 impl ManifestResolver {
-    /// Avoids an upstream request if another node has checked the tag recently. Asks `node` when it last compared the
-    /// tag with the upstream. If that check was still fresh at `requested_at`, returns the cached image. Cancel safe.
+    /// Reuses another node's check of the tag, to save an upstream request. Cancel safe.
+    ///
+    /// Asks `node` when it last compared the tag with the upstream. Returns the cached image if that was less than one
+    /// TTL before `requested_at`.
     pub(super) async fn checked_by(
         &self,
         node: NodeId,

@@ -24,23 +24,26 @@ use tokio::time::{sleep, timeout};
 use super::{ManifestResolver, last_check::LastCheck, validate::CheckResult};
 use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
-/// How many times a node tries to get the lease (the exclusive right to ask the upstream), or the result from the node
-/// that holds it. Together, the attempts take long enough for the lease of a dead node to expire.
+/// Maximum attempts to get a manifest's lease, which is the exclusive right to ask the upstream. If another node holds
+/// the lease, an attempt asks that node for its result instead. There are enough attempts for a dead node's lease to
+/// expire meanwhile.
 ///
-/// After the last attempt, the node asks the upstream without the lease. That is safe even if another node does the
-/// same: an import never overwrites a tag that has changed since the import read it.
+/// After the last attempt, this node asks the upstream without the lease. Two nodes may then ask at once. That is safe,
+/// because a node's result is recorded only if the tag has not changed in the meantime.
 const MAX_LEASE_ATTEMPTS: usize = 12;
 /// How long to pause before trying again to get the lease (the right to ask the upstream). A retry is needed when
 /// another node held the lease, but could not give this node its result.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(300);
-/// How long to wait for an image that another node has just imported to appear in this node's copy of the state. After
-/// that, this node ignores the other node's answer.
+/// How long to wait for an image to appear in this node's copy of the state, after another node has reported that it
+/// imported the image. On a timeout, the report is ignored.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// Asks another node for the result of its upstream request for a tag or manifest. It is sent to the node that holds
-/// the lease, which is the exclusive right to make that request.
+/// Asks another node what the upstream answered about a tag or manifest.
+///
+/// Only one node at a time may ask the upstream about it. That node *holds the lease*, and the others send it this
+/// request instead.
 pub(crate) struct QueryLeaseHolder;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -61,7 +64,7 @@ impl HolderRequest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum HolderResponse {
-    /// The node is not working on this reference, and has no recent result.
+    /// The responding node is not fetching the requested tag or manifest, and has not done so recently.
     Idle,
     Served(Box<HolderResult>),
     Failed(WireFailure),
@@ -78,7 +81,8 @@ pub(crate) struct HolderResult {
     freshness: WireFreshness,
     validation: WireValidation,
     previous: Option<Digest>,
-    /// The version of the tag that the upstream confirmed, and when.
+    /// The last successful check of the tag against the upstream: the version of the tag's record, and the time of the
+    /// check.
     confirmed: Option<(u64, Timestamp)>,
     upstream_status: Option<u16>,
 }
@@ -125,8 +129,8 @@ impl Protocol for QueryLeaseHolder {
     type Response = HolderResponse;
 }
 
-/// Says who asks the upstream: this node (`Local`), or another node that has supplied its result (`Remote`). The nodes
-/// decide this with a lease, which is the exclusive right to make that request.
+/// The result of trying to get a lease, which is the exclusive right to make a request to the upstream. Either this
+/// node must make the request (`Local`), or another node has made it and shared the answer (`Remote`).
 pub(super) enum LeaseOutcome<T> {
     /// This node must ask the upstream itself. The guard holds the lease until it is dropped.
     ///
@@ -143,8 +147,9 @@ impl ManifestResolver {
 
     /// Tries to claim the lease on a tag, which is the exclusive right to ask the upstream about it.
     ///
-    /// If another node holds the lease, returns that node's result instead. The result of the previous holder is reused
-    /// too, as long as it is fresh. Set `forced` to ignore the previous holder's result.
+    /// Avoids a new upstream request by returning another node's result in two cases:
+    /// - That node holds the lease now.
+    /// - That node was the last to hold the lease, and its result is still fresh. `forced` turns this case off.
     pub(super) async fn lease_tag(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -282,8 +287,8 @@ impl ManifestResolver {
         Some(served.map(|served| CheckResult { served, validation, previous: holder_result.previous }))
     }
 
-    /// Returns this node's result for `request`, waiting for it if the work is still running. Returns `Err(None)` if
-    /// this node is not working on the request and has no recent result.
+    /// Returns what this node got from the upstream for the requested tag or digest. If it is still asking the
+    /// upstream, waits for the answer. Returns `Err(None)` if it is not asking and has no recent answer.
     async fn local_result(self: &Arc<Self>, request: &HolderRequest) -> Result<CheckResult, Option<Failure>> {
         let HolderRequest { repository, reference, class } = request;
         let key = request.key();

@@ -15,13 +15,15 @@ use crate::{batch::Batch, proposer::Proposer};
 /// How often this node writes its recent pulls and tag revalidations to the replicated state.
 pub(super) const FLUSH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Maximum number of pulls, and of revalidations, per flush. Further ones are not recorded.
+/// Maximum number of pulls that are recorded per `FLUSH_INTERVAL`. Further pulls are not recorded. The same limit
+/// applies separately to tag revalidations.
 const MAX_RECORDS_PER_FLUSH: usize = 4_096;
 
 /// Maximum size of the entries in one command, leaving room for the command's header.
 const COMMAND_BYTES: usize = (COMMAND_LIMIT.0 as usize) / 8 * 7;
 
-/// Upper bound on an entry's encoded size, excluding its name and tag.
+/// Upper bound on the encoded size of one record of a pull or tag check. The lengths of the repository name and the tag
+/// must be added to it.
 const ENTRY_BYTES: usize = 96;
 
 #[derive(Default)]
@@ -52,7 +54,7 @@ impl Usage {
     }
 }
 
-/// Splits the records into as few commands as the size limit allows.
+/// Takes all collected records out of `usage`, and splits them into batches that each fit into one Raft command.
 fn take_batches(usage: &Usage) -> Vec<UsageReport> {
     let mut batches = Vec::new();
     let (mut batch, mut bytes) = (UsageReport::default(), 0);

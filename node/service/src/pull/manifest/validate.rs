@@ -34,10 +34,10 @@ const MAX_BACKOFF: Duration = Duration::from_secs(600);
 /// How long to wait before rechecking a cached tag that the upstream no longer has.
 const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
-/// How long this node keeps the result of a finished tag check for other nodes.
+/// After this node has checked a tag against its upstream, it gives the same result to other nodes for this long.
 ///
-/// The node that checks a tag holds a lease, which is the exclusive right to ask the upstream. The lease can outlast
-/// the check by at most this long. Until it expires, other nodes may still ask this node for the result.
+/// Other nodes ask this node for as long as it holds the lease, the exclusive right to check that tag. The lease can
+/// last up to this long after the check has finished.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.
@@ -53,15 +53,15 @@ pub(in crate::pull) struct CheckResult {
 
 /// The results of this node's recent checks of cached tags against their upstreams. They are kept in memory only.
 pub(super) struct TagChecks {
-    /// The last successful check of each tag: the version of the tag's record, and the time. This lets the node skip
-    /// further checks even before the result is recorded in the replicated state.
+    /// When the upstream last confirmed each tag, and which version the tag's record had then. The result of a check
+    /// reaches the replicated state only later. This cache keeps the node from checking the tag again in the meantime.
     confirmed: TtlCache<(Name, Tag), (u64, Timestamp)>,
     /// Tags in backoff. A tag is not checked again until its entry expires.
     backing_off: TtlCache<(Name, Tag), ()>,
     /// The length of each tag's last backoff. The entry outlives the backoff, so that the next one can be longer.
     last_backoff: TtlCache<(Name, Tag), Duration>,
-    /// Cached tags that the upstream no longer has. An entry lasts until the tag is checked again. The value is the
-    /// tag's version at the time of the check, so the entry stops applying if the tag changes.
+    /// Cached tags that the upstream no longer has. Each entry lasts until the tag is checked again. It holds the
+    /// version of the local tag record, and is ignored once that record changes.
     gone: TtlCache<(Name, Tag), u64>,
 }
 
@@ -115,7 +115,8 @@ fn is_pushed(view: &View, repository: &Name, digest: &Digest) -> bool {
 
 impl ManifestResolver {
     /// Returns whether the tag can be served without asking the upstream again. That is so in two cases:
-    /// - The upstream confirmed the tag within its TTL. The replicated state or this node's memory may record that.
+    /// - The upstream confirmed the tag less than one TTL ago, according to the replicated state or to this node's
+    ///   memory.
     /// - The tag's image was pushed to this cluster.
     pub(in crate::pull) fn is_fresh(
         &self,
@@ -156,9 +157,10 @@ impl ManifestResolver {
         forced: bool,
         shared_priority: &SharedPriority,
     ) -> Result<CheckResult, Failure> {
-        // Catch up with the leader. If that fails, serve the pull anyway, but record nothing:
-        // - A cached tag gets its cached image, even if the upstream has a newer one.
-        // - An uncached tag gets the upstream's image.
+        // Catch up with the leader. If that fails, the pull is still served, but nothing is written to the replicated
+        // state. The client then gets:
+        // - The cached image if there is one, even if the upstream has a newer one.
+        // - Otherwise the upstream's image.
         let barrier = self.context.barrier().await;
         let mut may_retry = true;
         loop {
@@ -216,9 +218,9 @@ impl ManifestResolver {
                 self.checks.gone.put(key, stored.version, DELETED_TAG_BACKOFF.max(MAX_BACKOFF));
                 Validation::MissingUpstream
             }
-            // Do not postpone the next check here. The request seems to have gone around a loop of caches, but the
-            // evidence is a header that the client sent. By forging that header, a client could otherwise keep the tag
-            // from ever being checked.
+            // The request seems to have gone around a loop of caches. Unlike other failures, this one must not postpone
+            // the tag's next check. Loops are detected from a header that the client sends. A client could forge that
+            // header to keep the tag from ever being checked.
             loop_error if loop_error.is_loop() && !Trail::current().hops().is_empty() => {
                 Validation::UpstreamFailed(loop_error.explain())
             }
@@ -234,8 +236,8 @@ impl ManifestResolver {
         Ok(checked)
     }
 
-    /// Takes the `outcome` of another node's check of `tag` against the upstream. A success is returned unchanged.
-    /// After a failure, this returns the cached image instead, if there is one.
+    /// Falls back to the cached image if another node failed to check `tag` against the upstream. `outcome` is that
+    /// node's result. It is returned unchanged if the check succeeded, or if no image is cached.
     pub(super) fn or_cached(
         &self,
         target: &Target,
@@ -252,8 +254,8 @@ impl ManifestResolver {
         confirmed.is_some_and(|(_, at)| self.context.host.clock.now().since(at) < RESULT_REUSE_WINDOW)
     }
 
-    /// Returns the version of the tag's record, and when the upstream last confirmed the tag, as far as this node
-    /// knows.
+    /// Returns the version of the stored tag, and the last time that it was found to match the upstream. This node may
+    /// not know about a more recent check by another node.
     pub(super) fn last_confirmation(&self, view: &View, repository: &Name, tag: &Tag) -> Option<(u64, Timestamp)> {
         let stored = view.tables().tag(repository, tag).ok().flatten()?;
         let confirmed = self.checks.confirmed(repository, tag, stored.version);
@@ -337,7 +339,8 @@ impl ManifestResolver {
             self.confirm(target, tag, read, stored);
             return self.cached_result(target, stored.digest, Freshness::Miss, Validation::Frozen);
         }
-        // Fetch by digest, so that the image that HEAD reported is imported even if the tag has moved again.
+        // Fetch the digest that the HEAD request returned. Fetching by tag could give a different image, if the tag has
+        // moved since.
         let by_digest = match upstream_digest {
             Some(digest) => Some(upstream.manifest(name, &Reference::Digest(digest)).await),
             None => None,

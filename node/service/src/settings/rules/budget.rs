@@ -47,7 +47,8 @@ pub fn blobs_of(view: Published<View>, rule: Prefix) -> BlobSelection {
 }
 
 fn visit_links(view: &View, rule: &Prefix, visit: &mut dyn FnMut(&[Digest])) -> Result<(), StoreError> {
-    // The blob records (links) are sorted by repository name, so start at the rule's prefix.
+    // Each row is one blob of one repository, and the rows are sorted by repository name. So skip straight to the names
+    // that begin with the rule's prefix.
     let (start, mut after) = match rule {
         Prefix::Root => ("", None),
         Prefix::Below(name) => (name.as_str(), Some((name.clone(), Digest::Sha256([0; 32])))),

@@ -25,7 +25,8 @@ impl Secrets {
             return Ok(true);
         };
         if self.has_same_value(version, value)? {
-            // This is a retry of a call that succeeded. Change nothing, even if the version's stages have moved since.
+            // This is a retry of a call that succeeded, so change nothing. In particular, do not set the stage labels
+            // again, because a later call may have moved them to another version.
             return Ok(false);
         }
         let text = format!("ClientRequestToken {token} is already in use for another value of secret {}", secret.name);

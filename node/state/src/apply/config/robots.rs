@@ -44,8 +44,10 @@ impl Applier<'_, '_> {
         Ok(Outcome::Robot(Box::new(robot)))
     }
 
-    /// Creates or updates an access key. The key's `generation` must be 1 for a new key, and one higher than the stored
-    /// value for an update. This prevents a delayed update from undoing a newer change or a deletion.
+    /// Creates or updates an access key.
+    ///
+    /// `key.generation` is the key's version number. It must be 1 for a new key, and each update must raise it by
+    /// exactly one. So an update that arrives late cannot undo a newer change or a deletion.
     pub(in crate::apply) fn change_access_key(&mut self, key: AccessKey) -> Result<Outcome, OpError> {
         let root = PrincipalArn::root(&self.tables().settings()?.account_id);
         let stored = self.tables().access_key(&key.id)?;

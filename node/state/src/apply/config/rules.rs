@@ -16,11 +16,11 @@ use crate::{
 };
 
 impl Applier<'_, '_> {
-    /// Creates a cache rule. Refused if the prefix already has a rule, with one exception: a user's rule replaces a
-    /// *default* rule.
+    /// Creates a cache rule. Refused if the prefix already has a rule, except that a user's rule may replace a default
+    /// rule.
     ///
-    /// Default rules are the ones that `flotilla dev` creates. They never replace another rule, because `flotilla dev`
-    /// may try to create them again at every start.
+    /// Default rules are created by `flotilla dev`, possibly again at every start. A default rule therefore never
+    /// replaces another rule, or a restart could undo the user's changes.
     pub(in crate::apply) fn create_rule(
         &mut self,
         rule: CacheRule,

@@ -77,8 +77,9 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Returns whether changes to nodes must also update the stored hash ring. Releases before cluster version 3 do not
-    /// do that, and all nodes must apply a change in the same way.
+    /// Returns whether the state stores the hash ring, so that a change to a node must also update the ring. This
+    /// starts at cluster version 3. Before that, some nodes may run a release that stores no ring, and their states
+    /// would diverge.
     fn has_rings(&self) -> bool {
         self.meta.cluster_version >= 3
     }

@@ -40,8 +40,8 @@ impl Applier<'_, '_> {
         }
         let (retired, stored): (Vec<_>, Vec<_>) = stored.into_iter().partition(|stored| stored.retired);
         check_limit("authorities", stored.len(), MAX_AUTHORITIES)?;
-        // Retired authorities are kept only as a record of the past. Delete the expired ones, and the oldest ones if
-        // space is needed.
+        // Make room for the new authority by deleting the oldest retired ones, if necessary. Also delete any retired
+        // one that has expired. This is safe, because retired authorities are kept only for information.
         let room = MAX_AUTHORITIES - stored.len() - 1;
         let surplus = retired.len().saturating_sub(room);
         for (at, retired) in retired.into_iter().enumerate() {

@@ -14,12 +14,12 @@ use crate::{
 
 impl Applier<'_, '_> {
     /// Lets one surviving node take over the cluster after a disaster. It becomes the only active node and the only
-    /// voter. Its previous state and weight do not matter, because no other node could take its place.
+    /// voter. This works even if it was draining or had a weight of 0, because no other node could take its place.
     ///
     /// All other nodes are marked as lost. They may rejoin later under new ids, with their old keys.
     ///
-    /// Each takeover raises the cluster epoch by one, and is refused if it names any other epoch. So two takeovers can
-    /// never have the same epoch (invariant 15 in `docs/invariants.md`).
+    /// The cluster epoch counts these takeovers. `promotion.epoch` must be the current epoch plus one, or the takeover
+    /// is refused. So two takeovers can never have the same epoch (invariant 15 in `docs/invariants.md`).
     pub(in crate::apply) fn promote(&mut self, promotion: &Promotion) -> Result<Outcome, OpError> {
         let next = Epoch(self.meta.cluster_epoch.0.saturating_add(1));
         if self.meta.cluster != Some(promotion.cluster) || promotion.epoch != next {

@@ -1,13 +1,13 @@
 //! Maintains the hash rings, which assign blobs to nodes. See `docs/protocols.md#the-ring`.
 //!
-//! Each change of the nodes creates a new version of the ring. The version gets the next number, called its *epoch*,
-//! and is stored as one row. A version is *settled* once every node has the blobs that it assigns to them. All older
-//! versions are then deleted.
+//! Whenever the nodes change, a new version of the ring is stored as one row. Versions are numbered, and the number is
+//! called the *epoch*. Blobs then move to their new nodes. Once all have arrived, the version is *settled*, and all
+//! older versions are deleted.
 //!
 //! Invariant: the newest row lists the nodes that currently own a part of the ring.
 //!
-//! A cluster starts without any row, for compatibility with cluster version 2, which stores no rings. The first rows
-//! are written when the ring first changes.
+//! No rows exist until the ring first changes. This keeps a new cluster compatible with cluster version 2, which stores
+//! no rings.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;
@@ -23,29 +23,28 @@ use crate::{
 /// moving between nodes. Until then, a reader must look for a blob on both its old and its new nodes.
 pub const MAX_UNSETTLED_EPOCHS: usize = 8;
 
-/// How a change to a node will change the hash ring. It is computed first and written later. Holds `None` if the ring
-/// stays the same.
+/// A change of the hash ring that has been computed but not stored yet. Holds `None` if the ring stays the same.
 #[must_use]
 pub(in crate::apply) struct RingChange(Option<NextRing>);
 
 struct NextRing {
-    /// The ring before this change, with its epoch. Set only the first time that the ring changes. No ring is stored
-    /// before then, so the old one must be written along with the new one.
+    /// The previous ring and its version number (epoch), if that ring still has to be stored. This is the case only
+    /// when the ring changes for the first time, because the state stores no ring before then.
     base: Option<(u64, Vec<RingNode>)>,
-    /// Normally `None`: the new ring is stored in addition to the earlier ones. If too many rings are stored already,
-    /// it replaces the newest one instead. This is then the version (epoch) of the replaced ring.
+    /// The version (epoch) of the stored ring that the new ring replaces. Normally this is `None`, and the earlier
+    /// rings are all kept. The newest stored ring is replaced only if there are too many.
     merged: Option<u64>,
     nodes: Vec<RingNode>,
 }
 
 impl Applier<'_, '_> {
-    /// Computes the hash ring that results from a change to a node.
+    /// Computes the new hash ring after a node has changed.
     ///
-    /// Each earlier ring is kept until its blobs have moved. The change is refused if too many rings are being kept.
+    /// Old rings are kept until their blobs have moved. If too many are being kept already, the change is refused.
     ///
-    /// The removal or loss of a node is exempt from that limit, because its blobs need new owners. At the limit, the
-    /// new ring replaces the newest one instead of being added. Reads still find the blobs: taking a node off a ring
-    /// only moves a blob's other owners further to the front.
+    /// Removing or losing a node is allowed even then, because its blobs need new owners. The new ring then overwrites
+    /// the latest ring, so the number of rings does not grow. Reads still find the blobs without the overwritten ring:
+    /// every other node that owned a blob there still owns it in the new ring.
     pub(in crate::apply) fn plan_ring_change(&self, changed: &ClusterNode) -> Result<RingChange, OpError> {
         let mut nodes = self.tables().cluster_nodes()?;
         let rings = self.tables().rings()?;
@@ -99,8 +98,8 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Replaces all rings with one that contains only `node`. Used when that node is promoted for disaster recovery,
-    /// and all others are lost.
+    /// Replaces all versions of the hash ring with a ring that contains only `node`. Used in a disaster recovery, when
+    /// `node` takes over the cluster and all other nodes count as lost.
     pub(in crate::apply) fn reset_ring(&mut self, node: &ClusterNode) -> Result<(), StoreError> {
         for (epoch, _) in self.tables().rings()? {
             self.remove(RINGS, number_key(epoch))?;

@@ -14,17 +14,17 @@ const CAPACITY: usize = 16_384;
 
 /// Remembers blobs that were requested recently but are not stored, so that a repeated request can be recognised.
 ///
-/// Each entry holds a time. For an evicted blob, that is its last use. For any other blob, it is the first request.
+/// For an evicted blob, it stores the time of the last use. For any other blob, it stores the time of the first
+/// request.
 ///
 /// The key is only the first eight bytes of the digest. A collision is harmless: at worst, a first request is mistaken
 /// for a repeated one.
 #[derive(Default)]
 pub(in crate::blob) struct GhostList {
     requested_s: HashMap<u64, u32>,
-    /// The keys of `requested_s`, oldest first. When the list is full, the oldest is dropped.
+    /// The keys of `requested_s`, oldest first. When the list is full, the oldest key is dropped from both.
     ///
-    /// A key stays here even after its entry is removed from `requested_s`. At worst, such a leftover key causes an
-    /// entry to be dropped early.
+    /// `remove` leaves the key in this queue. That does little harm: at worst, a blob is forgotten a bit early.
     order: VecDeque<u64>,
 }
 
@@ -41,8 +41,8 @@ impl GhostList {
 
     /// Records that a blob was requested at `requested_s`.
     ///
-    /// If the blob is already listed, its earlier time is kept. A request counts as a second use only if enough time
-    /// has passed since the first one, so the first time is the one that matters.
+    /// If the blob is already listed, the time of its first request is kept. That time is needed to tell whether a
+    /// later request shows lasting demand, or is just part of the same burst.
     pub(in crate::blob) fn add(&mut self, digest: &Digest, requested_s: u32) {
         let key = key(digest);
         if self.requested_s.contains_key(&key) {

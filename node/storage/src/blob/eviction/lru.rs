@@ -8,9 +8,8 @@
 //! `window_s` seconds, because a burst does not show that a blob will be needed later. For example, many machines
 //! pulling one image at the same time count as one use.
 //!
-//! Invariant: a protected blob is never evicted for a blob that is requested for the first time. It may be evicted for
-//! a blob that was requested before. To recognise those, `ghosts` remembers recent requests for blobs that are not
-//! stored.
+//! Invariant: a new blob may displace a protected one only if the new blob has been requested before. To know that, the
+//! index also remembers recent requests for blobs that are not stored. That list is called `ghosts`.
 //!
 //! This module does no I/O: `on_demand` and the parent module delete the files. The index takes about 76 bytes per
 //! blob. It stores times in whole seconds, but keeps the exact order of use within each group.
@@ -21,14 +20,14 @@ use flotilla_oci::{Algorithm, Digest};
 
 use super::ghosts::GhostList;
 
-/// Maximum share of the stored bytes that gets extra protection from eviction. Blobs get that protection by being used
-/// more than once. The limit is applied only when room is needed.
+/// Blobs that were used more than once are *protected*: other blobs are evicted first. Protected blobs may make up at
+/// most this percentage of the stored bytes. The limit is enforced only when room is needed.
 const PROTECTED_PERCENT: u64 = 80;
 /// A blob is not evicted for this many seconds after it was completed or used. A client that was waiting for it may be
 /// about to open it.
 pub(in crate::blob) const MIN_EVICTION_AGE_S: u32 = 5;
-/// Maximum number of entries that one search for blobs to evict examines per list. It keeps the search short when many
-/// blobs are being read or are too recent to evict.
+/// A search for blobs to evict looks at no more than this many entries of each LRU list. Without a limit, it could take
+/// long when many blobs are in use or too new to evict.
 const MAX_SCANNED_SLOTS: usize = 8_192;
 /// The slot index that marks the end of a list.
 const NONE: u32 = u32::MAX;
@@ -37,8 +36,8 @@ const NONE: u32 = u32::MAX;
 pub(in crate::blob) enum LruClass {
     Probation,
     Protected,
-    /// Eviction skips the blob, because it could not be fetched again. That can change, so such blobs are rechecked
-    /// from time to time.
+    /// Eviction skips the blob, because there is nowhere to fetch it from again. That can change, so such blobs are
+    /// rechecked from time to time.
     Unevictable,
 }
 
@@ -134,12 +133,14 @@ impl SegmentedLru {
         }
     }
 
-    /// Adds blobs that the startup scan found. `found` must be sorted from least to most recently used. These blobs
-    /// rank as older than all existing entries, because those were used more recently.
+    /// Adds the blobs that the startup scan found on disk. `found` must be sorted from least to most recently used.
+    ///
+    /// They are placed before all existing entries in the eviction order. An existing entry has been used since
+    /// startup, and so more recently.
     pub(in crate::blob) fn load(&mut self, found: &[ScannedBlob]) {
         for (digest, len, used_twice, used_s) in found.iter().rev() {
-            // Skip a blob that was removed after the scan saw it, because the scan's data is outdated. If the blob has
-            // been stored again since, it already has an entry.
+            // Skip a blob that was removed after the scan saw it. This is also correct if the blob has been stored
+            // again since, because storing it has added it to the index.
             if self.removed_during_scan.as_ref().is_some_and(|removed_during_scan| removed_during_scan.contains(digest))
             {
                 continue;
@@ -163,11 +164,11 @@ impl SegmentedLru {
         self.insert(digest, len, used_twice, now_s);
     }
 
-    /// Records that the blob was read. Returns:
-    /// - `Some(true)` if the caller should also save this use to disk. That applies to the blob's second use, and to
-    ///   any use a minute or more after the previous one.
-    /// - `Some(false)` for any other use.
-    /// - `None` if the read was ignored, because the blob is unknown or was last used less than `window_s` ago.
+    /// Records that the blob was read, and returns whether the caller should also save this use to disk. The blob's
+    /// second use is always saved. A later use is saved if it comes at least a minute after the previous one.
+    ///
+    /// Returns `None` if the read is ignored. That happens if the blob is unknown, or was last used less than
+    /// `window_s` ago.
     pub(in crate::blob) fn record_use(&mut self, digest: &Digest, now_s: u32) -> Option<bool> {
         let at = self.find(digest)?;
         let slot = &mut self.slots[at as usize];
@@ -202,8 +203,8 @@ impl SegmentedLru {
         (occupied.map(|(at, slot)| self.entry_at(at, slot)).collect(), (end < self.slots.len()).then_some(end))
     }
 
-    /// Returns whether any blob in the probation list (blobs used once) is too recent to evict. May briefly stay `true`
-    /// after such a blob was removed.
+    /// Returns whether any blob that was used only once is still too new to be evicted. Such blobs are in the
+    /// `Probation` class. The result may stay `true` for a short time after the blob was removed.
     pub(in crate::blob) fn has_recent_probation(&self, now_s: u32) -> bool {
         let is_recent = |slot: &Slot| now_s.saturating_sub(slot.used_s) < MIN_EVICTION_AGE_S;
         self.slots.iter().any(|slot| slot.class == LruClass::Probation && is_recent(slot))
@@ -221,8 +222,8 @@ impl SegmentedLru {
         self.lists[LruClass::Protected as usize].bytes
     }
 
-    /// Returns whether a request for a blob that is not stored counts as the blob's second use. That requires an
-    /// earlier request at least `window_s` seconds ago. A quick series of requests counts as a single use.
+    /// Returns whether this blob, which is not stored, was already requested at least `window_s` seconds ago. If so,
+    /// the new request counts as its second use. The minimum gap makes a burst of requests count as a single use.
     pub(in crate::blob) fn is_repeat_request(&self, digest: &Digest, now_s: u32) -> bool {
         self.ghosts.requested_s(digest).is_some_and(|requested_s| now_s.saturating_sub(requested_s) >= self.window_s)
     }
@@ -260,8 +261,8 @@ impl SegmentedLru {
         }
     }
 
-    /// Lets eviction consider the blobs that were marked as unevictable again. Each goes back to its original list,
-    /// where it is among the first to be evicted.
+    /// Removes the "unevictable" mark from all blobs, so that eviction checks them again. Each blob returns to its
+    /// original list, where it is among the first to be evicted.
     pub(in crate::blob) fn reconsider_unevictable(&mut self) {
         loop {
             let at = self.lists[LruClass::Unevictable as usize].newest;
@@ -311,8 +312,11 @@ impl SegmentedLru {
         (victims, need.is_met_by(bytes, blobs))
     }
 
-    /// Shrinks the protected list to at most [`PROTECTED_PERCENT`] of `stored_bytes`. Its least recently used blobs
-    /// move to the probation list. Eviction takes blobs from the probation list first.
+    /// Limits how much space the blobs that were used repeatedly may take. These are on the *protected* list, and are
+    /// evicted only after the blobs on the *probation* list.
+    ///
+    /// Moves the least recently used protected blobs to probation, until the rest take at most [`PROTECTED_PERCENT`] of
+    /// `stored_bytes`.
     pub(in crate::blob) fn demote(&mut self, stored_bytes: u64) {
         let limit = stored_bytes / 100 * PROTECTED_PERCENT;
         while self.protected_bytes() > limit {
@@ -334,7 +338,8 @@ impl SegmentedLru {
     /// Adds a blob to the index, but not yet to an LRU list. Returns the number of its new slot, and the list to which
     /// the caller must attach that slot.
     ///
-    /// Returns `None` if the blob is already in the index. Only the first eight bytes of the hash are compared.
+    /// Returns `None` if the index already has a blob whose hash starts with the same eight bytes. That is almost
+    /// always the same blob.
     fn add(&mut self, digest: &Digest, len: u64, used_twice: bool, used_s: u32) -> Option<(u32, LruClass)> {
         let short = hash_prefix(digest);
         if self.index.contains_key(&short) {

@@ -22,16 +22,16 @@ use tokio::time::Instant;
 use super::lru::{LruClass, Shortfall, Victim};
 use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Space, store::Inner};
 
-/// Limits the work of making room for one new blob: at most this many blobs are examined or evicted. If that frees too
-/// little, the new blob is streamed to the client without being stored. The next download then evicts more.
+/// Maximum number of blobs that are examined or evicted to make room for one new blob. If that frees too little space,
+/// the new blob is streamed to the client without being stored. The next download continues evicting.
 const MAX_VICTIMS: usize = 4_096;
 /// Number of digests passed to [`Evictable`] per call.
 pub(in crate::blob) const EVICTABLE_BATCH_SIZE: usize = 256;
 /// How many of the least recently used blobs are searched for edge copies. An edge copy is a local copy of a blob that
 /// other nodes are responsible for keeping. Such copies are evicted first.
 const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
-/// Maximum rounds of choosing and evicting blobs. One may not be enough, because a chosen blob may gain a reader, or
-/// free less space than its length.
+/// Maximum rounds of choosing and evicting blobs. One round may free too little space. A chosen blob is skipped if
+/// someone starts to read it, and deleting a blob may free less than its length.
 const MAX_ROUNDS: usize = 2;
 /// How long blobs stay classified as unevictable before they are checked again.
 const UNEVICTABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
@@ -52,8 +52,8 @@ pub trait Evictable: Send + Sync + 'static {
         None
     }
 
-    /// Returns whether more blobs may soon become evictable, because the implementation is still checking them in the
-    /// background. The implementation calls [`BlobStore::reconsider_unevictable`] when it finds such blobs.
+    /// Returns whether a background check is still running that may allow more blobs to be evicted. If the check finds
+    /// such blobs, the implementer of this trait calls [`BlobStore::reconsider_unevictable`].
     fn is_deciding(&self) -> bool {
         false
     }
@@ -72,8 +72,8 @@ impl Evictable for AlwaysEvictable {
 pub(in crate::blob) struct MakeRoomOutcome<'a> {
     /// The file system's usage after any eviction.
     pub(in crate::blob) usage: DiskUsage,
-    /// Whether the blob got no room only because this is the first request for it. On a repeated request it would fit,
-    /// because it could then also displace blobs that were used more than once.
+    /// Whether room was refused only to protect popular blobs. A blob that is requested for the first time may not
+    /// displace them. The same blob would get room if it were requested again.
     pub(in crate::blob) refused: bool,
     /// The eviction lock. The caller holds it until it has reserved the freed space, so that another download does not
     /// count on the same space.
@@ -96,7 +96,7 @@ struct VictimSearch {
 }
 
 impl BlobStore {
-    /// Clears the "unevictable" mark from all blobs, so that the next eviction checks them again.
+    /// Makes eviction reconsider the blobs that it could not evict earlier, by clearing their "unevictable" mark.
     pub fn reconsider_unevictable(&self) {
         self.0.lru().reconsider_unevictable();
     }
@@ -120,8 +120,8 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Evicts blobs until a new blob of `len` bytes fits. If eviction cannot free enough space, no blob is sacrificed
-    /// for the new one.
+    /// Evicts blobs until a new blob of `len` bytes fits. First checks that eviction can free enough space, and evicts
+    /// nothing if it cannot.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
@@ -254,7 +254,8 @@ impl Inner {
         edge_copies
     }
 
-    /// Returns whether `need` could be met by evicting only edge copies (blobs that other nodes keep). Evicts nothing.
+    /// Returns whether evicting edge copies alone would free as much as `need`. An edge copy is a local copy of a blob
+    /// that other nodes are responsible for keeping. Evicts nothing.
     pub(in crate::blob) fn is_met_by_edge_copies(&self, need: Shortfall) -> bool {
         if need.is_zero() {
             return true;
@@ -320,7 +321,8 @@ impl Inner {
         due
     }
 
-    /// Deletes partial blobs without a writer, other than `digest`, until `fits` returns true.
+    /// Deletes abandoned partial downloads until `fits` returns true. Never deletes the one for `digest`. Returns the
+    /// new disk usage.
     fn remove_idle(
         &self,
         digest: Option<&Digest>,

@@ -27,8 +27,8 @@ const USED_TWICE_OFFSET_MS: u64 = 2_000;
 /// Maximum number of blobs waiting for their file to be marked as "used more than once". Further blobs get no mark.
 /// That does little harm: after a restart, they just count as used only once.
 const MAX_PENDING_MARKS: usize = 4_096;
-/// The value of the LRU clock, in seconds, when the store is opened. The clock is unsigned, so it starts high to leave
-/// room for uses that happened before this start.
+/// The initial value of the clock that records when blobs were last used, in seconds. Uses from before the store was
+/// opened need lower values. The clock is unsigned, so it cannot start at 0.
 const START_S: u32 = 1 << 30;
 
 #[derive(Default)]
@@ -74,8 +74,8 @@ impl Inner {
         }
     }
 
-    /// Records that a complete blob was opened for reading, so that it is evicted later. Several reads in quick
-    /// succession count as one use. The repeated reads are cheap, because they take no lock.
+    /// Records that a complete blob was opened for reading, which postpones its eviction. Several reads in quick
+    /// succession count as one use, and only the first of them takes a lock.
     pub(in crate::blob) fn record_use(self: &Arc<Self>, blob: &Arc<OpenBlob>) {
         let now_s = self.lru_now_s();
         let counted_s = blob.used_s.load(Ordering::Relaxed);

@@ -29,7 +29,8 @@ pub(in crate::blob) struct PieceSums {
     hashed_s: u32,
 }
 
-/// The block-aligned range `start..end` that covers a read, with the checksums of its blocks.
+/// The checksums with which to verify one read. Each checksum covers a whole block, so `start..end` is the requested
+/// range widened to block boundaries.
 pub(in crate::blob) struct ExpectedBlocks {
     pub(in crate::blob) start: u64,
     pub(in crate::blob) end: u64,
@@ -37,7 +38,8 @@ pub(in crate::blob) struct ExpectedBlocks {
 }
 
 impl PieceSums {
-    /// Computes the checksums of a piece that matched its BLAKE3 hash at `now_s`.
+    /// Computes the block checksums of `piece`. The caller must have verified the piece against its BLAKE3 hash, and
+    /// passes the time of that check as `now_s`.
     pub(in crate::blob) fn of(piece: &[u8], now_s: u32) -> Self {
         let mut sums = Self { hashed_s: now_s, ..Self::default() };
         sums.append(piece);

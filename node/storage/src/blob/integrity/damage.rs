@@ -19,9 +19,11 @@ use crate::blob::{
     write::resume,
 };
 
-/// Maximum number of damaged files kept for an operator to inspect, so that a failing disk does not fill up with them.
-/// At the limit, a newly damaged file replaces one whose blob has been repaired. If there is none, the new file is
-/// deleted.
+/// Maximum number of damaged files that are kept for an operator to inspect. The limit stops a failing disk from
+/// filling up with them.
+///
+/// At the limit, the store makes room by deleting a kept file whose blob has since been repaired. If no such file
+/// exists, the newly damaged file is deleted instead.
 const MAX_QUARANTINED_BLOBS: u64 = 8;
 /// Maximum number of damaged digests queued for [`BlobStore::take_damaged`].
 const MAX_REPORTS: usize = 16_384;
@@ -71,8 +73,9 @@ impl Inner {
         Ok(Some(hashed))
     }
 
-    /// Replaces a complete blob's outboard (its file of piece hashes). A failure is only logged. The caller must hold
-    /// the blob's stripe lock.
+    /// Rewrites the file that holds a complete blob's piece hashes, called its *outboard*. A failure is only logged.
+    ///
+    /// The caller must hold the lock on the blob's files (`lock_stripe`).
     pub(in crate::blob) fn write_outboard(&self, digest: &Digest, content: &[u8]) {
         match write_file(&*self.host.disk, &self.layout.complete(digest).pieces, content) {
             Ok(()) => tracing::info!(%digest, "rebuilt the outboard of a blob"),
@@ -81,8 +84,10 @@ impl Inner {
         }
     }
 
-    /// Checks that a complete blob's file still exists and has the expected length, without reading it. If not, the
-    /// blob is treated as absent from then on. The caller must hold the blob's stripe lock.
+    /// Checks that a complete blob's file still exists and has the expected length, without reading it. If the check
+    /// fails, the blob is treated as absent from then on.
+    ///
+    /// The caller must hold the lock from `lock_stripe` for this blob.
     pub(in crate::blob) fn check_file(&self, digest: &Digest) {
         let open = self.table().get(digest).filter(|blob| blob.is_complete()).cloned();
         let indexed = self.lru().entry(digest).map(|indexed| indexed.len);
@@ -95,7 +100,7 @@ impl Inner {
         // Stop new readers from using the open file. Existing readers keep it, and fail only when they reach a damaged
         // byte.
         self.table().remove(digest);
-        // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
+        // Ignore a failure to move the file. The blob is marked as damaged anyway, and is treated as absent.
         let _ = self.move_to_quarantine(digest, len, cause);
     }
 

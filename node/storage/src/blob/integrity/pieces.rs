@@ -16,8 +16,8 @@ use blake3::{
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 
-/// The size of a piece, the unit of verification. It is large enough that the hashes take only 1/32768 of the blob's
-/// size, and small enough to hold in memory.
+/// Blobs are hashed and verified in pieces of this size. A piece is small enough to hold in memory, yet large enough
+/// that the hashes add only 1/32768 to a blob's size.
 pub(in crate::blob) const PIECE_BYTES: u64 = 1 << 20;
 
 pub(in crate::blob) type Hash = [u8; 32];
@@ -132,7 +132,7 @@ pub(in crate::blob) fn parse_outboard(content: &[u8], len: u64) -> Option<Vec<Ha
     (has_all_hashes && content[..HEADER_BYTES] == header(len, Some(&root(&hashes)))).then_some(hashes)
 }
 
-/// Encodes the file of piece hashes of a complete blob (its outboard).
+/// Encodes the *outboard* of a complete blob: the file that holds the hash of each piece.
 pub(in crate::blob) fn outboard(len: u64, hashes: &[Hash]) -> Vec<u8> {
     [header(len, Some(&root(hashes))).as_slice(), hashes.as_flattened()].concat()
 }

@@ -18,7 +18,8 @@ use crate::blob::{
 
 /// Number of files checked per call into the blocking pool.
 const CHECK_BATCH_SIZE: usize = 1_024;
-/// Minimum bytes charged to the throttle per read, because even a small file costs a disk seek.
+/// Each read counts as at least this many bytes towards the read rate limit, because even a small file costs a disk
+/// seek.
 const MIN_READ_BYTES: u64 = 128 << 10;
 
 impl BlobStore {

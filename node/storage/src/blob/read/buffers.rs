@@ -26,8 +26,8 @@ const BUDGET_BYTES: usize = 128 << 20;
 /// Total memory for caching the last bytes written to each partial blob. Clients that read a blob while it is being
 /// downloaded get those bytes without a disk read.
 const TAILS_BYTES: usize = 32 << 20;
-/// Maximum number of idle buffers in the pool. A transfer to another node uses about this many at a time, and may
-/// return them all at once.
+/// Maximum number of idle buffers in the pool. Sending a blob to another node uses about this many buffers, and may
+/// free them all at once.
 const IDLE_BUFFERS: usize = 24;
 /// Reads longer than this use a pooled buffer. Shorter reads allocate a buffer of their own length.
 const POOLED_FROM_BYTES: usize = 256 << 10;
@@ -117,8 +117,8 @@ impl ChunkGuard {
     }
 }
 
-/// A read buffer. If it came from the pool, it returns there when dropped. If it was converted to `Bytes`, it returns
-/// when the last clone of those is dropped.
+/// A read buffer. A buffer from the pool goes back to the pool when it is dropped. Converting it to `Bytes` delays that
+/// until the last clone of the `Bytes` is dropped.
 pub(in crate::blob) struct Buffer {
     bytes: Vec<u8>,
     part: Range<usize>,
@@ -161,8 +161,8 @@ impl Buffer {
         &mut self.bytes[self.part.clone()]
     }
 
-    /// Converts the range `part` of this buffer into `Bytes`. The result keeps `guard` alive until the result and all
-    /// its clones are dropped.
+    /// Converts the range `part` of this buffer into `Bytes`. `guard` is dropped only when the last clone of those
+    /// `Bytes` is dropped.
     pub(in crate::blob) fn into_bytes(mut self, part: Range<usize>, guard: ChunkGuard) -> Bytes {
         if self.is_pooled() && part.len() <= POOLED_FROM_BYTES {
             // Copy a short range, so that it does not keep a piece-sized buffer alive.

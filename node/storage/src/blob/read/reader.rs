@@ -51,12 +51,11 @@ pub struct BlobReader {
     live_chunks: ChunkCounter,
     /// Whether a chunk has been returned yet.
     has_returned_chunk: bool,
-    /// Whether this reader has found damage in a blob that is still being written, and is waiting for the writer to
-    /// finish.
+    /// Whether this reader is waiting for the blob to be completely written, because it has found a damaged piece.
     ///
-    /// It waits because the caller needs the hashes of all pieces in order to continue from another node's copy. Those
-    /// hashes exist only once the blob is complete. After the wait, the reader tries the damaged piece again, and that
-    /// failure quarantines the blob.
+    /// The caller will continue from another node's copy, and needs the hashes of all pieces to verify it. Those hashes
+    /// exist only once the blob is complete. The reader then reads the damaged piece again, fails, and quarantines the
+    /// blob.
     awaits_completion: bool,
 }
 
@@ -153,9 +152,9 @@ impl BlobReader {
         let blob = self.blob().clone();
         Box::pin(async move {
             let mut phase = blob.phase.subscribe();
-            // Wait until the whole blob is readable, which happens only after its digest has matched. That test does
-            // not work for an empty blob, which has no bytes to hold back. `max(1)` makes an empty blob wait until it
-            // leaves the `Growing` phase.
+            // Wait until the whole blob is readable. Its last bytes become readable only after the digest has matched.
+            // An empty blob would pass this test at once, so `max(1)` makes it wait for the end of the `Growing` phase
+            // instead.
             let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable } if *readable < blob.len.max(1));
             phase.wait_for(|phase| !grows(phase)).await.is_ok_and(|phase| !matches!(*phase, Phase::Failed(_)))
         })
@@ -263,8 +262,8 @@ impl BlobReader {
         Poll::Ready(())
     }
 
-    /// Starts reading the next chunk before it is requested. Does so only for a fast consumer: one that has already
-    /// dropped every chunk before the current one.
+    /// Starts reading the next chunk before it is requested, if the consumer is keeping up. A consumer is keeping up if
+    /// it has dropped all earlier chunks and holds only the current one.
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let keeps_up = std::mem::replace(&mut self.has_returned_chunk, true) && self.live_chunks.count() == 1;
         if keeps_up
@@ -326,8 +325,8 @@ fn read_exact(blob: &OpenBlob, from: u64, into: &mut [u8]) -> std::io::Result<()
     if read_at(&*blob.file, from, into)? < into.len() { Err(truncated_error()) } else { Ok(()) }
 }
 
-/// Returns where a small chunk that starts at `from` ends. Reads are verified in whole blocks, so the chunk ends at a
-/// block boundary. Otherwise the next chunk would have to read the same block again.
+/// Returns the end offset of a small chunk that starts at `from`. The chunk ends at a block boundary, because reads are
+/// verified in whole blocks. If it ended inside a block, that block would be read again for the next chunk.
 fn small_end(from: u64) -> u64 {
     (from / SMALL_BYTES + 1) * SMALL_BYTES
 }
@@ -347,8 +346,10 @@ fn slice_buffer(buffer: Buffer, start: u64, from: u64, upto: u64, guard: ChunkGu
     buffer.into_bytes((from - start) as usize..(upto - start) as usize, guard)
 }
 
-/// Tries to read `from..upto` on the current thread. This succeeds if the range is short, is in the page cache, and
-/// matches its checksums. Otherwise it hands `guard` back, so that the caller can use it for a normal read.
+/// Tries to read the bytes `from..upto` on the current thread, without blocking. This works only for a short range that
+/// is in the page cache and matches its checksums.
+///
+/// On failure, returns `guard` unused, so that the caller can pass it to a normal read.
 fn read_inline(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64, guard: ChunkGuard) -> Result<Bytes, ChunkGuard> {
     let expected = (upto - from <= INLINE_BYTES).then(|| expected(inner, blob, from, upto));
     let Some(expected) = expected.flatten() else { return Err(guard) };

@@ -30,8 +30,10 @@ impl Tail {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary. A small chunk is not cached:
-    /// it may be a slice of a large network buffer, which could then not be freed.
+    /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary.
+    ///
+    /// Small chunks are not cached. A small chunk may be a slice of a large network buffer, and would keep that whole
+    /// buffer in memory.
     pub(in crate::blob) fn push(&self, from: u64, bytes: &Bytes, buffers: &BufferPool) {
         if (bytes.len() as u64) < SMALL_BYTES {
             return;

@@ -27,7 +27,8 @@ pub(super) struct Session {
 }
 
 pub(super) struct SessionState {
-    /// The write and hash queues. `None` for a session from an earlier process that has not been resumed yet.
+    /// The queues that write and hash the uploaded bytes. After a restart of the node, this is `None` until the client
+    /// continues the upload.
     queues: Option<UploadQueues>,
     /// Bytes accepted, including those that are still queued.
     accepted_bytes: u64,
@@ -188,7 +189,7 @@ impl Upload {
             return;
         }
         if let Some(queues) = self.state.queues.take() {
-            // A write that is still in flight goes to an unlinked file, which is harmless.
+            // There is no need to wait for a running write. It can safely finish after the file has been deleted.
             queues.close();
         }
         self.inner.forget_upload(self.id);
@@ -206,14 +207,16 @@ impl Upload {
         error
     }
 
-    /// Waits until all queued bytes are written and hashed. Returns a copy of the two workers, which hold the file
-    /// position and the hash so far. The upload can continue afterwards.
+    /// Waits until all queued bytes are written and hashed. The upload can continue afterwards.
+    ///
+    /// Returns the progress so far, as copies of two workers: the one that writes the file and the one that computes
+    /// the hash.
     async fn flush(&mut self) -> Result<UploadWorkers, UploadError> {
         let Some(old) = &self.state.queues else { return Err(UploadError::Unknown) };
         match old.finish().await {
             Ok(work) => {
-                // There is no await between taking the workers out and putting them into new queues, so cancellation
-                // cannot lose them.
+                // `finish` has taken the workers out of the old queues. Put them into new queues without an await in
+                // between, so that a cancellation cannot lose them.
                 self.state.accepted_bytes = work.disk.offset;
                 self.state.queues = Some(UploadQueues::new(&self.inner.host, work.clone()));
                 Ok(work)

@@ -1,4 +1,5 @@
-//! The workers that write and hash an upload, whose length and digest are known only at the end.
+//! The two workers that process an upload: one writes it to disk, and the other hashes it. They do not know the blob's
+//! length or digest until the upload ends.
 
 use std::{
     path::{Path, PathBuf},
@@ -35,8 +36,8 @@ pub(super) struct UploadWorkers {
 
 /// The worker that writes an upload's file and computes the BLAKE3 hash of each piece.
 ///
-/// A second worker computes the SHA-256 in parallel. That takes at least as long as both jobs here, so splitting them
-/// further would gain nothing.
+/// One worker is enough for both jobs. Another worker computes the SHA-256 in parallel, and takes at least as long as
+/// this one.
 #[derive(Clone)]
 pub(super) struct UploadDiskWorker {
     host: Host,
@@ -48,8 +49,8 @@ pub(super) struct UploadDiskWorker {
     synced: u64,
     hashes: Vec<Hash>,
     pub(super) sums: BlockSums,
-    /// The hasher of the current piece of the blob. Even a full piece is not finalised until more bytes arrive or the
-    /// upload ends. The reason is that BLAKE3 must know whether the piece is the blob's only one.
+    /// The hasher of the blob's current piece. Even when the piece is full, its hash is computed only once more bytes
+    /// arrive or the upload ends. BLAKE3 hashes a piece differently if it is the entire blob.
     piece: Hasher,
     piece_bytes: u64,
 }

@@ -70,7 +70,8 @@ impl Inner {
         let write_guard =
             Arc::new(WriteGuard::new(self.clone(), blob.clone(), paths, journal, is_repeat_request, release_sender));
         drop(stripe);
-        // From here on, dropping the write guard releases the reserved space on every path.
+        // From here on, an early return needs no cleanup of the reserved disk space. Dropping `write_guard` releases
+        // it.
         let prefix =
             resume::recover_prefix(&*blob.file, &*write_guard.journal, &write_guard.paths, &digest, len, &content);
         let prefix = prefix.map_err(|error| write_guard.fail_and_discard(error))?;

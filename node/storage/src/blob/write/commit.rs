@@ -24,7 +24,8 @@ impl PartialWriter {
             return Err(StorageError::Incomplete { digest, have: ByteLen(disk.offset()), len });
         }
         let is_valid = match self.root {
-            // The blob's expected BLAKE3 hash is known, so verify that. Its digest does not have to be computed.
+            // If the blob's BLAKE3 hash was known in advance, checking it is enough. That saves computing the SHA-2
+            // digest as well.
             Some(root) => pieces::root(&disk.hashes) == root,
             None => self.hash.finish().await?.matches(&digest),
         };

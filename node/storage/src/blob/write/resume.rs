@@ -18,7 +18,8 @@ use crate::blob::{
     layout::{Paths, io_error},
 };
 
-/// The verified prefix of a file, with the hash state needed to continue after it.
+/// The part at the start of a file that has been verified. It includes the hashes computed so far, so that a writer can
+/// continue from there.
 pub(in crate::blob) struct Prefix {
     pub(in crate::blob) bytes: u64,
     pub(in crate::blob) hashes: Vec<Hash>,
@@ -41,7 +42,8 @@ pub(in crate::blob) fn read_at(file: &dyn File, offset: u64, into: &mut [u8]) ->
     Ok(filled)
 }
 
-/// Hashes `file` piece by piece, until the file ends or a piece differs from `expected`.
+/// Hashes `file` one piece at a time. Stops at the end of the file, or at the first piece whose hash differs from the
+/// one in `expected`.
 ///
 /// # Errors
 /// Fails on a disk error.
@@ -86,8 +88,10 @@ pub(in crate::blob) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Opt
     }
 }
 
-/// Verifies the partial file `data` against the piece hashes in `content`, which was read from `journal`. Truncates
-/// both files to the prefix that matches.
+/// Keeps the intact beginning of a partial download, and cuts off the rest.
+///
+/// `data` is the partial file. `journal` is the file with the hashes of its pieces, and `content` holds that file's
+/// bytes. Both files are truncated at the first piece that does not match its hash.
 ///
 /// # Errors
 /// Fails on a disk error.

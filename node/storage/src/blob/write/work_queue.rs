@@ -15,8 +15,8 @@ use crate::blob::{StorageError, integrity::pieces::BlobChunk};
 
 /// Maximum bytes in a queue. A writer waits while the queue is full, and is woken when it is half empty.
 ///
-/// This also limits the writer's memory, because its write queue and its hash queue share the same buffers. So 32
-/// concurrent downloads take 64 MiB.
+/// This is also the memory limit per writer, so 32 concurrent downloads take 64 MiB. Each writer has two queues, for
+/// writing and for hashing, but both refer to the same buffers.
 const MAX_QUEUED_BYTES: usize = 2 << 20;
 /// Maximum number of chunks in a queue. Limiting the bytes is not enough, because a tiny chunk may keep a large network
 /// buffer allocated.
@@ -204,7 +204,8 @@ fn drain<W: Worker>(shared: &Shared<W>, worker: &mut W) -> bool {
         let outcome = worker.process(&part);
         let mut state = shared.lock();
         state.bytes -= part.bytes().len().min(state.bytes);
-        // Do not wake the writer for every chunk: a thread switch costs as much as hashing several kilobytes.
+        // Wake the task that fills the queue only once the queue is half empty. Waking it after every chunk would be
+        // wasteful, because a thread switch costs as much as hashing several kilobytes.
         let wake = state.bytes <= MAX_QUEUED_BYTES / 2;
         if let Err(error) = outcome {
             state.queue.clear();

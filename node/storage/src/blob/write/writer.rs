@@ -55,8 +55,8 @@ pub(in crate::blob) struct WriteGuard {
     _release_sender: watch::Sender<()>,
 }
 
-/// How far the writer has got. The [`WriteGuard`] reads this when it is dropped, to see how much of the reserved space
-/// a partial file still occupies.
+/// How much of the blob has been written to disk. If the write ends early, the [`WriteGuard`] uses this to work out how
+/// much space the partial file still takes.
 #[derive(Default)]
 pub(in crate::blob) struct WriteProgress {
     pub(in crate::blob) written: u64,
@@ -64,7 +64,8 @@ pub(in crate::blob) struct WriteProgress {
     pub(in crate::blob) files_released: bool,
 }
 
-/// The worker that writes chunks to the data file, and the hash of each piece to the journal file beside it.
+/// The worker that writes a blob to its data file. It also hashes each 1 MiB piece, and saves those hashes in a second
+/// file.
 pub(in crate::blob) struct DiskWorker {
     write_guard: Arc<WriteGuard>,
     hasher: PieceHasher,
@@ -136,7 +137,8 @@ impl DiskWorker {
         let is_due = self.offset - self.synced >= SYNC_INTERVAL_BYTES && self.offset < blob.len;
         if is_due && write_guard.background_sync.try_schedule() {
             self.synced = self.offset;
-            // Use a weak reference, so that abandoning the blob does not have to wait for a sync that has not started.
+            // Give the sync task only a weak reference to the guard. If the write is abandoned while the task is still
+            // queued, the guard can then be dropped at once.
             let (host, weak) = (&write_guard.inner.host, Arc::downgrade(write_guard));
             let blocking = host.blocking;
             let syncing = move || {
@@ -150,10 +152,11 @@ impl DiskWorker {
         Ok(())
     }
 
-    /// Adds `bytes` to the hash of the current piece, which ends at offset `end`. Returns that hash once the piece is
-    /// complete.
+    /// Hashes `bytes` as part of the current piece, the 1 MiB section of the blob that ends at offset `end`. Returns
+    /// the piece's hash once the piece is complete.
     ///
-    /// Hashing is skipped if `part` already carries the piece's verified hash.
+    /// `bytes` comes from the chunk `part`. If that chunk already carries a verified hash for the piece, that hash is
+    /// used instead.
     fn hash_piece(
         &mut self,
         write_guard: &WriteGuard,
@@ -171,8 +174,9 @@ impl DiskWorker {
             }
             return Ok(is_last.then_some(hash));
         }
-        // Bring the hasher up to date before hashing these bytes. It may have skipped the start of this piece, because
-        // that part arrived with a verified hash. Read the skipped bytes back from the file.
+        // The hasher may have skipped the start of this piece, because that part arrived with a hash that was already
+        // verified. Now the piece has to be hashed after all. So first read the skipped bytes back from the file and
+        // hash them.
         let unhashed = usize::try_from(self.offset - self.hasher.offset()).unwrap_or(usize::MAX);
         if unhashed > 0 {
             let mut before = vec![0; unhashed];
@@ -237,8 +241,8 @@ impl WriteGuard {
         })
     }
 
-    /// Fails the readers with `error` and deletes the partial files. Returns the error, with a full disk converted to
-    /// [`StorageError::Full`]. Does blocking I/O.
+    /// Deletes the partial files, and gives `error` to everyone who is reading the blob. Also returns that error. A
+    /// "disk full" error is first converted to [`StorageError::Full`]. Does blocking I/O.
     pub(in crate::blob) fn fail_and_discard(&self, error: StorageError) -> StorageError {
         let full = error.is_disk_full();
         let error = if full { StorageError::Full { digest: self.blob.digest } } else { error };
@@ -310,8 +314,8 @@ impl PartialWriter {
     }
 
     pub fn reader(&self) -> BlobReader {
-        // It is safe to call `Pin::new` without locking the table of open blobs. That lock only prevents the blob's
-        // removal from the table, and the write guard already prevents that.
+        // `Pin::new` normally needs the lock on the table of open blobs, so that the blob cannot be removed meanwhile.
+        // No lock is needed here, because the write guard already prevents the removal.
         BlobReader::new(self.write_guard.inner.clone(), Pin::new(&self.write_guard.blob))
     }
 
@@ -360,8 +364,8 @@ impl PartialWriter {
         Ok(())
     }
 
-    /// Verifies the blob's length and digest, and completes the blob. After [`PartialWriter::verify_by_root`], checks
-    /// the BLAKE3 hash instead of the digest. The work continues even if the future is dropped.
+    /// Verifies the blob's length and digest, and marks the blob as complete. If [`PartialWriter::verify_by_root`] was
+    /// called, the BLAKE3 hash is checked instead of the digest. The work continues even if the future is dropped.
     ///
     /// # Errors
     /// - [`StorageError::Mismatch`] if the content is wrong. The partial file is deleted, and the readers fail.
@@ -388,7 +392,8 @@ impl PartialWriter {
         }
     }
 
-    /// Fails the readers and deletes the partial file, so that no later writer resumes from these bytes.
+    /// Deletes the partial file, so that no later writer resumes from these bytes. Everyone who is reading the blob
+    /// gets an error.
     pub async fn discard(self) {
         self.fail_and_discard(StorageError::Abandoned { digest: self.write_guard.blob.digest }).await;
     }

@@ -31,12 +31,10 @@ impl FillTask<'_> {
             fill.set_lease_status(FillLeaseStatus::Follower);
             peer(node, mode)
         };
-        // Fetch the blob on this node, rather than through another node, in two cases.
-        //
-        // First, another node relies on this download.
-        //
-        // Second, this download already has some bytes from an untrusted upstream. Another node may not copy those
-        // bytes, so it would have to start from the beginning.
+        // Fetch the blob on this node, instead of waiting for another node, in two cases:
+        // - A request has told this download to stop waiting for its current source (`take_over`).
+        // - An untrusted upstream has to send the whole blob, and part of it has already arrived here. Another node
+        //   could not reuse that part, and would have to start over.
         if fill.taken_over() || (fill.bound_origin.is_some() && resume_at > 0) {
             self.role = FillRole::Fetcher;
         }
@@ -59,8 +57,8 @@ impl FillTask<'_> {
             if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
                 return Err(FillError::Exhausted);
             }
-            // Take a shortcut if a node in this region is known to have the complete blob. The usual route is to ask
-            // the node that fetches this blob for the region, but that node would first have to search for a copy.
+            // If a node in this region is known to have the complete blob, copy it straight from there. This is quicker
+            // than asking the region's designated fetcher, as below, which would first have to search for a copy.
             if fill.bound_origin.is_none()
                 && let Some(holder) =
                     core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
@@ -92,12 +90,13 @@ impl FillTask<'_> {
                     return peer(holder.node, WantMode::Copy);
                 }
             }
-            // Try the previous lease holder before the upstream, to avoid downloading the blob twice. That node has
-            // finished fetching the blob. The search for copies may have missed it because it was too busy to answer.
+            // Another node may have just finished downloading the blob, as the previous holder of the lease. Try that
+            // node before the upstream, to avoid a second download. It may be missing from `holders` only because it
+            // was too busy to answer.
             let last = self.lease.as_ref().and_then(|lease| lease.last_holder());
             let last = last.filter(|node| !core.cluster.is_suspect(*node) && !self.corrupt_peers.contains(node));
-            // If `bound_origin` is set, only bytes from that untrusted upstream are acceptable, because they prove that
-            // it has the blob. `relay` asks the previous lease holder for such bytes only.
+            // `bound_origin` names an untrusted upstream that must prove that it has the blob, by sending it. In that
+            // case not just any copy will do. `relay` asks `node` only for a copy that came from this upstream.
             if let Some(node) = last.filter(|node| fill.bound_origin.is_some() && !self.avoid.contains(node))
                 && let Some(step) = self.relay(node)
             {
@@ -127,8 +126,8 @@ impl FillTask<'_> {
         Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
     }
 
-    /// Returns `node` as the next source, and restricts it to bytes that it got from this download's upstream. This is
-    /// for a download that must prove that an untrusted upstream has the blob.
+    /// Chooses `node` to pass on the blob from this download's upstream. The download must prove that this untrusted
+    /// upstream has the blob. So `node` may send only bytes that it got from there.
     ///
     /// Returns `None` in any of these cases:
     /// - Some nodes of the cluster are too old for such a request.
@@ -143,9 +142,11 @@ impl FillTask<'_> {
 
     /// Decides whether this node downloads the blob from the upstream, or copies it from another node.
     ///
-    /// It claims the lease, which is the right to ask the upstream. At the same time it searches for existing copies.
-    /// Returns the node to copy from: one that has the complete blob, or that holds the lease. Returns `None` if this
-    /// node got the lease.
+    /// Only the node that holds the blob's *lease* may ask the upstream. This function tries to get the lease, and at
+    /// the same time searches for existing copies.
+    ///
+    /// Returns `None` if this node got the lease. Otherwise returns the node to copy from, which has either the
+    /// complete blob or the lease.
     async fn claim_or_find_holder(
         &mut self,
         has_writer: bool,
@@ -207,8 +208,8 @@ impl FillTask<'_> {
         self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
         match claimed {
             Some(Ok(lease)) => {
-                // Try the previous lease holder first, even though the search found no complete copy there. It may have
-                // finished its download just after it answered.
+                // This node may now ask the upstream. If the search found no complete copy, first try the node that
+                // held the lease before. That node may have finished its download just after it answered the search.
                 let last =
                     lease.last_holder().filter(|node| *node != core.cluster.node && !self.corrupt_peers.contains(node));
                 if let Some(node) = last.filter(|_| !only)

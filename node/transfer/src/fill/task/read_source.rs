@@ -40,8 +40,9 @@ impl FillTask<'_> {
         let opened = {
             let core = self.core.clone();
             let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-            // A request to another node keeps the priority with which it was sent, and a prefetch has a low one. So if
-            // a client starts waiting for a prefetched blob, the loop below starts over with the client's priority.
+            // A prefetch asks other nodes at a low priority, and a request's priority cannot change once it is sent. So
+            // if a client starts waiting for the blob, drop the request. It is then sent again with the client's
+            // priority.
             let is_prefetch = fill.class() == Priority::Background && matches!(source, Source::Peer(_));
             let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
             loop {
@@ -100,8 +101,8 @@ impl FillTask<'_> {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download);
                         }
-                        // This download must come from the upstream repository `only`. The other node is relaying the
-                        // bytes from there, so record them as coming from `only`.
+                        // Keep the response so that a reader can stream it. Label it with the upstream repository
+                        // `only`, because the other node is just forwarding bytes from there.
                         (_, SourceDownload::Peer(remote), Some(only)) => {
                             self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
                         }
@@ -128,9 +129,9 @@ impl FillTask<'_> {
         if !self.suppliers.contains(source) {
             self.suppliers.push(source.clone());
         }
-        // Skip computing the digest if this node's copy is only an extra one. Checking the recorded BLAKE3 hash
-        // (`root`) is enough then. A node that must keep the blob does compute the digest, because other nodes trust
-        // its copy.
+        // If no other node relies on this node's copy, save the work of computing the digest. Compare the blob's BLAKE3
+        // hash with the recorded one (`root`) instead. A node that must keep the blob always checks the digest, because
+        // other nodes trust its copy.
         if let Some(root) = supply.root()
             && !self.core.cluster.is_owner(&self.fill.digest)
         {
@@ -234,9 +235,11 @@ impl FillTask<'_> {
                 let Source::Peer(node) = step.source else { return };
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
-                    // The node that was forwarding the upstream's bytes is unreachable. Clients are already reading,
-                    // and giving up would cut them off. So do not count this attempt towards `MAX_RELAYS`. A retry can
-                    // succeed soon, because a dead node loses its exclusive right to download the blob.
+                    // Allow one more try through another node, by not counting this one towards `MAX_RELAYS`. Clients
+                    // are already reading the blob, and giving up would cut them off.
+                    //
+                    // A retry should succeed soon. The unreachable node loses its exclusive right to download the blob,
+                    // so another node can take over.
                     if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
                     {
                         self.relays = self.relays.saturating_sub(1);
@@ -284,8 +287,8 @@ async fn open(
         Source::Peer(node) => {
             let mut origins = fill.origins(MAX_ORIGINS);
             if step.mode.is_lead() {
-                // Do not make the other node retry an upstream that failed recently. The request is still useful,
-                // because that node may have the blob itself.
+                // Leave out upstreams that failed recently, so that the other node does not try them again. Send the
+                // request even if none is left, because that node may already have the blob.
                 origins.retain(|origin| core.failures.get(&fill.digest, origin).is_none());
             }
             let mode = match fill.rate() {

@@ -43,7 +43,8 @@ impl Handle for BatchGetImage {
         repository_resource(&input.repository_name)
     }
 
-    /// Acts as a pull if a cache rule covers the repository, and may import images from the upstream.
+    /// Returns the requested manifests. If a cache rule covers the repository, this works like a pull, so it may import
+    /// images from the upstream.
     async fn handle(call: Call<'_>, input: BatchGetImageInput) -> Result<BatchGetImageOutput, Failure> {
         let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
         let name = repository("repositoryName", &input.repository_name)?;
@@ -124,7 +125,7 @@ impl Handle for BatchDeleteImage {
         let name = repository("repositoryName", &input.repository_name)?;
         let requested: Vec<_> = input.image_ids.into_iter().map(|id| (parse(&id), id)).collect();
         let valid: Vec<ImageId> = requested.iter().filter_map(|(parsed, _)| parsed.as_ref().ok().cloned()).collect();
-        // An unknown repository fails the call even if none of the ids is valid.
+        // Check that the repository exists. `delete` below would notice that too, but is not called if no id is valid.
         call.services().repositories.get(call.permit, &name).await?;
         let deletions = if valid.is_empty() {
             Vec::new()
@@ -170,7 +171,8 @@ fn parse(id: &ImageIdentifier) -> Result<ImageId, FailureReason> {
         return Err(MISSING);
     }
     let digest = id.image_digest.as_deref().map(|text| {
-        // A digest that matches ECR's pattern but does not parse cannot belong to any stored manifest.
+        // ECR accepts some digests that Flotilla cannot parse. No stored image can have such a digest, so report it as
+        // not found rather than as invalid.
         text.parse().map_err(|_| if is_digest(text) { NOT_FOUND } else { BAD_DIGEST })
     });
     let tag = id.image_tag.as_deref().map(|text| text.parse().map_err(|_| BAD_TAG));
@@ -211,7 +213,7 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
             Ok(NOT_FOUND)
         }
         ServiceError::NoManifest { .. } => Ok(NOT_FOUND),
-        // The service also returns `NoImage` when the tag points to a different digest.
+        // If the request gives both a tag and a digest, `NoImage` can mean that the tag points to a different digest.
         ServiceError::Refused(Refusal::NoImage { .. }) if id.tag.is_some() && id.digest.is_some() => Ok(TAG_MISMATCH),
         ServiceError::Refused(Refusal::NoImage { .. }) => Ok(NOT_FOUND),
         ServiceError::Limited { .. } => Ok(LIMITED),

@@ -17,8 +17,10 @@ impl Handle for CheckImages {
         repository_resource(&input.repository_name)
     }
 
-    /// Anyone who may list the repository's images may call this operation, because `flotilla image list` uses it. So
-    /// the permission that is checked here is `ecr:DescribeImages`. `ACTION` above is not required.
+    /// Handles the call if the caller has the permission `ecr:DescribeImages`. `flotilla image list` makes this call,
+    /// so it must work for everyone who may list images.
+    ///
+    /// The caller needs no permission for `ACTION`, because `OPEN_TO` skips that check.
     async fn handle(call: Call<'_>, input: CheckImagesInput) -> Result<CheckImagesOutput, Failure> {
         let name = repository("repositoryName", &input.repository_name)?;
         let on = Resource::Repository(name.clone());

@@ -56,7 +56,8 @@ impl Handle for WarmImage {
     }
 }
 
-/// Any caller who may fetch each of the images may start a warming job for them.
+/// Starts a job that fetches images into the cache in advance. This needs no permission of its own. The caller only has
+/// to be allowed to fetch every listed image.
 impl Handle for StartWarming {
     const ACTION: Action = Action("flotilla:StartWarming");
     const OPEN_TO: OpenTo = OpenTo::Signers;
