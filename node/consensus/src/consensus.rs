@@ -204,49 +204,52 @@ impl Consensus {
     /// # Errors
     /// A [`ProposeError`] if the operation is refused or cannot be confirmed. A timeout after 5 s is reported as
     /// `Unavailable`. If the error is `Unavailable` or `DisasterRecovery`, the operation may still be applied.
-    pub async fn propose(
-        &self,
-        by: &PrincipalArn,
+    pub fn propose<'a>(
+        &'a self,
+        by: &'a PrincipalArn,
         idempotency: Option<IdempotencyKey>,
         op: Op,
-    ) -> Result<Outcome, ProposeError> {
-        let OpProperties { level: needed, waits_for_all_nodes, must_survive_region_loss } = op.properties();
-        if must_survive_region_loss {
-            self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
-        }
-        let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
-        let view = self.view.load();
-        let cluster = view.meta.cluster_version;
-        // The cluster version never decreases, so an operation that passes this check is also allowed on the leader.
-        if view.is_founded() && needed > cluster {
-            return Err(ProposeError::Level { needed, cluster });
-        }
-        let (pending, answer) = PendingOp::new(by.clone(), idempotency, op)?;
-        match queue.try_send(pending) {
-            Ok(()) => {}
-            Err(mpsc::error::TrySendError::Full(_)) => {
-                self.metrics.proposals_refused.inc();
-                return Err(unavailable().into());
+    ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
+        // Boxed, so that this code is compiled once and not again in each crate that awaits the future.
+        Box::pin(async move {
+            let OpProperties { level: needed, waits_for_all_nodes, must_survive_region_loss } = op.properties();
+            if must_survive_region_loss {
+                self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
             }
-            Err(mpsc::error::TrySendError::Closed(_)) => return Err(ProposeError::Stopped),
-        }
-        drop(queue);
-        let outcome = match timeout(PROPOSE_TIMEOUT, answer).await {
-            Ok(Ok(outcome)) => outcome?,
-            Ok(Err(_)) => return Err(ProposeError::Stopped),
-            Err(_) => return Err(unavailable().into()),
-        };
-        if waits_for_all_nodes {
-            self.wait_until_applied_everywhere().await;
-        }
-        if must_survive_region_loss {
-            self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
-            // Check the disaster recovery lease again as the very last step. It may have expired since the first check,
-            // for example while the process was suspended.
-            self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
-        }
-        Ok(outcome)
+            let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
+            let view = self.view.load();
+            let cluster = view.meta.cluster_version;
+            // The cluster version never decreases, so an operation that passes this check is also allowed on the leader.
+            if view.is_founded() && needed > cluster {
+                return Err(ProposeError::Level { needed, cluster });
+            }
+            let (pending, answer) = PendingOp::new(by.clone(), idempotency, op)?;
+            match queue.try_send(pending) {
+                Ok(()) => {}
+                Err(mpsc::error::TrySendError::Full(_)) => {
+                    self.metrics.proposals_refused.inc();
+                    return Err(unavailable().into());
+                }
+                Err(mpsc::error::TrySendError::Closed(_)) => return Err(ProposeError::Stopped),
+            }
+            drop(queue);
+            let outcome = match timeout(PROPOSE_TIMEOUT, answer).await {
+                Ok(Ok(outcome)) => outcome?,
+                Ok(Err(_)) => return Err(ProposeError::Stopped),
+                Err(_) => return Err(unavailable().into()),
+            };
+            if waits_for_all_nodes {
+                self.wait_until_applied_everywhere().await;
+            }
+            if must_survive_region_loss {
+                self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
+                // Check the disaster recovery lease again as the very last step. It may have expired since the first check,
+                // for example while the process was suspended.
+                self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
+            }
+            Ok(outcome)
+        })
     }
 
     fn count_unacknowledged(&self, error: DisasterRecoveryError) -> DisasterRecoveryError {

@@ -9,14 +9,13 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     net::TcpStream,
     task::JoinSet,
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{BoundListeners, shared::ACCEPT_PAUSE};
+use super::{BoundListeners, serve_connection::Stream, shared::ACCEPT_PAUSE};
 
 /// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 64;
@@ -59,16 +58,16 @@ impl BoundListeners {
 /// Serves one request. Errors are ignored, because they only mean that the client left or does not speak HTTP.
 async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>) {
     match tls {
-        None => serve(stream).await,
+        None => serve(Box::new(stream)).await,
         Some(tls) => {
             if let Ok(stream) = tls.accept(stream).await {
-                serve(stream).await;
+                serve(Box::new(stream)).await;
             }
         }
     }
 }
 
-async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin) {
+async fn serve(stream: Box<dyn Stream>) {
     let answer = service_fn(|request: Request<Incoming>| async move { Ok::<_, Infallible>(answer(&request)) });
     let mut served = http1::Builder::new();
     let _ = served.timer(TokioTimer::new()).keep_alive(false).serve_connection(TokioIo::new(stream), answer).await;

@@ -34,6 +34,11 @@ use super::{
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(300);
 const KEEPALIVE_AFTER: Duration = Duration::from_secs(60);
 
+/// A TCP, TLS or Unix socket connection. It is passed as a trait object, so that hyper is compiled once for all three.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
+
 /// Serves a TCP connection until it closes.
 pub(super) async fn connection<A: RequestHandler>(
     shared: &Arc<ServerState<A>>,
@@ -59,12 +64,12 @@ pub(super) async fn connection<A: RequestHandler>(
     }
     let tls = shared.tls.as_ref().filter(|_| listener_kind != ListenerKind::Admin);
     let peer = ConnectionInfo { client, local, tls: tls.is_some(), listener_kind };
-    let Some(tls) = tls else { return serve(shared, &settings, stream, peer, false).await };
+    let Some(tls) = tls else { return serve(shared, &settings, Box::new(stream), peer, false).await };
     match tokio::time::timeout(settings.timeouts.head, tls.accept(stream)).await {
         Ok(Ok(stream)) => {
             // HTTP/2 is only used if it was negotiated with ALPN.
             let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
-            serve(shared, &settings, stream, peer, is_h2).await;
+            serve(shared, &settings, Box::new(stream), peer, is_h2).await;
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, %client, "tls handshake failed");
@@ -108,15 +113,13 @@ async fn client<A>(
     }
 }
 
-pub(super) async fn serve<A: RequestHandler, S>(
+pub(super) async fn serve<A: RequestHandler>(
     shared: &Arc<ServerState<A>>,
     settings: &ReloadableSettings,
-    stream: S,
+    stream: Box<dyn Stream>,
     peer: ConnectionInfo,
     is_h2: bool,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-{
+) {
     let activity = Activity::new();
     let io = TokioIo::new(TrackedStream::new(stream, activity.clone()));
     let service = service_fn(|mut request: Request<Incoming>| {

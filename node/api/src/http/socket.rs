@@ -73,7 +73,7 @@ pub(super) async fn accept<A: RequestHandler>(shared: Arc<ServerState<A>>, liste
                     let shared = shared.clone();
                     connections.spawn(async move {
                         let settings = shared.settings.load();
-                        serve(&shared, &settings, stream, peer, false).await;
+                        serve(&shared, &settings, Box::new(stream), peer, false).await;
                     });
                 }
                 Err(error) => {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
-use flotilla_runtime::Flight;
+use flotilla_runtime::{BoxFuture, Flight};
 use flotilla_upstream::{Priority, SharedPriority};
 use tokio::sync::watch;
 
@@ -74,84 +74,88 @@ impl Transfer {
 
     /// Joins the running download of the blob, or starts one. Returns `None` if the running download was ending at that
     /// moment, in which case the caller should retry.
-    pub(crate) async fn join_or_start(
-        &self,
-        request: &FillRequest<'_>,
-        shared_priority: Option<&SharedPriority>,
-    ) -> Result<Option<JoinedFill>, TransferError> {
-        let core = &self.core;
-        let class = shared_priority.map_or(request.class, SharedPriority::priority);
-        match core.fills.claim(request.digest) {
-            Flight::Lead(lead) => {
-                if request.origins.is_empty() && core.cluster.is_alone() {
-                    return Err(TransferError::NotFound(request.digest));
-                }
-                if core.host.tasks.drain().is_begun() {
-                    return Err(TransferError::Stopping);
-                }
-                let limit = if class <= Priority::Anonymous { MAX_ANONYMOUS_FILLS } else { MAX_FILLS };
-                if core.fills.len() > limit {
-                    return Err(TransferError::Busy);
-                }
-                let share = match request.origins.first().and_then(|origin| core.fetch.upstream_host(origin)) {
-                    Some(site) => Some(core.fill_quotas.try_acquire(site.host, class).ok_or(TransferError::Busy)?),
-                    None => None,
-                };
-                let fill = Arc::new(
-                    Fill::new(request.digest, request.len, request.bound_origin.cloned())
-                        .rate_limit(request.rate_limit),
-                );
-                lead.publish(fill.clone());
-                let flight = lead.follow();
-                let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone()) else {
-                    return Ok(None);
-                };
-                // Apply the latest priority. A more urgent request may have started to wait for this blob while the
-                // download was being set up. That request updated `shared_priority`, but had no download yet on which
-                // to call `raise_priority`.
-                fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
-                core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
-                Ok(Some(JoinedFill { follow, started: true, flight }))
-            }
-            Flight::Follow(mut flight) => {
-                let fill = match flight.wait_for(Option::is_some).await {
-                    Ok(fill) => fill.clone(),
-                    Err(_) => return Ok(None),
-                };
-                if request.bound_origin.is_none()
-                    && let Some(fill) = &fill
-                    && fill
-                        .bound_origin
-                        .as_ref()
-                        .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
-                {
-                    // Do not join the running download, because it comes from an untrusted upstream that this request
-                    // does not use. Unverified bytes from such an upstream may go only to clients that pull from it.
+    pub(crate) fn join_or_start<'a>(
+        &'a self,
+        request: &'a FillRequest<'a>,
+        shared_priority: Option<&'a SharedPriority>,
+    ) -> BoxFuture<'a, Result<Option<JoinedFill>, TransferError>> {
+        // Boxed, so that the download task is compiled once and not again in each crate that awaits the future.
+        Box::pin(async move {
+            let core = &self.core;
+            let class = shared_priority.map_or(request.class, SharedPriority::priority);
+            match core.fills.claim(request.digest) {
+                Flight::Lead(lead) => {
                     if request.origins.is_empty() && core.cluster.is_alone() {
-                        return Err(TransferError::Busy);
+                        return Err(TransferError::NotFound(request.digest));
                     }
                     if core.host.tasks.drain().is_begun() {
                         return Err(TransferError::Stopping);
                     }
-                    fill.preempt();
-                    while flight.changed().await.is_ok() {}
-                    return Ok(None);
-                }
-                let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
-                if let Some(follow) = fill.and_then(attach) {
-                    // The running download may be too slow or indirect for this request. Make it stop waiting for its
-                    // current source and fetch the blob itself, in two cases:
-                    // - This node was asked to fetch the blob itself.
-                    // - The download has a rate limit, but this request has none.
-                    let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
-                    if request.role == FillRole::Fetcher || is_throttled {
-                        follow.fill().take_over();
+                    let limit = if class <= Priority::Anonymous { MAX_ANONYMOUS_FILLS } else { MAX_FILLS };
+                    if core.fills.len() > limit {
+                        return Err(TransferError::Busy);
                     }
-                    return Ok(Some(JoinedFill { follow, started: false, flight }));
+                    let share = match request.origins.first().and_then(|origin| core.fetch.upstream_host(origin)) {
+                        Some(site) => Some(core.fill_quotas.try_acquire(site.host, class).ok_or(TransferError::Busy)?),
+                        None => None,
+                    };
+                    let fill = Arc::new(
+                        Fill::new(request.digest, request.len, request.bound_origin.cloned())
+                            .rate_limit(request.rate_limit),
+                    );
+                    lead.publish(fill.clone());
+                    let flight = lead.follow();
+                    let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone())
+                    else {
+                        return Ok(None);
+                    };
+                    // Apply the latest priority. A more urgent request may have started to wait for this blob while the
+                    // download was being set up. That request updated `shared_priority`, but had no download yet on which
+                    // to call `raise_priority`.
+                    fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
+                    core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
+                    Ok(Some(JoinedFill { follow, started: true, flight }))
                 }
-                while flight.changed().await.is_ok() {}
-                Ok(None)
+                Flight::Follow(mut flight) => {
+                    let fill = match flight.wait_for(Option::is_some).await {
+                        Ok(fill) => fill.clone(),
+                        Err(_) => return Ok(None),
+                    };
+                    if request.bound_origin.is_none()
+                        && let Some(fill) = &fill
+                        && fill
+                            .bound_origin
+                            .as_ref()
+                            .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
+                    {
+                        // Do not join the running download, because it comes from an untrusted upstream that this request
+                        // does not use. Unverified bytes from such an upstream may go only to clients that pull from it.
+                        if request.origins.is_empty() && core.cluster.is_alone() {
+                            return Err(TransferError::Busy);
+                        }
+                        if core.host.tasks.drain().is_begun() {
+                            return Err(TransferError::Stopping);
+                        }
+                        fill.preempt();
+                        while flight.changed().await.is_ok() {}
+                        return Ok(None);
+                    }
+                    let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
+                    if let Some(follow) = fill.and_then(attach) {
+                        // The running download may be too slow or indirect for this request. Make it stop waiting for its
+                        // current source and fetch the blob itself, in two cases:
+                        // - This node was asked to fetch the blob itself.
+                        // - The download has a rate limit, but this request has none.
+                        let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
+                        if request.role == FillRole::Fetcher || is_throttled {
+                            follow.fill().take_over();
+                        }
+                        return Ok(Some(JoinedFill { follow, started: false, flight }));
+                    }
+                    while flight.changed().await.is_ok() {}
+                    Ok(None)
+                }
             }
-        }
+        })
     }
 }

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_runtime::{Host, Tasks, Trail};
+use flotilla_runtime::{BoxFuture, Host, Tasks, Trail};
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode, Uri, header};
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
@@ -115,19 +115,22 @@ impl HttpClient {
     /// body.
     ///
     /// Cancel safe: cancelling closes the connection.
-    pub(crate) async fn send(
-        &self,
-        profile: &ClientProfile,
-        outgoing: OutgoingRequest<'_>,
+    pub(crate) fn send<'a>(
+        &'a self,
+        profile: &'a ClientProfile,
+        outgoing: OutgoingRequest<'a>,
         body: Bytes,
-    ) -> Result<UpstreamResponse, HttpError> {
-        let result = self.send_uncounted(profile, outgoing, body).await;
-        match &result {
-            Ok(response) if response.status.as_u16() < 600 => profile.metrics.request(response.status.as_str()),
-            Ok(_) => profile.metrics.request("invalid"),
-            Err(error) => profile.metrics.request(error.code()),
-        }
-        result
+    ) -> BoxFuture<'a, Result<UpstreamResponse, HttpError>> {
+        // Boxed, so that the HTTP client is compiled once and not again in each crate that awaits the future.
+        Box::pin(async move {
+            let result = self.send_uncounted(profile, outgoing, body).await;
+            match &result {
+                Ok(response) if response.status.as_u16() < 600 => profile.metrics.request(response.status.as_str()),
+                Ok(_) => profile.metrics.request("invalid"),
+                Err(error) => profile.metrics.request(error.code()),
+            }
+            result
+        })
     }
 
     async fn send_uncounted(
