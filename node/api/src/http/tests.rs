@@ -258,27 +258,27 @@ async fn hosts_proxies_and_certificates_are_reloaded_while_serving() {
     let mut second = certificate(dir.path(), "b");
     let (cert_file, key_file) = (first.0.cert_file.clone(), second.0.key_file.clone());
     let mixed = HttpConfig { tls: Some(TlsConfig::Files(TlsFiles { cert_file, key_file })), ..http.clone() };
-    let doors = |http| ListenersConfig { http, ..ListenersConfig::default() };
-    assert!(matches!(server.reload(&doors(mixed)).await, Err(BindError::Tls(_))));
+    let listeners = |http| ListenersConfig { http, ..ListenersConfig::default() };
+    assert!(matches!(server.reload(&listeners(mixed)).await, Err(BindError::Tls(_))));
     assert_eq!(served_certificate(to).await, first.1, "what is no pair is not served");
-    assert!(matches!(server.reload(&doors(config())).await, Err(BindError::TlsSwitched)));
+    assert!(matches!(server.reload(&listeners(config())).await, Err(BindError::TlsSwitched)));
     let internal = HttpConfig { tls: Some(TlsConfig::Internal), ..config() };
-    assert!(matches!(server.reload(&doors(internal)).await, Err(BindError::TlsSwitched)));
+    assert!(matches!(server.reload(&listeners(internal)).await, Err(BindError::TlsSwitched)));
     let new = HttpConfig { tls: Some(TlsConfig::Files(second.0.clone())), ..http };
-    server.reload(&doors(new.clone())).await.unwrap();
+    server.reload(&listeners(new.clone())).await.unwrap();
     assert_eq!(served_certificate(to).await, second.1);
     second.0.key_file.push("nothing");
-    assert!(server.reload(&doors(HttpConfig { tls: Some(TlsConfig::Files(second.0)), ..new })).await.is_err());
+    assert!(server.reload(&listeners(HttpConfig { tls: Some(TlsConfig::Files(second.0)), ..new })).await.is_err());
 
     let (to, _app, server) = start(config());
     assert_eq!(get(to, "/origin", &["Host: new.example"]).await.status, 421);
     let new = HttpConfig { allowed_hosts: vec!["new.example".into()], max_uri_bytes: 10, ..proxied(config()) };
-    server.reload(&doors(new)).await.unwrap();
+    server.reload(&listeners(new)).await.unwrap();
     assert_eq!(get(to, "/origin", &["Host: new.example"]).await.status, 200);
     assert_eq!(get(to, "/who", &["X-Forwarded-For: 192.0.2.1"]).await.text(), "192.0.2.1 false http");
     assert_eq!(get(to, "/origin?12345", &[]).await.status, 414);
     let bad = HttpConfig { public_url: Some("nonsense".into()), ..config() };
-    assert!(server.reload(&doors(bad)).await.is_err());
+    assert!(server.reload(&listeners(bad)).await.is_err());
     assert_eq!(get(to, "/origin", &["Host: new.example"]).await.status, 200);
 }
 

@@ -184,7 +184,7 @@ async fn tokens_are_revoked_with_their_key_or_robot() {
 async fn an_expired_robot_and_its_tokens_are_rejected() {
     let clock = Arc::new(AtomicU64::new(Host::system().clock.now().0));
     let host = Host { clock: Clock::Simulated(clock.clone()), ..Host::system() };
-    let world = World::open(host, AccessConfig::default(), |doors| doors).await;
+    let world = World::open(host, AccessConfig::default(), |listeners| listeners).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     let past = CreateRobotInput { robot_name: "x".into(), expires_at: Some(1.0), ..CreateRobotInput::default() };
     assert_eq!(world.call::<CreateRobot>(&past).await.unwrap_err().code, "InvalidParameterException");
@@ -241,9 +241,9 @@ async fn a_token_is_valid_only_for_its_scope() {
 
 /// Starts a node that acts as a mirror for the host `mirror.example` and as a normal registry otherwise.
 async fn with_mirror(anonymous: bool) -> World {
-    World::with(anonymous, |mut doors| {
-        doors.mirror.hosts = vec!["mirror.example".into()];
-        doors
+    World::with(anonymous, |mut listeners| {
+        listeners.mirror.hosts = vec!["mirror.example".into()];
+        listeners
     })
     .await
 }
@@ -286,10 +286,10 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
 #[tokio::test]
 async fn anonymous_callers_from_other_networks_get_a_basic_challenge() {
     let anonymous = Anonymous { pull: true, ..Anonymous::default() };
-    let world = World::with_anonymous(anonymous, |mut doors| {
-        doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
-        doors.http.allow_plaintext = true;
-        doors
+    let world = World::with_anonymous(anonymous, |mut listeners| {
+        listeners.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
+        listeners.http.allow_plaintext = true;
+        listeners
     })
     .await;
     world.upstream.put_image("a/b", "v1", b"layer");
@@ -311,7 +311,8 @@ async fn anonymous_callers_from_other_networks_get_a_basic_challenge() {
 #[tokio::test]
 async fn anonymous_callers_can_be_limited_to_rules_and_to_existing_repositories() {
     let rules = Some(vec!["quay/a".parse().unwrap()]);
-    let world = World::with_anonymous(Anonymous { pull: true, rules, ..Anonymous::default() }, |doors| doors).await;
+    let world =
+        World::with_anonymous(Anonymous { pull: true, rules, ..Anonymous::default() }, |listeners| listeners).await;
     let input = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
         ecr_repository_prefix: "quay/a".into(),
         upstream_registry_url: super::world::UPSTREAM.into(),
@@ -326,7 +327,7 @@ async fn anonymous_callers_can_be_limited_to_rules_and_to_existing_repositories(
     assert_eq!(world.get("/v2/_catalog", &[]).await.text(), r#"{"repositories":["quay/a/b"]}"#);
 
     let closed = Anonymous { pull: true, create_repositories: false, ..Anonymous::default() };
-    let world = World::with_anonymous(closed, |doors| doors).await;
+    let world = World::with_anonymous(closed, |listeners| listeners).await;
     world.upstream.put_image("a/b", "v1", b"layer");
     let blob = format!("/v2/quay/a/b/blobs/{}", digest_of(b"layer"));
     for target in [MANIFEST, &blob] {

@@ -37,9 +37,9 @@ async fn login(world: &World) -> (String, String) {
 async fn image_uris_use_the_configured_ecr_host_of_the_callers_region() {
     // The calls are signed for the second region, so its host is the one that responses should use.
     let [other, host] = ["eu-west-1", "us-west-2"].map(|region| format!("{ACCOUNT}.dkr.ecr.{region}.amazonaws.com"));
-    let world = World::with(false, |mut doors| {
-        doors.http.ecr_hosts = vec![other, host.clone()];
-        doors
+    let world = World::with(false, |mut listeners| {
+        listeners.http.ecr_hosts = vec![other, host.clone()];
+        listeners
     })
     .await;
     let login = world.call::<GetAuthorizationToken>(&GetAuthorizationTokenInput::default()).await.unwrap();

@@ -69,11 +69,11 @@ async fn a_drained_node_refuses_connections() {
 #[tokio::test]
 async fn mirror_and_admin_listeners_serve_only_their_own_paths() {
     let any: std::net::SocketAddr = "127.0.0.1:0".parse().unwrap();
-    let world = World::with(true, |mut doors| {
-        doors.mirror.listen.push(any);
-        doors.mirror.hosts.push("mirror.example".into());
-        doors.admin.listen.push(any);
-        doors
+    let world = World::with(true, |mut listeners| {
+        listeners.mirror.listen.push(any);
+        listeners.mirror.hosts.push("mirror.example".into());
+        listeners.admin.listen.push(any);
+        listeners
     })
     .await;
     let (registry, mirror, admin) = (world.to, world.server.mirror_addresses()[0], world.server.admin_addresses()[0]);
@@ -113,10 +113,10 @@ async fn mirror_and_admin_listeners_serve_only_their_own_paths() {
 #[tokio::test]
 async fn credentials_over_plain_http_are_rejected_before_they_are_verified() {
     let proxied = |plaintext: bool| {
-        World::with(true, move |mut doors| {
-            doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
-            doors.http.allow_plaintext = plaintext;
-            doors
+        World::with(true, move |mut listeners| {
+            listeners.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
+            listeners.http.allow_plaintext = plaintext;
+            listeners
         })
     };
     let world = proxied(false).await;

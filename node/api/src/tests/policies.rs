@@ -247,10 +247,10 @@ async fn lists_contain_only_repositories_the_caller_may_see() {
 
 #[tokio::test]
 async fn conditions_match_source_ip_and_request_tags() {
-    let world = World::with(false, |mut doors| {
-        doors.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
-        doors.http.allow_plaintext = true;
-        doors
+    let world = World::with(false, |mut listeners| {
+        listeners.http.trusted_proxies.push("127.0.0.0/8".parse().unwrap());
+        listeners.http.allow_plaintext = true;
+        listeners
     })
     .await;
     let office = r#"{"Version":"2012-10-17","Statement":[

@@ -293,7 +293,7 @@ impl Issuer {
 async fn a_web_identity_token_assumes_a_role_that_trusts_its_subject() {
     let issuer = Issuer::new();
     let access = AccessConfig { oidc: vec![issuer.config()], ..AccessConfig::default() };
-    let world = World::open(Host::system(), access, |doors| doors).await;
+    let world = World::open(Host::system(), access, |listeners| listeners).await;
     let provider = format!(r#"{{"Federated":"arn:aws:iam::{ACCOUNT}:oidc-provider/kubernetes.example/cluster"}}"#);
     let subject = "system:serviceaccount:ci:builder";
     let condition = format!(

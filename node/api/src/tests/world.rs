@@ -58,27 +58,27 @@ pub(super) struct AwsFailure {
 impl World {
     /// Starts a node with the cache rule `quay`.
     pub(super) async fn new(anonymous_pull: bool) -> Self {
-        Self::with(anonymous_pull, |doors| doors).await
+        Self::with(anonymous_pull, |listeners| listeners).await
     }
 
     /// Like [`World::new`], but lets the test change the listener configuration.
-    pub(super) async fn with(anonymous_pull: bool, doors: impl FnOnce(ListenersConfig) -> ListenersConfig) -> Self {
+    pub(super) async fn with(anonymous_pull: bool, listeners: impl FnOnce(ListenersConfig) -> ListenersConfig) -> Self {
         // Also allow anonymous pulls from the network that tests use for remote clients.
         let networks = [Anonymous::default().networks, vec![REMOTE_NETWORK.parse().unwrap()]].concat();
-        Self::with_anonymous(Anonymous { pull: anonymous_pull, networks, ..Anonymous::default() }, doors).await
+        Self::with_anonymous(Anonymous { pull: anonymous_pull, networks, ..Anonymous::default() }, listeners).await
     }
 
     pub(super) async fn with_anonymous(
         anonymous: Anonymous,
-        doors: impl FnOnce(ListenersConfig) -> ListenersConfig,
+        listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
     ) -> Self {
-        Self::open(Host::system(), AccessConfig { anonymous, ..AccessConfig::default() }, doors).await
+        Self::open(Host::system(), AccessConfig { anonymous, ..AccessConfig::default() }, listeners).await
     }
 
     pub(super) async fn open(
         host: Host,
         access: AccessConfig,
-        doors: impl FnOnce(ListenersConfig) -> ListenersConfig,
+        listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
     ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let upstream = Upstream::start().await;
@@ -144,7 +144,7 @@ impl World {
             drain_timeout_seconds: 60,
             ..HttpConfig::default()
         };
-        let config = doors(ListenersConfig { http, ..ListenersConfig::default() });
+        let config = listeners(ListenersConfig { http, ..ListenersConfig::default() });
         let bound = BoundListeners::bind(config.clone()).unwrap();
         let server = bound.serve(AppState::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
         let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, dir };
