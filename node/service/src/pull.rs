@@ -81,8 +81,8 @@ const CACHE_CAPACITY: usize = 16_384;
 
 /// Maximum number of hosts that are remembered to avoid repeating a warning.
 ///
-/// The warning is logged when a client asks for another registry's image, and no repository here mirrors it. It appears
-/// at most once per `MISMAPPED_WARN_INTERVAL` for each registry host.
+/// The warning is logged when a client asks for another registry's image, and its name cannot be mapped to a repository
+/// here. It appears at most once per `MISMAPPED_WARN_INTERVAL` for each registry host.
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 

@@ -27,7 +27,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often this node compares its keyring with those of the other nodes. The comparison catches up on missed changes.
-/// For example, it drops an old key that the others have already dropped.
+/// If this node missed the request to drop an old key, it keeps that key for at most this long.
 const SYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Peer request that changes a node's keyring.

@@ -3,8 +3,8 @@
 //! Rotating the encryption key has four steps:
 //! 1. The new key is sent to every reachable node, before any node encrypts with it.
 //! 2. All secrets in the state are re-encrypted.
-//! 3. A new certificate authority is created. This is needed because the existing authority's private key cannot be
-//!    re-encrypted.
+//! 3. A new certificate authority is created. This is needed because the existing authority's private key is encrypted
+//!    with the old key, and cannot be re-encrypted.
 //! 4. The old encryption key is dropped, which invalidates all tokens made with it. Someone who has stolen the old key
 //!    can then no longer use it to sign in.
 

@@ -10,7 +10,8 @@ use flotilla_base::NodeId;
 use flotilla_peer::{Health, PeerHealth};
 
 /// Warns when the leader's Raft timeouts (`raft.profile`) do not fit another node. There are two causes: the node is
-/// too far away to answer in time, or it is configured with different timeouts. Each problem is logged only once.
+/// too far away to answer in time, or it is configured with different timeouts. A warning is logged once when a problem
+/// begins, and is not repeated while the problem lasts.
 pub(crate) struct ProfileCheck {
     heartbeat: Duration,
     reported: BTreeMap<NodeId, ProfileMismatch>,

@@ -104,8 +104,8 @@ impl StoreFactory for SledStoreFactory {
     }
 }
 
-/// One numbered copy of the state store. A copy that has been replaced stays on disk while anyone still reads it. Its
-/// folder is deleted when this value is dropped.
+/// One numbered copy of the state store. A copy that has been replaced stays on disk while anyone still reads it.
+/// Dropping this value deletes the copy's folder, but only if a newer copy has replaced it.
 pub(crate) struct Generation {
     // Fields are dropped in order, so the store is closed before its folder is removed.
     store: Arc<dyn Store>,

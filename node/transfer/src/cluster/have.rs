@@ -63,7 +63,8 @@ impl Cluster {
     /// Asks the other nodes for the blob, and returns those that store it, best first. Complete copies rank highest,
     /// then nodes in this region, then those with the shortest round-trip time. Cancel safe.
     ///
-    /// Nodes that are suspected to be down are not asked. The search ends early if a node in this region has the blob.
+    /// Nodes that are suspected to be down are not asked. If a node in this region has the complete blob, the search
+    /// does not wait for other regions.
     ///
     /// Until a complete copy is found, the search waits even for slow nodes, up to their timeout. A slow node may have
     /// the only copy, and overlooking it would cause another download or a failed pull.

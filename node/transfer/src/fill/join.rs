@@ -142,8 +142,8 @@ impl Transfer {
                     }
                     let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
                     if let Some(follow) = fill.and_then(attach) {
-                        // The running download may be too slow or indirect for this request. Make it stop waiting for its
-                        // current source and fetch the blob itself, in two cases:
+                        // The running download may be too slow or indirect for this request. Make it fetch the blob
+                        // itself, without a rate limit, in two cases:
                         // - This node was asked to fetch the blob itself.
                         // - The download has a rate limit, but this request has none.
                         let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();

@@ -52,10 +52,10 @@ impl NodeShareLimiter {
 ///
 /// Some kinds of requests may use only part of the slots:
 /// - Blob downloads: three quarters, because they are slow.
-/// - Requests for anonymous callers: half.
-/// - Checks whether a cached tag has changed: half.
+/// - Cache misses of anonymous callers: half.
+/// - Checks whether a cached tag has changed, for any caller: half.
 /// - Prefetches: half as many as blob downloads. They wait in their own queue.
-/// - Prefetches and anonymous callers together: three quarters.
+/// - Prefetches and anonymous cache misses together: three quarters.
 pub(crate) struct ConcurrencyLimiter {
     total: Lane,
     anonymous: Lane,

@@ -61,7 +61,7 @@ impl Destinations {
     }
 
     /// Checks whether this node may connect to `address`, to which the host name in `origin` has resolved. `named_by`
-    /// says whether the operator or an upstream supplied that host name.
+    /// says who supplied that host name: the operator, an upstream or an API caller.
     pub(crate) fn check_address(
         &self,
         named_by: NamedBy,

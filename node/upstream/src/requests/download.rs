@@ -64,8 +64,8 @@ struct ResumingDownload {
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
     /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
     gzipped: bool,
-    /// Whether the blob was already downloaded once to find its length, and matched its digest. If so, an HTML content
-    /// type on a later response is accepted. Normally it is taken as a sign of an error or login page.
+    /// Whether the blob was already downloaded once and matched its digest. If so, an HTML content type on a later
+    /// response is accepted. Normally it is taken as a sign of an error or login page.
     scanned: bool,
     /// Resumptions since the last byte was received.
     attempts: u32,

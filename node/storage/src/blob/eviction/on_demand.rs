@@ -120,8 +120,9 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Evicts blobs until a new blob of `len` bytes fits. First checks that eviction can free enough space, and evicts
-    /// nothing if it cannot.
+    /// Evicts blobs until a new blob of `len` bytes fits. First checks that eviction can free enough space. If it
+    /// cannot, nothing is evicted for the new blob. A store that is already over its size limit still shrinks to that
+    /// limit.
     pub(in crate::blob) fn make_room(
         &self,
         digest: Option<&Digest>,
