@@ -98,7 +98,7 @@ pub(super) enum BodyMode {
     Trickle { step_bytes: u64, every: Duration },
 }
 
-/// What to do with the connection after a response.
+/// The connection's next step after a response.
 pub(super) enum AfterResponse {
     KeepAlive,
     Close,

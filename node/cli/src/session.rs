@@ -1,4 +1,4 @@
-//! What all commands share: a [`Session`] for calling a node, and a [`Report`] for returning their output.
+//! Types for all commands: a [`Session`] for calling a node, and a [`Report`] for returning their output.
 
 use flotilla_aws::{ErrorCode, Operation};
 use flotilla_base::Timestamp;

@@ -27,7 +27,7 @@ pub use arguments::DevArguments;
 pub use error::DevError;
 pub use rules::{LocalNode, create_defaults as default_rules, import_by_rule};
 
-/// What the `flotilla` binary has to do after [`run`] returns.
+/// The `flotilla` binary's next step after [`run`] returns.
 pub enum Next {
     Exit,
     /// Run a single node in this process, using the helpers in [`single`].

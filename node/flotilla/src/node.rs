@@ -222,7 +222,7 @@ async fn run_process(
     }
 }
 
-/// What the process does after its node has stopped.
+/// The process's next step after its node has stopped.
 enum NextAction {
     Exit,
     /// Re-execute with the same command line, passing on these listening sockets so that clients can keep connecting.

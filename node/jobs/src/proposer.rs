@@ -16,7 +16,7 @@ pub trait Propose: Send + Sync + 'static {
     fn propose(&self, op: Op) -> BoxFuture<'_, Result<(), ProposeError>>;
 }
 
-/// What background jobs need from Raft. They can propose changes, check whether this node leads and has a correct
+/// Background jobs' access to Raft. They can propose changes, check whether this node leads and has a correct
 /// clock, and wait for it to catch up.
 pub trait RaftGroup: Propose {
     /// Returns whether this node is the leader. Cluster-wide jobs run only there.

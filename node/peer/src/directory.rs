@@ -4,7 +4,7 @@ use flotilla_runtime::BoxFuture;
 
 use crate::{Peer, PeerRefusal};
 
-/// What is needed to connect to a node and to authenticate it.
+/// The details needed to connect to a node and to authenticate it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DirectoryEntry {
     /// The node's `host:port` addresses. They are tried in order and resolved on every dial.

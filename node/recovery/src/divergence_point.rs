@@ -39,7 +39,7 @@ pub(crate) struct DivergencePoint {
     rejoined: Option<RejoinedCluster>,
 }
 
-/// What this node found when it rejoined the cluster. It shows whether a disaster recovery took place while the node
+/// This node's findings on rejoining the cluster. They show whether a disaster recovery took place while the node
 /// was away.
 ///
 /// Each disaster recovery raises the cluster's epoch. So there was one if `epoch` is higher than the epoch of this

@@ -75,7 +75,7 @@ pub enum EventKind {
     },
 }
 
-/// What became of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
+/// The fate of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
 /// are stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CopyState {

@@ -49,7 +49,7 @@ pub struct OptionsToSet {
     /// Whether the rule serves only cached images and never contacts the upstream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offline: Option<bool>,
-    /// What to do with a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
+    /// The policy for a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub on_upstream_missing: Option<String>,
     /// Which platforms of a multi-platform image are fetched in advance: `PULLED` for those that clients use, or `ALL`.
@@ -79,7 +79,7 @@ pub struct CacheRuleOptions {
     pub deny: Vec<String>,
     pub allow_push: bool,
     pub offline: bool,
-    /// What happens to a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers 404.
+    /// The policy for a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers 404.
     pub on_upstream_missing: String,
     /// Which platforms of an image are fetched in advance: `PULLED` for those that clients use, or `ALL`. `NONE` turns
     /// off all prefetching.

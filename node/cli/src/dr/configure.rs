@@ -12,7 +12,7 @@ use crate::{
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct ConfigureOptions {
-    /// What stops unreachable nodes from accepting changes after `dr promote`. With `operator`, you shut them down
+    /// How unreachable nodes are kept from accepting changes after `dr promote`. With `operator`, you shut them down
     /// yourself. With a time (10s to 10m), they stop accepting changes after that long without contact to the disaster
     /// recovery regions
     #[arg(long, value_name = "operator|TIME")]

@@ -32,7 +32,7 @@ pub(crate) enum Tier {
     Cached,
 }
 
-/// What can be done about a missing blob.
+/// The available remedy for a missing blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RepairAction {
     Copy(Tier),
