@@ -15,20 +15,25 @@ use crate::{
     process,
     shaper::{Link, NodeIndex},
     wait_for, wait_for_some,
-    wire::WireEnd,
+    wire::{Network, WireEnd},
 };
 
 /// How long to wait for a cluster's background work, generous enough for a busy two-core machine.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// The number of nodes that join at once. A node refuses further join requests, and their senders would back off.
+const PARALLEL_JOINS: usize = 6;
 
 /// Configures and starts a [`Cluster`].
 pub struct Builder {
     program: PathBuf,
     nodes: usize,
     regions: Vec<String>,
+    /// The number of zones, to which nodes are assigned round-robin.
+    zones: usize,
     seed: Option<u64>,
-    /// The two ends of a [`Wire`], to which nodes are assigned alternately. With `None`, all nodes are on loopback.
-    ends: Option<[WireEnd; 2]>,
+    /// The places to which nodes are assigned round-robin. If there are none, all nodes are on loopback.
+    ends: Vec<WireEnd>,
     upstreams: Vec<(String, String)>,
     /// The link to emulate between the regions from the start.
     link: Option<Link>,
@@ -57,8 +62,9 @@ impl Builder {
             program: program.into(),
             nodes,
             regions,
+            zones: usize::MAX,
             seed: None,
-            ends: None,
+            ends: Vec::new(),
             upstreams,
             link: None,
             http: "drain_delay_seconds = 0".to_owned(),
@@ -73,6 +79,12 @@ impl Builder {
     #[must_use]
     pub fn regions(self, regions: &[&str]) -> Self {
         Self { regions: regions.iter().map(|region| (*region).to_owned()).collect(), ..self }
+    }
+
+    /// Assigns the nodes to `zones` zones round-robin.
+    #[must_use]
+    pub fn zones(self, zones: usize) -> Self {
+        Self { zones, ..self }
     }
 
     /// Puts a [`Shaper`] between the nodes.
@@ -92,7 +104,13 @@ impl Builder {
     /// instead of a [`Shaper`].
     #[must_use]
     pub fn over(self, wire: &Wire) -> Self {
-        Self { ends: Some(wire.ends()), ..self }
+        Self { ends: wire.ends().into(), ..self }
+    }
+
+    /// Places each node on the machine of `network` that has its index.
+    #[must_use]
+    pub fn on(self, network: &Network) -> Self {
+        Self { ends: (0..self.nodes).map(|node| network.end(node)).collect(), ..self }
     }
 
     /// Sends requests for the upstream `host` to `upstream`.
@@ -155,11 +173,12 @@ impl Builder {
                 cluster.joining(index, &token)
             })
             .collect();
-        let joined: Vec<Flotilla> = std::thread::scope(|scope| {
-            let starting: Vec<_> = joining.into_iter().map(|node| scope.spawn(|| node.start())).collect();
-            starting.into_iter().map(|node| node.join().expect("the node joins")).collect()
-        });
-        cluster.nodes.extend(joined);
+        for batch in joining.chunks(PARALLEL_JOINS) {
+            std::thread::scope(|scope| {
+                let starting: Vec<_> = batch.iter().map(|node| scope.spawn(|| node.clone().start())).collect();
+                cluster.nodes.extend(starting.into_iter().map(|node| node.join().expect("the node joins")));
+            });
+        }
         cluster.wait_until_healthy();
         cluster
     }
@@ -173,8 +192,8 @@ impl Cluster {
         let data =
             disk.map_or_else(|| self.folder.path().join(format!("n{}", index + 1)), |(_, folder)| folder.clone());
         let region = self.builder.regions.iter().cycle().nth(index).cloned();
-        let end = self.builder.ends.as_ref().map(|ends| &ends[index % ends.len()]);
-        let spec = config::NodeSpec::choose(index, region, data, self.shaper.as_ref(), end);
+        let end = self.builder.ends.iter().cycle().nth(index);
+        let spec = config::NodeSpec::choose(index, region, index % self.builder.zones, data, self.shaper.as_ref(), end);
         self.node_specs.push(spec);
         index
     }

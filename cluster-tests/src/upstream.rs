@@ -18,7 +18,7 @@ mod store;
 mod wire;
 
 use std::{
-    net::SocketAddr,
+    net::{Ipv4Addr, SocketAddr},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
@@ -57,11 +57,20 @@ impl Upstream {
         Self::with_auth(Auth::None)
     }
 
+    /// Like [`Upstream::start`], but listens on another address of this machine.
+    pub fn start_at(address: Ipv4Addr) -> Self {
+        Self::new(address, Auth::None)
+    }
+
     pub fn with_auth(auth: Auth) -> Self {
+        Self::new(Ipv4Addr::LOCALHOST, auth)
+    }
+
+    fn new(address: Ipv4Addr, auth: Auth) -> Self {
         let shared = Arc::new(Shared::default());
         lock(&shared.auth).set(auth);
         // The port stays reserved while the upstream is switched off.
-        let mut upstream = Self { shared, address: ports::free(), runtime: None };
+        let mut upstream = Self { shared, address: (address, ports::free().port()).into(), runtime: None };
         upstream.listen();
         upstream
     }

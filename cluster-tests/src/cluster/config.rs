@@ -33,16 +33,17 @@ impl NodeSpec {
     pub(super) fn choose(
         index: usize,
         region: Option<String>,
+        zone: usize,
         data: PathBuf,
         shaper: Option<&Shaper>,
         end: Option<&WireEnd>,
     ) -> Self {
-        let address = end.map_or(Ipv4Addr::LOCALHOST, |end| end.address);
-        let free = || SocketAddr::from((address, ports::free().port()));
-        let (peer, launcher) = (free(), end.map(|end| end.launcher.clone()).unwrap_or_default());
+        let addresses = end.map_or([Ipv4Addr::LOCALHOST; 2], |end| [end.address, end.http_address]);
+        let [peer, http] = addresses.map(|address| SocketAddr::from((address, ports::free().port())));
+        let launcher = end.map(|end| end.launcher.clone()).unwrap_or_default();
         let advertised = shaper.map_or(peer, |shaper| shaper.add(peer).1);
-        let (name, zone) = (format!("n{}", index + 1), format!("z{}", index + 1));
-        Self { name, launcher, region, zone, data, http: free(), peer, advertised }
+        let (name, zone) = (format!("n{}", index + 1), format!("z{}", zone + 1));
+        Self { name, launcher, region, zone, data, http, peer, advertised }
     }
 
     /// Writes the node's configuration file, and its join token file if there is a token. Returns the configuration's
@@ -55,12 +56,14 @@ impl NodeSpec {
             let dr = if region == "dr" { "dr = true\n" } else { "" };
             format!("region = \"{region}\"\n{dr}")
         });
+        // Clients of a node in another namespace do not come from loopback.
+        let networks = if is_open { "networks = [\"198.18.0.0/15\"]\n" } else { "" };
         let mut text = format!(
             "[node]\nname = \"{name}\"\n{place}zone = \"{zone}\"\ndata_dir = \"{data}\"\n\
              [http]\nlisten = [\"{http}\"]\nadvertise = [\"http://{http}\"]\n{http_keys}\n\
              allow_plaintext = {is_open}\n\
              [peer]\nlisten = [\"{peer}\"]\nadvertise = [\"{advertised}\"]\n{peer_keys}\
-             [access.anonymous]\npull = true\n\
+             [access.anonymous]\npull = true\n{networks}\
              [storage]\nmax_bytes = \"20 GiB\"\nreserve = \"64 MiB\"\n\
              [log]\nlevel = \"info,flotilla::access=off\"\n"
         );
