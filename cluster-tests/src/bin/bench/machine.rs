@@ -29,6 +29,38 @@ pub fn cpu_seconds(pid: u32) -> f64 {
     ticks as f64 / TICKS_PER_SECOND
 }
 
+/// The processor time of the whole machine since it started.
+pub struct CpuTicks {
+    idle: u64,
+    stolen: u64,
+    all: u64,
+}
+
+/// Percentages of the time of all cores.
+pub struct CpuUse {
+    pub busy: f64,
+    /// The time in which the host of this virtual machine did not run it.
+    pub stolen: f64,
+}
+
+impl CpuTicks {
+    pub fn now() -> Self {
+        let text = fs::read_to_string("/proc/stat").unwrap_or_default();
+        // The columns are user, nice, system, idle, iowait, irq, softirq and steal. See proc(5).
+        let ticks: Vec<u64> = text.split_whitespace().skip(1).take(8).filter_map(|word| word.parse().ok()).collect();
+        Self { idle: ticks.iter().skip(3).take(2).sum(), stolen: ticks.iter().skip(7).sum(), all: ticks.iter().sum() }
+    }
+
+    /// Returns the use of the processor since this sample.
+    pub fn use_since(&self) -> CpuUse {
+        let now = Self::now();
+        let all = now.all.saturating_sub(self.all).max(1) as f64;
+        let percent = |now: u64, before: u64| now.saturating_sub(before) as f64 * 100.0 / all;
+        let stolen = percent(now.stolen, self.stolen);
+        CpuUse { busy: 100.0 - percent(now.idle, self.idle) - stolen, stolen }
+    }
+}
+
 struct Stat {
     pid: u32,
     parent: u32,

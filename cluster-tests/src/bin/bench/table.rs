@@ -57,7 +57,7 @@ impl Row {
                 (own - others <= bound, format!("{other} {:+.1} {} (≤ +{bound})", own - others, self.unit))
             }
         };
-        self.checks.push(format!("{} {text}", if met { "pass" } else { "**miss**" }));
+        self.check(met, &text);
     }
 
     /// Records whether the figure of `server` is at most `max`, in the row's unit.
@@ -74,6 +74,15 @@ impl Row {
             let met = if *value >= min { "pass" } else { "**miss**" };
             self.checks.push(format!("{met} {value:.0} {} (≥ {min})", self.unit));
         }
+    }
+
+    /// Records whether the target that `text` describes was met.
+    pub fn check(&mut self, met: bool, text: &str) {
+        self.checks.push(format!("{} {text}", if met { "pass" } else { "**miss**" }));
+    }
+
+    pub fn has_missed(&self) -> bool {
+        self.checks.iter().any(|check| check.starts_with("**miss**"))
     }
 
     /// Records the ratio of two figures for information, without a target.

@@ -1,0 +1,133 @@
+//! `bench crowd`: many nodes pull the same content at once, each behind its own slow link. Times are given as multiples
+//! of the time that one link needs for the content, and traffic as multiples of the content's size.
+//!
+//! Each case forms one cluster, and measures its scenarios once each, with fresh content. If `FLOTILLA_BENCH_ONLY` is
+//! set, only the rows whose title contains its value are measured. The nodes' logs are kept if a target is missed, and
+//! `FLOTILLA_LOG` sets their level.
+
+mod chart;
+mod client;
+mod fleet;
+mod idle;
+mod nginx;
+mod report;
+mod scenario;
+
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use fleet::Fleet;
+use scenario::Scenario;
+
+use crate::{Case, Effort, table::Table};
+
+pub const CASES: &[(&str, Case)] = &[
+    ("small", small),
+    ("image", image),
+    ("faults", faults),
+    ("regions", regions),
+    ("large", large),
+    ("nginx", nginx::one_server),
+];
+
+const ONE_REGION: &[&str] = &["us-east-1"];
+const TWO_REGIONS: &[&str] = &["us-east-1", "eu-west-1"];
+
+/// The sizes, rates and durations of the measurements.
+#[derive(Clone, Copy, Debug)]
+pub struct Scale {
+    /// The name of the chart's files, so that a quick run does not replace the figures of a full one.
+    name: &'static str,
+    blob_bytes: u64,
+    small: Crowd,
+    large: Crowd,
+    /// The time over which the nodes begin to pull an image.
+    arrival: Duration,
+    /// The time for which an idle cluster is watched.
+    idle: Duration,
+}
+
+/// A number of pulling nodes, and the rate of each node's link. A larger crowd needs slower links, or the processor
+/// would be the limit.
+#[derive(Clone, Copy, Debug)]
+struct Crowd {
+    askers: usize,
+    bits_per_second: u64,
+}
+
+impl Scale {
+    pub const FULL: Self = Self {
+        name: "crowd",
+        blob_bytes: 32 << 20,
+        small: Crowd { askers: 16, bits_per_second: 40_000_000 },
+        large: Crowd { askers: 64, bits_per_second: 12_000_000 },
+        arrival: Duration::from_secs(5),
+        idle: Duration::from_secs(10),
+    };
+    pub const QUICK: Self = Self {
+        name: "crowd-quick",
+        blob_bytes: 4 << 20,
+        small: Crowd { askers: 6, bits_per_second: 40_000_000 },
+        large: Crowd { askers: 10, bits_per_second: 40_000_000 },
+        arrival: Duration::from_secs(1),
+        idle: Duration::from_secs(2),
+    };
+}
+
+impl Crowd {
+    /// Returns the seconds that one link needs for `bytes` at its nominal rate.
+    fn link_seconds(self, bytes: u64) -> f64 {
+        bytes as f64 * 8.0 / self.bits_per_second as f64
+    }
+}
+
+fn small(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    let Some(mut fleet) = Fleet::start(flotilla, scale, scale.small, ONE_REGION, table) else { return };
+    idle::measure(&fleet, table);
+    for askers in [1, 4, scale.small.askers] {
+        scenario::measure(&mut fleet, askers, &[Scenario::Cold, Scenario::OwnersOnly], table);
+    }
+    scenario::measure(&mut fleet, scale.small.askers, &[Scenario::AddedHost], table);
+}
+
+fn image(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    let Some(mut fleet) = Fleet::start(flotilla, scale, scale.small, ONE_REGION, table) else { return };
+    scenario::measure(&mut fleet, scale.small.askers, &[Scenario::Image], table);
+}
+
+fn faults(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    let Some(mut fleet) = Fleet::start(flotilla, scale, scale.small, ONE_REGION, table) else { return };
+    let scenarios = [Scenario::SlowAsker, Scenario::SlowOwner, Scenario::KillAskers, Scenario::KillFetcher];
+    scenario::measure(&mut fleet, scale.small.askers, &scenarios, table);
+}
+
+fn regions(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    let Some(mut fleet) = Fleet::start(flotilla, scale, scale.small, TWO_REGIONS, table) else { return };
+    scenario::measure(&mut fleet, scale.small.askers, &[Scenario::Regions], table);
+}
+
+fn large(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    use Scenario::{Cold, Image, KillAskers, KillFetcher, OwnersOnly, SlowAsker};
+    let Some(mut fleet) = Fleet::start(flotilla, scale, scale.large, ONE_REGION, table) else { return };
+    idle::measure(&fleet, table);
+    let scenarios = [Cold, OwnersOnly, Image, SlowAsker, KillAskers, KillFetcher];
+    scenario::measure(&mut fleet, scale.large.askers, &scenarios, table);
+}
+
+/// Returns whether the row with this title is to be measured.
+fn is_selected(title: &str) -> bool {
+    std::env::var("FLOTILLA_BENCH_ONLY").ok().is_none_or(|part| title.contains(&part))
+}
+
+fn note_missing_network(table: &mut Table) {
+    table.note("Skipped: `bench crowd` needs root, iproute2 and nsenter to make network namespaces.".to_owned());
+}
+
+/// Returns the workspace's `target` folder, which receives the chart and the logs.
+fn output_folder() -> PathBuf {
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name("target");
+    std::fs::create_dir_all(&folder).expect("a folder for the results");
+    folder
+}
