@@ -1,19 +1,21 @@
 //! Detects nodes that are down. It pings other nodes once a second and publishes their health.
 //!
+//! In a small cluster, every node pings all others. In a large one only the voters do, so that the total number of
+//! pings grows linearly. The other nodes ask a voter which nodes are in trouble, and check those (see [`watchlist`]).
+//!
 //! Invariants:
-//! - This node judges other nodes only by its own pings, never by what a third node reports.
+//! - This node suspects another node only after its own ping or connection to that node has failed. A voter's report
+//!   alone is never enough.
 //! - The health of all nodes is published together as one value, so all readers see changes in the same order.
 //! - A round of pings ends before the next one begins, so pings never pile up.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+mod watchlist;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_runtime::{ByteStream, Host, Published, Publisher};
-use flotilla_state::{Cluster, View};
+use flotilla_state::View;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::mpsc,
@@ -21,9 +23,11 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
+use self::watchlist::Watchlist;
+#[cfg(test)]
+pub(crate) use self::watchlist::regular_targets;
 use crate::{
-    Answer, Class, Fault, Health, HealthSample, Kind, Peer, PeerError, PeerHealth, PeerMetrics, Peers, Protocol,
-    Router, Serve,
+    Answer, Class, Fault, Health, HealthSample, Kind, Peer, PeerError, PeerMetrics, Peers, Protocol, Router, Serve,
 };
 
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +37,6 @@ const DEADLINE: Duration = Duration::from_millis(900);
 const MAX_MISSED_PINGS: u32 = 3;
 /// In a cluster of up to this many nodes, every node pings all others. In a larger cluster only the voters do.
 const FULL_MESH_MAX_NODES: usize = 16;
-/// Number of nodes in each other region that a non-voter pings in a large cluster.
-const TARGETS_PER_REGION: usize = 3;
 
 /// Asks a node for its current status.
 pub struct Ping;
@@ -53,6 +55,26 @@ impl Protocol for Ping {
     type Response = HealthSample;
 }
 
+/// Asks a voter, which pings all nodes, for the nodes that are in trouble.
+struct ListTroubled;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct TroubledNodes {
+    /// The nodes that the voter suspects.
+    silent: BTreeSet<NodeId>,
+    /// The nodes that report a full disk, a drain or a pause of an upstream.
+    limited: BTreeSet<NodeId>,
+}
+
+impl Protocol for ListTroubled {
+    const KIND: Kind = Kind(0x0002);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = DEADLINE;
+    const AFTER_SEEN: bool = false;
+    type Request = ();
+    type Response = TroubledNodes;
+}
+
 /// A callback that returns this node's own status. It is called for every ping, so it must only read from memory.
 pub type SampleFn = Arc<dyn Fn() -> HealthSample + Send + Sync>;
 
@@ -64,13 +86,6 @@ pub struct FailureDetector {
     metrics: PeerMetrics,
     publisher: Publisher<Health>,
     health: Published<Health>,
-}
-
-/// The detector's state for one other node.
-#[derive(Clone, Debug, Default)]
-struct WatchedNode {
-    health: PeerHealth,
-    misses: u32,
 }
 
 type PingResult = (NodeId, Duration, Result<HealthSample, PeerError>);
@@ -85,13 +100,16 @@ impl FailureDetector {
         self.health.clone()
     }
 
-    /// Registers the handler for pings.
+    /// Registers the handlers for pings and for the list of troubled nodes.
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
-        router.mount::<Ping>(self)
+        router.mount::<Ping>(self).mount::<ListTroubled>(self)
     }
 
     /// Starts pinging the other nodes, until this node begins to stop. Call this only once.
+    ///
+    /// In a large cluster, the detector also checks each node that leaves a request through `peers` or one of its
+    /// clones unanswered.
     pub fn start(self: &Arc<Self>, peers: Peers, view: Published<View>) {
         let detector = self.clone();
         self.host.tasks.spawn("failure detector", async move { detector.run(peers, view).await });
@@ -102,41 +120,56 @@ impl FailureDetector {
         let mut lost = peers.disconnects();
         let mut ticks = interval(PING_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut watched = BTreeMap::new();
+        let mut watchlist = Watchlist::new(self.node, self.host.clock.clone());
         let mut pings: JoinSet<PingResult> = JoinSet::new();
+        let mut reports = JoinSet::new();
         loop {
+            let mut targets = Vec::new();
             tokio::select! {
                 () = drain.begun() => return,
                 _ = ticks.tick() => {
                     // Abort pings that outlived their deadline, which happens if the machine was suspended.
                     pings.abort_all();
-                    let targets = ping_targets(self.node, &view.load().cluster);
-                    watched.retain(|node, _| targets.contains(node));
-                    for node in targets {
-                        watched.entry(node).or_default();
+                    reports.abort_all();
+                    let cluster = view.load().cluster.clone();
+                    peers.unanswered().retain(|node| cluster.get(*node).is_some());
+                    let unanswered = peers.unanswered().clone();
+                    targets = watchlist.begin_round(&cluster, unanswered);
+                    if let Some(voter) = watchlist.reporter(&cluster) {
                         let peers = peers.clone();
-                        pings.spawn(async move { ping(&peers, node).await });
+                        reports.spawn(async move { peers.call::<ListTroubled>(voter, &()).await });
                     }
                 }
                 Some(pinged) = pings.join_next() => if let Ok(pinged) = pinged {
-                    self.record_ping(&mut watched, pinged);
+                    self.record_ping(&mut watchlist, pinged);
                 },
-                Some(node) = next_lost(&mut lost) => if let Some(watched) = watched.get_mut(&node) {
+                Some(report) = reports.join_next() => match report {
+                    Ok(Ok(report)) => targets = watchlist.record_report(report.head),
+                    _ => watchlist.change_reporter(),
+                },
+                Some(node) = next_lost(&mut lost) => if let Some(watched) = watchlist.watch(node) {
                     watched.misses = MAX_MISSED_PINGS;
                     if !std::mem::replace(&mut watched.health.suspect, true) {
                         tracing::info!(peer = %node, "the connection to a node was closed");
                     }
                     // Ping again immediately, because the node may only have replaced its connection.
-                    let peers = peers.clone();
-                    pings.spawn(async move { ping(&peers, node).await });
+                    targets.push(node);
                 },
             }
-            self.publish(&watched);
+            // Publishing copies the health of all nodes. A voter of a large cluster therefore publishes only after the
+            // last answers of a round, or its work would grow with the square of the cluster's size.
+            if pings.len() <= FULL_MESH_MAX_NODES {
+                self.publish(watchlist.health());
+            }
+            for node in targets {
+                let peers = peers.clone();
+                pings.spawn(async move { ping(&peers, node).await });
+            }
         }
     }
 
-    fn record_ping(&self, watched: &mut BTreeMap<NodeId, WatchedNode>, (node, took, outcome): PingResult) {
-        let Some(watched) = watched.get_mut(&node) else { return };
+    fn record_ping(&self, watchlist: &mut Watchlist, (node, took, outcome): PingResult) {
+        let Some(watched) = watchlist.get_mut(node) else { return };
         let health = &mut watched.health;
         match outcome {
             Ok(sample) => {
@@ -161,8 +194,7 @@ impl FailureDetector {
         }
     }
 
-    fn publish(&self, watched: &BTreeMap<NodeId, WatchedNode>) {
-        let health = Health::new(watched.iter().map(|(node, watched)| (*node, watched.health.clone())).collect());
+    fn publish(&self, health: Health) {
         if *self.health.load() != health {
             let suspects = health.iter().filter(|(_, peer)| peer.suspect).count();
             self.metrics.suspects.set(i64::try_from(suspects).unwrap_or(i64::MAX));
@@ -174,6 +206,20 @@ impl FailureDetector {
 impl Serve<Ping> for FailureDetector {
     async fn serve(self: Arc<Self>, _: Peer, _: PingRequest, _: ByteStream) -> Result<Answer<HealthSample>, Fault> {
         Ok(Answer::head((self.own_sample)()))
+    }
+}
+
+impl Serve<ListTroubled> for FailureDetector {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<TroubledNodes>, Fault> {
+        let mut troubled = TroubledNodes::default();
+        for (node, peer) in self.health.load().iter() {
+            if peer.suspect {
+                troubled.silent.insert(node);
+            } else if peer.sample.disk_full || peer.sample.draining || !peer.sample.pauses.is_empty() {
+                troubled.limited.insert(node);
+            }
+        }
+        Ok(Answer::head(troubled))
     }
 }
 
@@ -200,32 +246,4 @@ fn smoothed(before: Option<Duration>, took: Duration) -> Duration {
         Some(before) if took < before => (before + took) / 2,
         Some(before) => (before * 7 + took) / 8,
     }
-}
-
-/// Returns the nodes that this node should ping.
-///
-/// - In a small cluster, every node pings all others.
-/// - A Raft voter always pings all nodes. It may become the leader, which must compare its clock with a majority.
-/// - Any other node pings the nodes of its own region, the voters, and a few nodes of each other region. Those few
-///   differ from node to node, so that the pings are spread over all nodes.
-pub(crate) fn ping_targets(own: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
-    let others: Vec<_> = cluster.present().filter(|node| node.id() != own).collect();
-    if others.len() < FULL_MESH_MAX_NODES || cluster.voters.set.contains(&own) {
-        return others.iter().map(|node| node.id()).collect();
-    }
-    let home = cluster.get(own).map(|node| node.record.region.as_str());
-    let mut targets = BTreeSet::new();
-    let mut other_regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-    for node in others {
-        if Some(node.record.region.as_str()) == home || cluster.voters.set.contains(&node.id()) {
-            targets.insert(node.id());
-        } else {
-            other_regions.entry(&node.record.region).or_default().push(node.id());
-        }
-    }
-    for mut nodes in other_regions.into_values() {
-        nodes.sort_by_key(|node| node.0 ^ own.0);
-        targets.extend(nodes.into_iter().take(TARGETS_PER_REGION));
-    }
-    targets
 }

@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::{AppliedPosition, NodeId, Timestamp, UpstreamPause};
 use serde::{Deserialize, Serialize};
@@ -37,14 +37,20 @@ pub struct PeerHealth {
     pub rtt: Option<Duration>,
     /// The time of the last answer on this node's wall clock, or 0 before the first answer.
     pub last_heard: Timestamp,
+    /// The time at which this node saw a reason to check the node. `None` for a node that is pinged in every round.
+    pub doubted_since: Option<Timestamp>,
     pub sample: HealthSample,
 }
 
 /// The health of all nodes that this node pings. Health only decides which node is asked for a blob first. It never
 /// changes which nodes must store the blob.
+///
+/// In a large cluster, a non-voter has no entry for most of the nodes that are well.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Health {
     peers: BTreeMap<NodeId, PeerHealth>,
+    /// The round-trip times that are assumed for the nodes that this node does not ping in every round.
+    estimated_rtts: Arc<BTreeMap<NodeId, Duration>>,
 }
 
 /// The round-trip time that is assumed until one is measured.
@@ -52,7 +58,14 @@ const DEFAULT_RTT: Duration = Duration::from_millis(50);
 
 impl Health {
     pub fn new(peers: BTreeMap<NodeId, PeerHealth>) -> Self {
-        Self { peers }
+        Self::with_estimates(peers, Arc::default())
+    }
+
+    pub(crate) fn with_estimates(
+        peers: BTreeMap<NodeId, PeerHealth>,
+        estimated_rtts: Arc<BTreeMap<NodeId, Duration>>,
+    ) -> Self {
+        Self { peers, estimated_rtts }
     }
 
     /// Returns whether `node` seems to be down. Returns `false` for an unknown node, because it may have just joined.
@@ -60,8 +73,10 @@ impl Health {
         self.peers.get(&node).is_some_and(|peer| peer.suspect)
     }
 
+    /// Returns the measured round-trip time to `node`, or else an estimate from the other nodes of its region.
     pub fn rtt(&self, node: NodeId) -> Duration {
-        self.peers.get(&node).and_then(|peer| peer.rtt).unwrap_or(DEFAULT_RTT)
+        let measured = self.peers.get(&node).and_then(|peer| peer.rtt);
+        measured.or_else(|| self.estimated_rtts.get(&node).copied()).unwrap_or(DEFAULT_RTT)
     }
 
     pub fn get(&self, node: NodeId) -> Option<&PeerHealth> {

@@ -1,4 +1,7 @@
-use std::sync::Arc;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
 
 use flotilla_base::{NodeId, codec};
 use flotilla_runtime::{BoxFuture, ByteStream, Published};
@@ -15,11 +18,13 @@ use crate::{
 pub struct Peers {
     network: Arc<dyn PeerNetwork>,
     view: Published<View>,
+    /// The nodes that have answered nothing since the last request to them began. Clones share the set.
+    unanswered: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Peers {
     pub fn new(network: Arc<dyn PeerNetwork>, view: Published<View>) -> Self {
-        Self { network, view }
+        Self { network, view, unanswered: Arc::default() }
     }
 
     /// Returns a client for a standalone node, which has no connections to other nodes. Every request fails as
@@ -49,11 +54,18 @@ impl Peers {
         let malformed = |source| PeerError::Malformed { node: to, source };
         let head = codec::encode(FORMAT, request).map_err(malformed)?.into();
         let request = Request { kind: P::KIND, class: P::CLASS, seen: seen(&self.view), head, body };
+        self.unanswered().insert(to);
         let response = timeout(P::DEADLINE, self.network.exchange(to, request)).await;
         let response = response.map_err(|_| PeerError::TimedOut(to))??;
+        self.unanswered().remove(&to);
         let (head, body) = response.map_err(|source| PeerError::Fault { node: to, source })?;
         let head = codec::decode_version(FORMAT, HEAD_LIMIT, &head).map_err(malformed)?;
         Ok(Answer { head, body })
+    }
+
+    pub(crate) fn unanswered(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        // Ignoring poisoning is safe, because the set is valid after every single change.
+        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns a channel that reports each node whose connection closes. See [`PeerNetwork::disconnects`].

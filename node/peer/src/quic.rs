@@ -184,6 +184,10 @@ impl Quic {
     pub(crate) fn connection(&self, to: NodeId, class: crate::Class) -> quinn::Connection {
         self.0.link(to, class).open().unwrap().0
     }
+
+    pub(crate) fn close_connections_unused_for(&self, span: Duration) {
+        self.0.links().iter().for_each(|link| link.close_if_unused_for(span));
+    }
 }
 
 impl PeerNetwork for Quic {

@@ -8,3 +8,5 @@ mod exchanges;
 mod failure_detection;
 mod hostile;
 mod identity;
+mod large_cluster;
+mod unused_connections;

@@ -27,7 +27,8 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How often this node compares its keyring with those of the other nodes. The comparison catches up on missed changes.
-/// If this node missed the request to drop an old key, it keeps that key for at most this long.
+/// If this node missed the request to drop an old key, it keeps that key for at most this long, or twice as long
+/// in a large cluster, where the change may have to pass through a voter.
 const SYNC_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Peer request that changes a node's keyring.
@@ -134,8 +135,11 @@ impl Cluster {
     }
 
     pub(super) async fn sync_keys_from_peers(&self) {
+        let is_routine = !lacks_key(&self.view.load(), &self.authorities.keyring);
         for node in self.other_nodes() {
-            if self.health.load().is_suspect(node) {
+            // A routine comparison covers only the nodes that this node pings, which include the voters. Otherwise it
+            // would connect every pair of nodes in a large cluster.
+            if self.health.load().get(node).map_or(is_routine, |peer| peer.suspect) {
                 continue;
             }
             let result = match self.peers.call::<GetKeys>(node, &()).await {

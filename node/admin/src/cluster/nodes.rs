@@ -239,13 +239,7 @@ impl Cluster {
         let id = node.id();
         let is_self = id == self.node.node;
         let health_seen = health.get(id).filter(|_| !is_self).cloned();
-        let applied_lag = match (&health_seen, is_self) {
-            (_, true) => Some(0),
-            (Some(peer), _) if peer.sample.seen.epoch == view.meta.cluster_epoch => {
-                Some(view.applied.0.saturating_sub(peer.sample.seen.index.0))
-            }
-            _ => None,
-        };
+        let applied_lag = if is_self { Some(0) } else { health_seen.as_ref().and_then(|peer| applied_lag(view, peer)) };
         let role = match id {
             id if membership.leader == Some(id) => NodeRole::Leader,
             id if membership.voters.contains(&id) => NodeRole::Voter,
@@ -265,6 +259,12 @@ impl Cluster {
             member: node.member.clone(),
         }
     }
+}
+
+/// Returns how many log entries `peer` was behind this node, or `None` if it is in another cluster epoch.
+pub(super) fn applied_lag(view: &View, peer: &PeerHealth) -> Option<u64> {
+    let seen = peer.sample.seen;
+    (seen.epoch == view.meta.cluster_epoch).then(|| view.applied.0.saturating_sub(seen.index.0))
 }
 
 /// Finds a current member by name, or any node by id. Former members are not found by name, because their names can be

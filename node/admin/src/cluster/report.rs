@@ -3,13 +3,13 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
-use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
-use flotilla_runtime::ByteStream;
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
+use flotilla_runtime::{ByteStream, Clock};
 use flotilla_storage::BlobUsage;
 use serde::{Deserialize, Serialize};
-use tokio::task::JoinSet;
+use tokio::{task::JoinSet, time::Instant};
 
-use super::{Cluster, NodeView, ReplicaBacklog};
+use super::{Cluster, NodeView, ReplicaBacklog, nodes::applied_lag};
 
 /// Peer request for a node's status report.
 pub struct GetNodeReport;
@@ -69,8 +69,11 @@ impl Cluster {
         }
     }
 
-    /// Fetches the reports of all `nodes` in parallel, skipping nodes that seem unreachable. Takes at most the timeout
-    /// of one request.
+    /// Fetches the reports of all `nodes` in parallel, skipping nodes that seem unreachable. Takes at most the timeouts
+    /// of one request and one ping.
+    ///
+    /// In a large cluster, the failure detector does not ping every node. The others are pinged here, so that a listing
+    /// shows the same details through any node.
     pub(super) async fn add_reports(&self, nodes: &mut [NodeView]) {
         let mut calls = JoinSet::new();
         for node in nodes.iter_mut().filter(|node| !node.record.state.is_gone()) {
@@ -80,18 +83,33 @@ impl Cluster {
             } else if node.suspect {
                 node.report = Some(Err("it is unreachable".to_owned()));
             } else {
-                let peers = self.peers.clone();
-                calls.spawn(async move { (id, peers.call::<GetNodeReport>(id, &()).await) });
+                let (peers, clock) = (self.peers.clone(), self.host.clock.clone());
+                let is_unheard = node.health_seen.as_ref().is_none_or(|peer| peer.rtt.is_none());
+                calls.spawn(async move {
+                    let answer = peers.call::<GetNodeReport>(id, &()).await;
+                    let health = if is_unheard && answer.is_ok() { ping(&peers, &clock, id).await } else { None };
+                    (id, answer, health)
+                });
             }
         }
         while let Some(answered) = calls.join_next().await {
-            let Ok((id, answer)) = answered else { continue };
+            let Ok((id, answer, health)) = answered else { continue };
             let node = nodes.iter_mut().find(|node| node.record.id == id);
             if let Some(node) = node {
                 node.report = Some(answer.map(|answer| answer.head).map_err(|error| causes(&error)));
+                if let Some(health) = health {
+                    node.applied_lag = applied_lag(&self.view.load(), &health);
+                    node.health_seen = Some(health);
+                }
             }
         }
     }
+}
+
+async fn ping(peers: &Peers, clock: &Clock, node: NodeId) -> Option<PeerHealth> {
+    let began = Instant::now();
+    let sample = peers.call::<Ping>(node, &PingRequest {}).await.ok()?.head;
+    Some(PeerHealth { rtt: Some(began.elapsed()), last_heard: clock.now(), sample, ..PeerHealth::default() })
 }
 
 /// Returns a node's name for messages, or its id if the node is unknown.

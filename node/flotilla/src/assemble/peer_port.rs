@@ -35,6 +35,7 @@ type ConsensusSlot = Arc<OnceLock<Weak<Consensus>>>;
 
 pub struct PeerPort {
     quic: Arc<Quic>,
+    peers: OnceLock<Peers>,
     credentials: NodeCredentials,
     consensus: ConsensusSlot,
     blobs: Arc<OnceLock<BlobStore>>,
@@ -87,6 +88,7 @@ impl PeerPort {
         let refused = watch::Sender::new(None);
         Ok(Self {
             quic: Arc::new(quic),
+            peers: OnceLock::new(),
             credentials,
             consensus,
             blobs,
@@ -123,9 +125,10 @@ impl PeerPort {
         })
     }
 
-    /// Returns a peer client for components other than consensus.
+    /// Returns the peer client for components other than consensus. They share it with the failure detector, which
+    /// thereby learns of their unanswered requests.
     pub fn peers(&self, view: Published<View>) -> Peers {
-        Peers::new(self.quic.clone(), view)
+        self.peers.get_or_init(|| Peers::new(self.quic.clone(), view)).clone()
     }
 
     pub fn set_consensus(&self, consensus: &Arc<Consensus>) {

@@ -15,9 +15,10 @@ use quinn::{Connection, RecvStream};
 use super::{
     body::{BodyError, SendHalf, receive},
     frame,
+    link::{Link, RunningExchange},
     shared::QuicShared,
 };
-use crate::{Class, PeerError, Request, Response, metrics::Direction};
+use crate::{PeerError, Request, Response, metrics::Direction};
 
 type Upload = BoxFuture<'static, Result<(), BodyError>>;
 
@@ -27,7 +28,9 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
     let class = request.class;
     let failed = |error: &dyn std::error::Error| PeerError::unreachable(to, causes(error));
     let header = frame::request(request.kind, request.seen, &request.head).map_err(|error| failed(&error))?;
-    let (sending, mut recv) = start_request(shared, to, class, [header, request.head]).await?;
+    let link = shared.link(to, class);
+    let running = link.begin_exchange();
+    let (sending, mut recv) = start_request(shared, &link, [header, request.head]).await?;
     shared.metrics.exchange(class, Direction::Out);
     let sent = shared.metrics.bytes(class, Direction::Out);
     let mut body = request.body;
@@ -44,7 +47,7 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
         .await?
     };
     let received = shared.metrics.bytes(class, Direction::In);
-    Ok(response.map(|head| (head, with_upload(receive(recv, received), upload))))
+    Ok(response.map(|head| (head, response_body(receive(recv, received), upload, running))))
 }
 
 /// Opens a stream and sends the request, except for its body.
@@ -53,17 +56,15 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
 /// completely, so the other node cannot have acted on it.
 async fn start_request(
     shared: &Arc<QuicShared>,
-    to: NodeId,
-    class: Class,
+    link: &Arc<Link>,
     head: [Bytes; 2],
 ) -> Result<(SendHalf, RecvStream), PeerError> {
-    let link = shared.link(to, class);
     let first = link.connection(shared).await?;
     let result = match write_head(&first, head.clone()).await {
         Err(_) if first.close_reason().is_some() => write_head(&link.connection(shared).await?, head).await,
         result => result,
     };
-    result.map_err(|error| PeerError::unreachable(to, causes(&error)))
+    result.map_err(|error| PeerError::unreachable(link.node, causes(&error)))
 }
 
 async fn write_head(connection: &Connection, head: [Bytes; 2]) -> Result<(SendHalf, RecvStream), BodyError> {
@@ -92,12 +93,10 @@ fn poll_upload(upload: &mut Option<Upload>, cx: &mut Context<'_>) -> Poll<Result
 }
 
 /// Wraps the response body so that reading it also continues sending the request body. This is needed if the response
-/// starts before the request is fully sent.
-fn with_upload(mut answer: ByteStream, mut upload: Option<Upload>) -> ByteStream {
-    if upload.is_none() {
-        return answer;
-    }
+/// starts before the request is fully sent. The exchange counts as running until the body is dropped.
+fn response_body(mut answer: ByteStream, mut upload: Option<Upload>, running: RunningExchange) -> ByteStream {
     ByteStream::new(futures_util::stream::poll_fn(move |cx| {
+        let _owned_by_the_body = &running;
         if let Poll::Ready(Err(error)) = poll_upload(&mut upload, cx) {
             return Poll::Ready(Some(Err(flotilla_runtime::StreamError(Box::new(error)))));
         }

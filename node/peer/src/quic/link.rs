@@ -1,17 +1,21 @@
 //! The outgoing connection to one peer for one traffic class. It is dialled on first use by a separate task, so the
-//! dial continues even if the request that triggered it is cancelled.
+//! dial continues even if the request that triggered it is cancelled. A connection that is no longer used
+//! is closed, and the next request dials again.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::Backoff;
-use quinn::{Connection, ConnectionError};
+use quinn::{Connection, ConnectionError, VarInt};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
     dial,
     serve::{CLOSE_REDIAL, CLOSE_REPLACED},
-    shared::QuicShared,
+    shared::{QuicShared, lock},
 };
 use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metrics::Direction};
 
@@ -20,11 +24,30 @@ use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metric
 const RETRY: Backoff = Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2) };
 /// The delay before dialling again after a refusal that will not pass by itself, such as for a removed node.
 const REFUSED_BACKOFF: Duration = Duration::from_secs(10);
+/// The close code for a connection that its dialler no longer uses. The accepting side treats no close as a failure.
+const CLOSE_UNUSED: VarInt = VarInt::from_u32(7);
 
 pub(super) struct Link {
     pub(super) node: NodeId,
     pub(super) class: Class,
     state: watch::Sender<LinkState>,
+    usage: Mutex<Usage>,
+}
+
+struct Usage {
+    running_exchanges: usize,
+    last_ended: Instant,
+}
+
+/// A guard that counts one exchange as running, which keeps the link's connection open.
+pub(super) struct RunningExchange(Arc<Link>);
+
+impl Drop for RunningExchange {
+    fn drop(&mut self) {
+        let mut usage = lock(&self.0.usage);
+        usage.running_exchanges -= 1;
+        usage.last_ended = Instant::now();
+    }
 }
 
 enum LinkState {
@@ -42,7 +65,27 @@ pub(super) struct DialError {
 
 impl Link {
     pub(super) fn new(node: NodeId, class: Class) -> Self {
-        Self { node, class, state: watch::Sender::new(LinkState::Idle) }
+        let usage = Mutex::new(Usage { running_exchanges: 0, last_ended: Instant::now() });
+        Self { node, class, state: watch::Sender::new(LinkState::Idle), usage }
+    }
+
+    /// Counts an exchange as running. Call this before [`Link::connection`].
+    pub(super) fn begin_exchange(self: &Arc<Self>) -> RunningExchange {
+        lock(&self.usage).running_exchanges += 1;
+        RunningExchange(self.clone())
+    }
+
+    /// Closes the connection if it has carried no exchange for `span`.
+    pub(super) fn close_if_unused_for(&self, span: Duration) {
+        // The lock is held while closing. An exchange that begins now therefore either prevents the close, or finds the
+        // connection closed and dials again.
+        let usage = lock(&self.usage);
+        if usage.running_exchanges == 0
+            && usage.last_ended.elapsed() >= span
+            && let Some((connection, _)) = self.open()
+        {
+            connection.close(CLOSE_UNUSED, b"the connection is no longer used");
+        }
     }
 
     /// Returns the open connection, dialling if there is none. Cancel safe: a started dial continues.

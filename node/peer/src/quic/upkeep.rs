@@ -1,6 +1,6 @@
 //! A task that checks every open connection once a second, even an idle one. The peer's key must still be the one
-//! recorded for that node in the replicated state. Its certificate must not have expired. The task also updates the
-//! metrics of the network paths.
+//! recorded for that node in the replicated state. Its certificate must not have expired. The task also closes unused
+//! connections, and updates the metrics of the network paths.
 //!
 //! The certificate's issuer is not checked again, so retiring a certificate authority closes no connections. To expel a
 //! peer, change its record in the state.
@@ -13,6 +13,9 @@ use super::shared::{QuicShared, lock};
 use crate::Class;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long an outgoing connection may carry no exchange before it is closed. Without this limit, every pair of nodes
+/// that ever exchanged a blob would send keep-alive packets forever.
+const MAX_UNUSED_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(shared: Arc<QuicShared>) {
     let mut ticks = interval(CHECK_INTERVAL);
@@ -30,6 +33,7 @@ pub(super) async fn run(shared: Arc<QuicShared>) {
 
 fn recheck(shared: &QuicShared) {
     for link in &shared.links() {
+        link.close_if_unused_for(MAX_UNUSED_TIME);
         if let Some((connection, proof)) = link.open() {
             shared.recheck_admission(&connection, &proof);
         }

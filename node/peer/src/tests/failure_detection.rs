@@ -12,14 +12,14 @@ use tokio::sync::mpsc;
 use super::fixtures::TEST_TIMEOUT;
 use crate::{
     FailureDetector, Health, HealthSample, MemoryNetwork, PeerError, PeerMetrics, PeerNetwork, Peers, Request,
-    Response, Router, detector::ping_targets,
+    Response, Router, detector::regular_targets,
 };
 
 fn record(id: u64) -> ClusterNode {
     record_in(id, "r", flotilla_registry::NodeState::Active)
 }
 
-fn record_in(id: u64, region: &str, state: flotilla_registry::NodeState) -> ClusterNode {
+pub(super) fn record_in(id: u64, region: &str, state: flotilla_registry::NodeState) -> ClusterNode {
     let record = flotilla_registry::NodeRecord {
         id: NodeId(id),
         name: format!("n{id}"),
@@ -127,25 +127,21 @@ async fn a_closed_connection_is_reported() {
 }
 
 #[test]
-fn in_a_large_cluster_non_voters_ping_their_region_the_voters_and_a_few_remote_nodes() {
-    let cluster = |of: u64| {
-        let region = |id: u64| if id <= 10 { "home" } else { "far" };
+fn in_a_large_cluster_non_voters_ping_the_voters_and_a_few_nodes_of_each_region() {
+    let cluster = |of: u64, regions: u64| {
         let state = |id: u64| match id {
             5 => flotilla_registry::NodeState::Removed,
             _ => flotilla_registry::NodeState::Active,
         };
-        let nodes = (1..=of).map(|id| (NodeId(id), record_in(id, region(id), state(id)))).collect();
-        let voters = DesiredVoters { version: 1, set: BTreeSet::from([NodeId(1), NodeId(2), NodeId(40)]) };
+        let nodes = (1..=of).map(|id| (NodeId(id), record_in(id, &(id % regions).to_string(), state(id)))).collect();
+        let voters = DesiredVoters { version: 1, set: BTreeSet::from([NodeId(1), NodeId(2), NodeId(4)]) };
         Cluster { nodes, voters, ..Cluster::default() }
     };
-    let small: Vec<_> = ping_targets(NodeId(1), &cluster(12)).into_iter().map(|node| node.0).collect();
-    assert_eq!(small, [2, 3, 4, 6, 7, 8, 9, 10, 11, 12]);
-    let large = cluster(40);
-    assert_eq!(ping_targets(NodeId(1), &large).len(), 38, "a voter that leads needs most nodes' clocks");
-    let of_one = ping_targets(NodeId(3), &large);
-    assert_eq!(of_one.iter().filter(|node| node.0 <= 10).count(), 8, "all of its region but itself and who is gone");
-    assert_eq!(of_one.len(), 8 + 3 + 1, "three of the other region, and its voter");
-    let watched: BTreeSet<_> =
-        (3..=10).flat_map(|own| ping_targets(NodeId(own), &large)).filter(|node| node.0 > 10).collect();
-    assert!(watched.len() > 4, "not the same three for everybody: {watched:?}");
+    assert_eq!(regular_targets(NodeId(3), &cluster(17, 2)).len(), 15, "16 members are a full mesh");
+    let large = cluster(40, 2);
+    assert_eq!(regular_targets(NodeId(1), &large).len(), 38, "a voter that leads needs most nodes' clocks");
+    assert_eq!(regular_targets(NodeId(3), &large).len(), 3 + 2 + 2);
+    let pinged: BTreeSet<_> = (6..=40).flat_map(|own| regular_targets(NodeId(own), &large)).collect();
+    assert!(pinged.len() > 30, "the samples differ from node to node: {pinged:?}");
+    assert_eq!(regular_targets(NodeId(3), &cluster(1000, 50)).len(), 3 + 8);
 }

@@ -124,8 +124,8 @@ impl Push {
 /// Returns how long a suspect node has been silent, or `None` if the node is not suspect.
 fn silence(health: &Health, node: NodeId, now: Timestamp) -> Option<Duration> {
     let peer = health.get(node).filter(|peer| peer.suspect)?;
-    // If this process has never heard from the node, it is unknown how long the node has been silent. Return
-    // `SILENCE_TIMEOUT`, so that the node counts as down.
+    // If this process has never heard from the node, count from the time when it began to doubt the node. Without
+    // either time, return `SILENCE_TIMEOUT`, so that the node counts as down.
     let last_heard = Some(peer.last_heard).filter(|last_heard| *last_heard > Timestamp::default());
-    Some(last_heard.map_or(SILENCE_TIMEOUT, |last_heard| now.since(last_heard)))
+    Some(last_heard.or(peer.doubted_since).map_or(SILENCE_TIMEOUT, |since| now.since(since)))
 }

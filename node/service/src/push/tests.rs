@@ -208,6 +208,12 @@ async fn an_upload_on_a_silent_node_is_first_unavailable_and_then_unknown() {
     one.health.publish(silent(TWO, Duration::from_secs(121)));
     let gone = status().await;
     assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");
+    // In a large cluster, the first node may never have pinged the second while it was up.
+    let doubted_since = silent(TWO, Duration::from_secs(121)).get(TWO).map(|peer| peer.last_heard);
+    let never_heard = PeerHealth { suspect: true, doubted_since, ..PeerHealth::default() };
+    one.health.publish(Health::new([(TWO, never_heard)].into()));
+    let gone = status().await;
+    assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");
     hub.heal();
     one.health.publish(Health::default());
     assert_eq!(status().await.unwrap(), ByteLen(0), "it is back, and so is the upload");
