@@ -8,12 +8,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::{ByteLen, ByteRange, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream, StreamError};
 use flotilla_transfer::{Fetch, Proof, TransferError, UpstreamHost};
-use flotilla_upstream::{Download, HttpError, SharedPriority, UpstreamError};
+use flotilla_upstream::{Download, HttpError, Priority, SharedPriority, UpstreamError};
 use tokio::time::{Instant, sleep};
 
 use crate::{rng::SeededRng, trace::Trace};
@@ -235,6 +235,23 @@ impl Fetch for NodeFetcher {
         _: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>> {
         Box::pin(self.open_body(origin, digest, from))
+    }
+
+    fn open_range<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        range: ByteRange,
+        _: ByteLen,
+        _: Priority,
+    ) -> BoxFuture<'a, Result<ByteStream, TransferError>> {
+        Box::pin(async move {
+            sleep(Duration::from_millis(5)).await;
+            match self.refusal(origin, digest) {
+                Some(refusal) => Err(refusal),
+                None => Ok(self.upstream.state().blobs[digest].slice(range.start as usize..range.end as usize).into()),
+            }
+        })
     }
 
     fn prove<'a>(

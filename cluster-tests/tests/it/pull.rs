@@ -4,6 +4,7 @@ pub(crate) mod basics;
 pub(crate) mod complete_images;
 pub(crate) mod eviction;
 pub(crate) mod explain;
+pub(crate) mod lazy;
 pub(crate) mod name_mapping;
 pub(crate) mod request_log;
 pub(crate) mod rules;

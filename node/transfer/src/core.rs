@@ -20,6 +20,7 @@ use crate::{
         fetch::Fetch,
         limits::{ClientSpeedMonitor, FillQuotas, PassThroughLimiter},
     },
+    ranges::Ranges,
     reader::verified_stream::{OnStreamEnd, VerifiedStream},
     replicas::handover::Verifier,
 };
@@ -47,6 +48,7 @@ pub(crate) struct Core {
     pub orphans: Arc<OrphanedFills>,
     pub fill_quotas: Arc<FillQuotas>,
     pub pass_through_limiter: PassThroughLimiter,
+    pub ranges: Ranges,
     pub metrics: Metrics,
 }
 

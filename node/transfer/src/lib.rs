@@ -27,6 +27,7 @@ mod fill;
 mod lease;
 mod metrics;
 mod origins;
+mod ranges;
 mod reader;
 mod records;
 mod replicas;

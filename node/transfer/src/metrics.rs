@@ -17,6 +17,8 @@ pub(crate) struct Metrics {
     pub wrong_peers: Counter,
     /// Number of times that another node did not answer or stopped sending.
     pub lost_peers: Counter,
+    pub ahead_bytes: Counter,
+    pub ahead_fallbacks: Counter,
     leases: Family<FillLabels, Counter>,
     fills: Family<FillLabels, Counter>,
     passthrough: Family<ReasonLabels, Counter>,
@@ -66,6 +68,8 @@ impl Metrics {
             slow_clients: Counter::default(),
             wrong_peers: Counter::default(),
             lost_peers: Counter::default(),
+            ahead_bytes: Counter::default(),
+            ahead_fallbacks: Counter::default(),
             leases: Family::default(),
             fills: Family::default(),
             passthrough: Family::default(),
@@ -106,6 +110,16 @@ impl Metrics {
             "flotilla_fill_lost_peers",
             "Times that another node did not answer or stopped sending, and was avoided for that blob",
             metrics.lost_peers.clone(),
+        );
+        registry.register(
+            "flotilla_range_ahead_bytes",
+            "Bytes of Range requests that were fetched for clients ahead of the blob's fill",
+            metrics.ahead_bytes.clone(),
+        );
+        registry.register(
+            "flotilla_range_ahead_fallbacks",
+            "Ranges far ahead of a fill that had to wait for it, because of a limit or a failure",
+            metrics.ahead_fallbacks.clone(),
         );
         registry.register("flotilla_lease_claims", "Cluster lease claims, by result", metrics.leases.clone());
         metrics

@@ -1,3 +1,4 @@
+mod ahead;
 pub(crate) mod resume;
 pub(crate) mod verified_stream;
 
@@ -20,7 +21,10 @@ use crate::{
     core::Core,
     fill::{FillStage, Follower},
     metrics::PassThroughReason,
-    reader::resume::{ResumedRead, take_part},
+    reader::{
+        ahead::AheadRead,
+        resume::{ResumedRead, take_part},
+    },
 };
 
 /// Reads a blob on this node, like [`BlobReader`], but survives disk problems. The blob may still be downloading.
@@ -41,6 +45,8 @@ pub struct Reader {
     /// Tells the blob's running download that it has a reader, for as long as this value exists. `None` if the blob was
     /// already complete.
     follow: Option<Follower>,
+    /// Supplies the bytes from `position` on until the download gets there. See [`Reader::range_ahead`].
+    ahead: Option<ByteStream>,
 }
 
 enum ReadSource {
@@ -95,12 +101,14 @@ pub(crate) struct ReadFallback {
     pub reason: PassThroughReason,
     /// Whether the reader continues from another copy if the local copy is damaged.
     pub resumes: bool,
+    /// Is told how many bytes the reader requests ahead of the download.
+    pub on_ahead: Option<Arc<dyn Fn(ByteLen) + Send + Sync>>,
 }
 
 impl Reader {
     pub(crate) fn new(reader: BlobReader, fallback: ReadFallback, follow: Option<Follower>) -> Self {
         let (digest, len, position) = (*reader.digest(), reader.len(), reader.position());
-        Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow }
+        Self { digest, len, source: ReadSource::Store(reader), position, end: len.0, fallback, follow, ahead: None }
     }
 
     /// Makes the reader fail if its copy of the blob is damaged. Normally it would continue from another copy.
@@ -158,6 +166,24 @@ impl Reader {
         self
     }
 
+    /// Like [`Reader::range`], but does not wait for a download that is still far from the range. The bytes then come
+    /// from another node or the upstream, until the download has caught up or that source fails.
+    ///
+    /// Bytes from an upstream are not verified, because a digest covers only the whole blob.
+    #[must_use]
+    pub fn range_ahead(self, range: ByteRange) -> Self {
+        let mut this = self.range(range);
+        if let (ReadSource::Store(reader), Some(follow)) = (&this.source, &this.follow) {
+            this.ahead = AheadRead::start(&this.fallback, follow.fill(), reader, this.end);
+        }
+        this
+    }
+
+    /// Calls `charge` with the size of each request that [`Reader::range_ahead`] causes, also in reopened readers.
+    pub fn charge_ahead_with(&mut self, charge: impl Fn(ByteLen) + Send + Sync + 'static) {
+        self.fallback.on_ahead = Some(Arc::new(charge));
+    }
+
     /// Returns a new reader of the entire blob.
     #[must_use]
     pub fn reopen(&self) -> Self {
@@ -169,10 +195,37 @@ impl Reader {
             (_, None) => ReadSource::Ended,
         };
         let (fallback, follow) = (self.fallback.clone(), self.follow.clone());
-        Self { digest: self.digest, len: self.len, source, position: 0, end: self.len.0, fallback, follow }
+        Self { digest: self.digest, len: self.len, source, position: 0, end: self.len.0, fallback, follow, ahead: None }
     }
 
     pub fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, TransferError>>> {
+        if let Some(bytes) = self.poll_ahead(cx) {
+            return Poll::Ready(Some(Ok(bytes)));
+        }
+        // The download is awaited at the same time, so a slow source of ranges never delays the client.
+        let polled = self.poll_source(cx);
+        if polled.is_ready() || !matches!(self.source, ReadSource::Store(_)) {
+            self.ahead = None;
+        }
+        polled
+    }
+
+    /// Returns the next bytes that have arrived ahead of the download, if any, and moves the store's reader past them.
+    fn poll_ahead(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
+        let (Some(ahead), ReadSource::Store(reader)) = (&mut self.ahead, &mut self.source) else { return None };
+        if reader.readable().0 <= self.position {
+            let Poll::Ready(chunk) = ahead.poll_chunk(cx) else { return None };
+            if let Some(Ok(bytes)) = chunk {
+                self.position += bytes.len() as u64;
+                *reader = reader.reopen().range(ByteRange { start: self.position, end: self.end });
+                return Some(bytes);
+            }
+        }
+        self.ahead = None;
+        None
+    }
+
+    fn poll_source(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, TransferError>>> {
         loop {
             match &mut self.source {
                 ReadSource::Store(reader) => match (ready!(reader.poll_chunk(cx)), &self.fallback.origin) {

@@ -8,6 +8,7 @@ mod fairness;
 mod fake;
 mod fleet;
 mod holders;
+mod ranges;
 mod regions;
 mod replicas;
 mod untrusted_origins;

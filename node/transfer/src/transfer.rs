@@ -30,6 +30,7 @@ use crate::{
         fetch::Fetch,
         limits::{FillQuotas, PassThroughLimiter},
     },
+    ranges::{Ranges, ReadRange},
     reader::ReadFallback,
     replicas::{
         census::Lengths,
@@ -167,6 +168,7 @@ impl Transfer {
             orphans,
             fill_quotas,
             pass_through_limiter,
+            ranges: Ranges::default(),
             metrics,
         };
         Arc::new(Self { core: Arc::new(core) })
@@ -178,6 +180,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
+        let router = router.mount::<ReadRange>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
@@ -438,7 +441,7 @@ impl Transfer {
             follow.fill().pass_through_reason(PassThroughReason::StoreFailedMidRead)
         });
         let (core, origin, class) = (self.core.clone(), wanted.origin.clone(), wanted.class);
-        Reader::new(reader, ReadFallback { core, origin, class, reason, resumes: true }, follow)
+        Reader::new(reader, ReadFallback { core, origin, class, reason, resumes: true, on_ahead: None }, follow)
     }
 
     async fn pass_through(

@@ -7,6 +7,7 @@ pub(crate) mod gzip;
 pub(crate) mod headers;
 pub(crate) mod listing;
 pub(crate) mod probe;
+pub(crate) mod range;
 pub(crate) mod redirect;
 pub(crate) mod scan;
 pub(crate) mod stat;

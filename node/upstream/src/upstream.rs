@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, ByteRange};
 use flotilla_oci::{Algorithm, Digest, MANIFEST_LIMIT, MediaType, Name, Reference};
 use flotilla_runtime::ByteStream;
 use http::{HeaderMap, Method};
@@ -14,7 +14,7 @@ use crate::{
     requests::{
         download,
         exchange::{FinalResponse, RegistryRequest},
-        headers, probe,
+        headers, probe, range,
         scan::hash_function,
         stat::stat,
     },
@@ -186,6 +186,23 @@ impl Upstream {
         let permit = site.limiter.current().acquire_blob(&self.priority).await;
         let permit = permit.ok_or_else(|| UpstreamError::Busy { host: site.name.clone() })?;
         download::open(&self.session, permit, name, digest, from).await
+    }
+
+    /// Opens a non-empty range of a blob of `len` bytes. The body is not resumed, and the caller must count its bytes.
+    ///
+    /// The request takes a slot as a manifest does, so that it does not queue behind the downloads of whole blobs. The
+    /// range should therefore be no larger than a manifest, and be read without pauses.
+    ///
+    /// # Errors
+    /// Fails like [`Upstream::blob`], and if the upstream answers with anything but this range of such a blob.
+    pub async fn blob_range(
+        &self,
+        name: &Name,
+        digest: &Digest,
+        range: ByteRange,
+        len: ByteLen,
+    ) -> Result<ByteStream, UpstreamError> {
+        range::open(&self.session, self.acquire_slot().await?, name, digest, range, len).await
     }
 
     /// Returns how many blob downloads this node may run at once from this upstream, over all accounts.

@@ -183,7 +183,7 @@ fn several_ranges_come_as_multipart() {
 }
 
 /// Parses a `multipart/byteranges` body into the `Content-Range` and the bytes of each part.
-fn parse_multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes::Bytes)> {
+pub(super) fn parse_multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes::Bytes)> {
     let find = |from: usize, what: &str| {
         let at = body[from..].windows(what.len()).position(|window| window == what.as_bytes());
         at.map(|at| from + at)

@@ -70,7 +70,7 @@ impl RangeSource for Reader {
     type Error = BodyError;
 
     fn at(&self, range: ByteRange) -> Self {
-        self.reopen().range(range)
+        self.reopen().range_ahead(range)
     }
 
     fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, BodyError>>> {

@@ -91,7 +91,7 @@ pub(super) async fn get(
         }
         (RangeRequest::Ranges(ranges), blob) => match (ranges.as_slice(), blob) {
             ([single], Blob::Local(reader)) => {
-                Ok(reply::finish(partial(response, *single, len), Body::Blob(Box::new(reader.range(*single)))))
+                Ok(reply::finish(partial(response, *single, len), Body::Blob(Box::new(reader.range_ahead(*single)))))
             }
             ([single], Blob::PassThrough { body, .. }) => {
                 Ok(reply::finish(partial(response, *single, len), Body::Stream(slice(body, *single))))

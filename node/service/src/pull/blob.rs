@@ -145,7 +145,7 @@ impl BlobProver {
         self.context.check_isolated()?;
         self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
         let blob = self.find_blob(caller, caller.priority(), target, digest).await;
-        blob.map(served).map_err(|failure| {
+        blob.map(|blob| served(self.charge_ranges(caller, blob))).map_err(|failure| {
             self.context.refine_not_found(target, failure.into_blob_error(&target.repository, digest))
         })
     }
@@ -302,6 +302,20 @@ impl BlobProver {
         if let Blob::PassThrough { len, .. } = blob {
             self.context.limits.charge_bytes(&self.context.limits.payer(caller), *len);
         }
+    }
+
+    /// Counts the ranges that are fetched ahead of a running download against the caller's byte limit.
+    ///
+    /// The limit does not refuse them, because the download of a large blob may just have used it up. They do not count
+    /// as misses either, because a lazy pull reads hundreds of ranges.
+    fn charge_ranges(&self, caller: &Caller, mut blob: Blob) -> Blob {
+        if let Blob::Local(reader) = &mut blob
+            && reader.supplier().is_some()
+        {
+            let (context, payer) = (self.context.clone(), self.context.limits.payer(caller));
+            reader.charge_ahead_with(move |bytes| context.limits.charge_bytes(&payer, bytes));
+        }
+        blob
     }
 
     /// Checks that the repository's own upstream has the blob. Without this check, anyone who knew a digest could read

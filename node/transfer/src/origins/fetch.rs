@@ -1,7 +1,8 @@
+use flotilla_base::{ByteLen, ByteRange};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
-use flotilla_runtime::BoxFuture;
-use flotilla_upstream::{Download, SharedPriority};
+use flotilla_runtime::{BoxFuture, ByteStream};
+use flotilla_upstream::{Download, Priority, SharedPriority};
 
 use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
 
@@ -15,6 +16,16 @@ pub trait Fetch: Send + Sync + 'static {
         from: u64,
         shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Download, TransferError>>;
+
+    /// Requests a small, non-empty range of a blob of `len` bytes. Fails if the upstream does not serve ranges.
+    fn open_range<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        range: ByteRange,
+        len: ByteLen,
+        priority: Priority,
+    ) -> BoxFuture<'a, Result<ByteStream, TransferError>>;
 
     fn prove<'a>(
         &'a self,
@@ -43,6 +54,21 @@ impl Fetch for Origins {
         Box::pin(async move {
             let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
             let opened = resolved.upstream.with_priority(shared_priority).blob(&resolved.name, digest, from).await;
+            opened.map_err(|error| TransferError::from_upstream(digest, error))
+        })
+    }
+
+    fn open_range<'a>(
+        &'a self,
+        origin: &'a Origin,
+        digest: &'a Digest,
+        range: ByteRange,
+        len: ByteLen,
+        priority: Priority,
+    ) -> BoxFuture<'a, Result<ByteStream, TransferError>> {
+        Box::pin(async move {
+            let resolved = self.resolve(origin).map_err(TransferError::Origin)?;
+            let opened = resolved.upstream.with_priority(priority).blob_range(&resolved.name, digest, range, len).await;
             opened.map_err(|error| TransferError::from_upstream(digest, error))
         })
     }

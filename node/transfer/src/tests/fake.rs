@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use flotilla_base::{ByteLen, NodeId, store::InMemoryStore};
+use flotilla_base::{ByteLen, ByteRange, NodeId, store::InMemoryStore};
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_peer::{Health, Peers};
 use flotilla_registry::cache_rule::Origin;
@@ -88,6 +88,10 @@ pub(super) struct FakeFetch {
     opened: watch::Sender<Vec<(String, u64)>>,
     turns: Mutex<Vec<SharedPriority>>,
     trusted: Mutex<Vec<String>>,
+    /// The blob from which each origin answers range requests. An origin without one refuses them.
+    range_blobs: Mutex<HashMap<String, Bytes>>,
+    ranges: Mutex<Vec<(String, ByteRange)>>,
+    round_trip: Mutex<Duration>,
 }
 
 /// A queue of replies. A reply with a gate is held back until the gate is opened.
@@ -130,6 +134,28 @@ impl FakeFetch {
         open
     }
 
+    /// Makes the origin answer range requests from `bytes`. A range that reaches beyond them ends early.
+    pub(super) fn serve_ranges(&self, rule: &str, bytes: &Bytes) {
+        self.range_blobs.lock().unwrap().insert(rule.to_owned(), bytes.clone());
+    }
+
+    /// Returns the range requests made so far.
+    pub(super) fn ranges(&self) -> Vec<(String, ByteRange)> {
+        self.ranges.lock().unwrap().clone()
+    }
+
+    /// Delays the answer to each request for a blob or a range.
+    pub(super) fn set_round_trip(&self, time: Duration) {
+        *self.round_trip.lock().unwrap() = time;
+    }
+
+    async fn wait_round_trip(&self) {
+        let time = *self.round_trip.lock().unwrap();
+        if !time.is_zero() {
+            tokio::time::sleep(time).await;
+        }
+    }
+
     pub(super) fn trust(&self, rule: &str) {
         self.trusted.lock().unwrap().push(rule.to_owned());
     }
@@ -170,6 +196,7 @@ impl Fetch for FakeFetch {
             if let Some(gate) = gate {
                 gate.await.unwrap();
             }
+            self.wait_round_trip().await;
             let host: Arc<str> = rule.into();
             match reply {
                 Reply::Absent => Err(TransferError::from_upstream(digest, UpstreamError::NotFound { host })),
@@ -192,6 +219,24 @@ impl Fetch for FakeFetch {
                 }
                 Reply::Fed(len, fed) => Ok(Download { len: ByteLen(len as u64), body: ByteStream::new(Fed(fed)) }),
             }
+        })
+    }
+
+    fn open_range<'a>(
+        &'a self,
+        origin: &'a Origin,
+        _: &'a Digest,
+        range: ByteRange,
+        _: ByteLen,
+        _: Priority,
+    ) -> BoxFuture<'a, Result<ByteStream, TransferError>> {
+        Box::pin(async move {
+            let rule = origin.rule.as_str();
+            self.ranges.lock().unwrap().push((rule.to_owned(), range));
+            self.wait_round_trip().await;
+            let bytes = self.range_blobs.lock().unwrap().get(rule).cloned();
+            let bytes = bytes.ok_or_else(|| TransferError::length_mismatch(rule))?;
+            Ok(bytes.slice(bytes.len().min(range.start as usize)..bytes.len().min(range.end as usize)).into())
         })
     }
 

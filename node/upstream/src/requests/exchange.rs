@@ -37,8 +37,8 @@ pub(crate) struct RegistryRequest {
     pub(crate) accept: Option<&'static str>,
     /// For a blob, the offset of the first byte wanted.
     pub(crate) from: u64,
-    /// For a blob, whether only its first byte is wanted.
-    pub(crate) first_byte_only: bool,
+    /// For a blob, the offset of the last byte wanted. `None` means the end of the blob.
+    pub(crate) last: Option<u64>,
     /// Whether the circuit breaker has counted this request's failure. Retries of one request count only once.
     pub(crate) failed: AtomicBool,
 }
@@ -55,7 +55,7 @@ pub(crate) struct FinalResponse {
 
 impl RegistryRequest {
     pub(crate) fn new(method: Method, path: String) -> Self {
-        Self { method, path, name: None, accept: None, from: 0, first_byte_only: false, failed: AtomicBool::new(false) }
+        Self { method, path, name: None, accept: None, from: 0, last: None, failed: AtomicBool::new(false) }
     }
 
     /// Returns the kind of request for rate limiting. The kinds are tracked separately, because an upstream may limit
@@ -79,11 +79,11 @@ impl RegistryRequest {
         if let Some(accept) = self.accept {
             headers.insert(header::ACCEPT, HeaderValue::from_static(accept));
         }
-        if self.first_byte_only {
-            headers.insert(header::RANGE, HeaderValue::from_static("bytes=0-0"));
-        } else if self.from > 0
-            && let Ok(range) = HeaderValue::try_from(format!("bytes={}-", self.from))
-        {
+        let range = match self.last {
+            Some(last) => Some(format!("bytes={}-{last}", self.from)),
+            None => (self.from > 0).then(|| format!("bytes={}-", self.from)),
+        };
+        if let Some(Ok(range)) = range.map(HeaderValue::try_from) {
             headers.insert(header::RANGE, range);
         }
         if let Some(authorization) = authorization {

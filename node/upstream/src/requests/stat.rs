@@ -57,7 +57,7 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
             Err(error) => return Err(error),
         }
     }
-    let first_byte = RegistryRequest { first_byte_only: true, ..ask(Method::GET, name, digest, 0) };
+    let first_byte = RegistryRequest { last: Some(0), ..ask(Method::GET, name, digest, 0) };
     let full_get = ask(Method::GET, name, digest, 0);
     let stat = match session.with_retries(|| get(session, &first_byte, digest)).await? {
         Some(stat) => Some(stat),
@@ -79,7 +79,7 @@ async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> R
     let answer = match send(session, request).await {
         // The request for the first byte failed, so let the caller try again without a range. Some servers reject all
         // ranges, and an empty blob has no first byte (status 416).
-        Err(UpstreamError::Mismatch { .. } | UpstreamError::Status { .. }) if request.first_byte_only => {
+        Err(UpstreamError::Mismatch { .. } | UpstreamError::Status { .. }) if request.last.is_some() => {
             return Ok(None);
         }
         answer => answer?,

@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use flotilla_base::{ByteLen, ByteRange};
+
 use super::{
     Node, TEST_TIMEOUT, blob, digest, name, read, read_with_stalls,
     server::{Reply, Request, Server},
@@ -210,4 +212,27 @@ async fn an_empty_blob_and_an_offset_at_the_end_are_empty_bodies() {
     assert!(end.is_ok() && bytes.is_empty());
     let (_, _, end) = get(&no_ranges, LEN as u64 + 1).await;
     assert!(matches!(end, Err(UpstreamError::Mismatch { .. })), "{end:?}");
+}
+
+#[tokio::test]
+async fn a_closed_range_is_accepted_only_if_the_response_is_exactly_that_range() {
+    fn partial(range: &str) -> Reply {
+        Reply::new(206).header("Content-Range", range).body(&blob(10)[5..8])
+    }
+    let server = Server::start(|request| match request.nth {
+        0 => partial("bytes 5-7/10"),
+        1 => Reply::ok(blob(10)),
+        2 => partial("bytes 4-6/10"),
+        3 => partial("bytes 5-7/11"),
+        _ => partial("bytes 5-7/10").header("Content-Encoding", "gzip"),
+    })
+    .await;
+    let (node, range) = (Node::new(&server), ByteRange { start: 5, end: 8 });
+    let open = async || node.anonymous().blob_range(&name(), &digest(b"x"), range, ByteLen(10)).await;
+    let (bytes, end) = read(crate::Download { len: ByteLen(10), body: open().await.unwrap() }).await;
+    assert!(end.is_ok() && bytes == blob(10)[5..8]);
+    assert_eq!(server.log()[0].header("range"), Some("bytes=5-7"));
+    for _ in 1..5 {
+        assert!(matches!(open().await, Err(UpstreamError::Mismatch { .. })));
+    }
 }
