@@ -18,10 +18,11 @@ use super::{
 
 #[derive(Clone, Debug)]
 pub(super) enum Phase {
-    /// The blob is being written, and readers may read its first `readable` bytes. The last piece is held back until
-    /// the whole blob has matched its digest.
+    /// The blob is being written, and readers may read its first `readable` bytes. That is less than `written` in the
+    /// last piece, which is held back until the whole blob has matched its digest.
     Growing {
         readable: u64,
+        written: u64,
     },
     Complete,
     /// The blob has failed, and its readers receive this error.
@@ -57,7 +58,8 @@ pub(super) struct OpenBlob {
 
 impl OpenBlob {
     pub(super) fn growing(digest: Digest, len: u64, file: Arc<dyn File>, writer_released: watch::Receiver<()>) -> Self {
-        Self::new(digest, len, file, Phase::Growing { readable: 0 }, OnceLock::new(), Some(writer_released))
+        let phase = Phase::Growing { readable: 0, written: 0 };
+        Self::new(digest, len, file, phase, OnceLock::new(), Some(writer_released))
     }
 
     pub(super) fn complete(digest: Digest, len: u64, file: Arc<dyn File>, pieces: Vec<Hash>) -> Self {
@@ -111,16 +113,17 @@ impl OpenBlob {
     /// Returns how many bytes from the start can be read now.
     pub(super) fn readable(&self) -> u64 {
         match *self.phase.borrow() {
-            Phase::Growing { readable } => readable,
+            Phase::Growing { readable, .. } => readable,
             Phase::Complete => self.len,
             Phase::Failed(_) => 0,
         }
     }
 
-    pub(super) fn set_readable(&self, bytes: u64) {
+    /// Records that the file has `total` bytes, of which the first `released` may be read.
+    pub(super) fn set_progress(&self, total: u64, released: u64) {
         self.phase.send_if_modified(|phase| match phase {
-            Phase::Growing { readable } if *readable < bytes => {
-                *readable = bytes;
+            Phase::Growing { readable, written } if *readable < released || *written < total => {
+                (*readable, *written) = (released.max(*readable), total.max(*written));
                 true
             }
             _ => false,

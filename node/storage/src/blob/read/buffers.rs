@@ -146,7 +146,8 @@ impl BufferPool {
         let pooled = len > POOLED_FROM_BYTES;
         let mut bytes = pooled.then(|| self.idle().pop()).flatten().unwrap_or_default();
         if bytes.len() < len {
-            bytes.resize(if pooled { len.max(PIECE_BYTES as usize) } else { len }, 0);
+            // `Vec::resize` would write one byte at a time, because this crate is optimised for size.
+            bytes = vec![0; if pooled { len.max(PIECE_BYTES as usize) } else { len }];
         }
         Buffer { bytes, part: 0..len, pool: self.clone(), guard: None }
     }

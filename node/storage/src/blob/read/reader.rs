@@ -21,19 +21,20 @@ use crate::blob::{
     write::resume::read_at,
 };
 
-/// Maximum chunk size when reading a partial blob. Smaller chunks are forwarded sooner, and use less memory when many
-/// downloads run at once.
-const GROWING_CHUNK_BYTES: u64 = 256 << 10;
-/// Reads up to this size are first tried directly on the async thread. If the bytes are in the page cache, that is
-/// cheaper than switching to a blocking thread.
-const INLINE_BYTES: u64 = 64 << 10;
+/// Chunks up to this size are read on the caller's thread if they are in memory, which is cheaper than switching to a
+/// blocking thread. No chunk of a partial blob is larger, so that many concurrent downloads use little memory.
+const INLINE_BYTES: u64 = 256 << 10;
+/// A caller that holds this many chunks and asks for more fills a window of its own, as QUIC does. Small chunks would
+/// not reduce its memory.
+const WINDOW_CHUNKS: usize = 8;
 
 /// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The blob cannot be removed
 /// while the reader exists.
 ///
 /// The reader adapts to the speed of its caller:
-/// - A caller that drops each chunk before it asks for the next counts as fast. It gets large chunks, and one chunk is
-///   read ahead.
+/// - A caller that drops each chunk before it asks for the next counts as fast. It gets large chunks. Of a complete
+///   blob, another thread reads one chunk ahead.
+/// - A caller that holds many chunks and still asks for more gets large chunks, without read-ahead.
 /// - Any other caller gets small chunks, without read-ahead.
 ///
 /// All readers share a memory budget. While it is used up, fast callers are treated like slow ones.
@@ -49,7 +50,7 @@ pub struct BlobReader {
     ahead: Option<PendingRead>,
     growth: Option<BoxFuture<'static, ()>>,
     live_chunks: ChunkCounter,
-    /// Whether a chunk has been returned yet.
+    /// Whether a chunk from the blocking pool has been returned yet.
     has_returned_chunk: bool,
     /// Whether this reader is waiting for the blob to be completely written, because it has found a damaged piece.
     ///
@@ -57,6 +58,8 @@ pub struct BlobReader {
     /// exist only once the blob is complete. The reader then reads the damaged piece again, fails, and quarantines the
     /// blob.
     awaits_completion: bool,
+    /// Whether the last piece of a growing blob is returned before the digest has matched.
+    reads_unverified_end: bool,
 }
 
 enum PendingRead {
@@ -86,6 +89,7 @@ impl BlobReader {
             live_chunks,
             has_returned_chunk: false,
             awaits_completion: false,
+            reads_unverified_end: false,
         }
     }
 
@@ -121,7 +125,7 @@ impl BlobReader {
     /// Returns how many bytes from the start can be read now.
     pub fn readable(&self) -> ByteLen {
         match &*self.blob().phase.borrow() {
-            Phase::Growing { readable } => ByteLen(*readable),
+            Phase::Growing { readable, .. } => ByteLen(*readable),
             Phase::Complete => self.len(),
             Phase::Failed(_) => ByteLen(0),
         }
@@ -155,7 +159,7 @@ impl BlobReader {
             // Wait until the whole blob is readable. Its last bytes become readable only after the digest has matched.
             // An empty blob would pass this test at once, so `max(1)` makes it wait for the end of the `Growing` phase
             // instead.
-            let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable } if *readable < blob.len.max(1));
+            let grows = |phase: &Phase| matches!(phase, Phase::Growing { readable, .. } if *readable < blob.len.max(1));
             phase.wait_for(|phase| !grows(phase)).await.is_ok_and(|phase| !matches!(*phase, Phase::Failed(_)))
         })
     }
@@ -169,6 +173,13 @@ impl BlobReader {
         self.ahead = None;
         self.growth = None;
         self
+    }
+
+    /// Makes the reader return the last piece of a growing blob without waiting for the digest to match. Use this only
+    /// for another node that verifies the blob itself, never for a client (invariant 2).
+    #[must_use]
+    pub fn with_unverified_end(self) -> Self {
+        Self { reads_unverified_end: true, ..self }
     }
 
     /// Returns a new reader of the entire blob.
@@ -206,8 +217,20 @@ impl BlobReader {
                 Some(PendingRead::Read(Err(error))) => return self.fail(error),
                 None => match self.plan() {
                     NextStep::Read { upto, is_complete } => {
-                        let reservation = if self.live_chunks.count() == 0 { self.reserve(upto) } else { None };
-                        let upto = if reservation.is_some() { upto } else { upto.min(small_end(self.read_offset)) };
+                        let (upto, mut reservation) = self.limit_chunk(upto);
+                        let len = upto - self.read_offset;
+                        if len <= INLINE_BYTES {
+                            // A read from memory never waits. Charging it to the task's budget makes the task yield
+                            // after a few MiB, however fast the caller is.
+                            for _ in 0..len / SMALL_BYTES {
+                                std::task::ready!(tokio::task::coop::poll_proceed(cx)).made_progress();
+                            }
+                            if let Some(bytes) = self.read_from_memory(upto, is_complete, &mut reservation) {
+                                self.read_offset += bytes.len() as u64;
+                                self.next = self.read_offset;
+                                return Poll::Ready(Some(Ok(bytes)));
+                            }
+                        }
                         self.read(upto, is_complete, reservation, cx);
                     }
                     NextStep::Done => return Poll::Ready(None),
@@ -233,13 +256,16 @@ impl BlobReader {
         if self.read_offset >= self.end {
             return NextStep::Done;
         }
-        match &*self.blob().phase.borrow() {
+        let phase = self.blob().phase.borrow();
+        match &*phase {
             Phase::Failed(error) => NextStep::Fail(error.clone()),
             Phase::Complete => NextStep::Read { upto: pieces::end_of(self.read_offset, self.end), is_complete: true },
-            Phase::Growing { readable } if *readable > self.read_offset && !self.awaits_completion => {
-                let upto = pieces::end_of(self.read_offset, self.end)
-                    .min(*readable)
-                    .min(self.read_offset + GROWING_CHUNK_BYTES);
+            Phase::Growing { .. }
+                if let Some(limit) = growing_limit(&phase, self.reads_unverified_end)
+                    && limit > self.read_offset
+                    && !self.awaits_completion =>
+            {
+                let upto = pieces::end_of(self.read_offset, self.end).min(limit).min(self.read_offset + INLINE_BYTES);
                 NextStep::Read { upto, is_complete: false }
             }
             Phase::Growing { .. } => NextStep::Wait,
@@ -249,10 +275,12 @@ impl BlobReader {
     fn wait(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (blob, read_offset) =
             (self.blob().clone(), if self.awaits_completion { u64::MAX } else { self.read_offset });
+        let unverified_end = self.reads_unverified_end;
         let growth = self.growth.get_or_insert_with(|| {
             Box::pin(async move {
                 let mut phase = blob.phase.subscribe();
-                let moved = |phase: &Phase| !matches!(phase, Phase::Growing { readable } if *readable <= read_offset);
+                let moved =
+                    |phase: &Phase| growing_limit(phase, unverified_end).is_none_or(|limit| limit > read_offset);
                 // This cannot fail, because the future holds the blob, which owns the sender.
                 let _ = phase.wait_for(moved).await;
             })
@@ -267,10 +295,10 @@ impl BlobReader {
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let keeps_up = std::mem::replace(&mut self.has_returned_chunk, true) && self.live_chunks.count() == 1;
         if keeps_up
-            && let NextStep::Read { upto, is_complete } = self.plan()
+            && let NextStep::Read { upto, is_complete: true } = self.plan()
             && let Some(reservation) = self.reserve(upto)
         {
-            self.read(upto, is_complete, Some(reservation), cx);
+            self.read(upto, true, Some(reservation), cx);
         }
     }
 
@@ -279,27 +307,43 @@ impl BlobReader {
         if len > SMALL_BYTES { self.inner.buffers.reserve(len) } else { None }
     }
 
+    /// Returns where the next chunk ends, at most at `upto`, and the chunk's reservation if it is large.
+    fn limit_chunk(&self, upto: u64) -> (u64, Option<Reservation>) {
+        let end_for = |size| upto.min(aligned_end(self.read_offset, size));
+        let wanted = match self.live_chunks.count() {
+            0 => upto,
+            1..WINDOW_CHUNKS => end_for(SMALL_BYTES),
+            _ => end_for(INLINE_BYTES),
+        };
+        match self.reserve(wanted) {
+            Some(reservation) => (wanted, Some(reservation)),
+            None => (end_for(SMALL_BYTES), None),
+        }
+    }
+
+    /// Returns the next bytes, at most to `upto`, from the blob's tail or from the page cache. They take `reservation`
+    /// with them. Returns `None` if the bytes need the disk or a BLAKE3 check, or do not match their checksums.
+    fn read_from_memory(&self, upto: u64, is_complete: bool, reservation: &mut Option<Reservation>) -> Option<Bytes> {
+        let (blob, from) = (self.blob(), self.read_offset);
+        if !is_complete && let Some(bytes) = blob.tail.get(from, upto) {
+            // A small chunk is not counted against the memory budget, so it must not keep a larger buffer alive.
+            let bytes = if reservation.is_some() { bytes } else { Bytes::copy_from_slice(&bytes) };
+            return Some(self.live_chunks.track(reservation.take()).attach_to(bytes));
+        }
+        let expected = match is_complete {
+            true => expected(&self.inner, blob, from, upto)?,
+            false => blob.sums().expected(from, upto, 0)?,
+        };
+        let mut buffer = self.inner.buffers.get(expected.len());
+        let read = blob.file.read_cached(expected.start, buffer.as_mut()).ok()??;
+        (read == expected.len() && expected.matches(buffer.as_ref()))
+            .then(|| slice_buffer(buffer, expected.start, from, upto, self.live_chunks.track(reservation.take())))
+    }
+
+    /// Starts reading up to `upto` in the blocking pool.
     fn read(&mut self, upto: u64, is_complete: bool, reservation: Option<Reservation>, cx: &mut Context<'_>) {
         let from = std::mem::replace(&mut self.read_offset, upto);
-        let is_reserved = reservation.is_some();
-        let mut guard = self.live_chunks.track(reservation);
-        if !is_complete
-            && is_reserved
-            && let Some(bytes) = self.blob().tail.get(from, upto)
-        {
-            self.read_offset = from + bytes.len() as u64;
-            self.ahead = Some(PendingRead::Read(Ok(guard.attach_to(bytes))));
-            return;
-        }
-        if is_complete {
-            match read_inline(&self.inner, self.blob(), from, upto, guard) {
-                Ok(bytes) => {
-                    self.ahead = Some(PendingRead::Read(Ok(bytes)));
-                    return;
-                }
-                Err(unused) => guard = unused,
-            }
-        }
+        let guard = self.live_chunks.track(reservation);
         let (inner, blob, blocking) = (self.inner.clone(), self.blob().clone(), self.inner.host.blocking);
         let mut reading: BoxFuture<'static, _> = Box::pin(blocking.run(move || match is_complete {
             true => read_complete(&inner, &blob, from, upto, guard),
@@ -310,6 +354,14 @@ impl BlobReader {
             Poll::Ready(read) => PendingRead::Read(read),
             Poll::Pending => PendingRead::Reading(reading),
         });
+    }
+}
+
+/// Returns the offset up to which a growing blob can be read, or `None` if the blob is no longer growing.
+fn growing_limit(phase: &Phase, with_unverified_end: bool) -> Option<u64> {
+    match phase {
+        Phase::Growing { readable, written } => Some(if with_unverified_end { *written } else { *readable }),
+        Phase::Complete | Phase::Failed(_) => None,
     }
 }
 
@@ -325,10 +377,10 @@ fn read_exact(blob: &OpenBlob, from: u64, into: &mut [u8]) -> std::io::Result<()
     if read_at(&*blob.file, from, into)? < into.len() { Err(truncated_error()) } else { Ok(()) }
 }
 
-/// Returns the end offset of a small chunk that starts at `from`. The chunk ends at a block boundary, because reads are
-/// verified in whole blocks. If it ended inside a block, that block would be read again for the next chunk.
-fn small_end(from: u64) -> u64 {
-    (from / SMALL_BYTES + 1) * SMALL_BYTES
+/// Returns the first multiple of `size` after `from`. Chunks end at such offsets, because reads are verified in whole
+/// blocks. If a chunk ended inside a block, that block would be read again for the next chunk.
+fn aligned_end(from: u64, size: u64) -> u64 {
+    (from / size + 1) * size
 }
 
 /// Returns the CRC-32 checksums for the range `from..upto` of a complete blob. They allow a fast check of the bytes
@@ -344,22 +396,6 @@ fn expected(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64) -> Option<Expe
 /// Returns the blob range `from..upto` from a buffer that begins at blob offset `start`.
 fn slice_buffer(buffer: Buffer, start: u64, from: u64, upto: u64, guard: ChunkGuard) -> Bytes {
     buffer.into_bytes((from - start) as usize..(upto - start) as usize, guard)
-}
-
-/// Tries to read the bytes `from..upto` on the current thread, without blocking. This works only for a short range that
-/// is in the page cache and matches its checksums.
-///
-/// On failure, returns `guard` unused, so that the caller can pass it to a normal read.
-fn read_inline(inner: &Inner, blob: &OpenBlob, from: u64, upto: u64, guard: ChunkGuard) -> Result<Bytes, ChunkGuard> {
-    let expected = (upto - from <= INLINE_BYTES).then(|| expected(inner, blob, from, upto));
-    let Some(expected) = expected.flatten() else { return Err(guard) };
-    let mut buffer = inner.buffers.get(expected.len());
-    match blob.file.read_cached(expected.start, buffer.as_mut()) {
-        Ok(Some(read)) if read == expected.len() && expected.matches(buffer.as_ref()) => {
-            Ok(slice_buffer(buffer, expected.start, from, upto, guard))
-        }
-        _ => Err(guard),
-    }
 }
 
 fn read_blocks(inner: &Inner, blob: &OpenBlob, expected: &ExpectedBlocks) -> std::io::Result<Buffer> {

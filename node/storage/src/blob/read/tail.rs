@@ -50,13 +50,11 @@ impl Tail {
         }
     }
 
-    /// Returns the bytes `from..upto` if they lie within one cached chunk.
-    ///
-    /// Chunks are not combined. For a range that spans several of them, one large disk read is more efficient.
+    /// Returns the bytes from `from` to `upto` or to the end of their cached chunk, whichever comes first.
     pub(in crate::blob) fn get(&self, from: u64, upto: u64) -> Option<Bytes> {
         let chunks = self.lock();
-        let has_all = |part: &&CachedChunk| part.from <= from && upto <= part.from + part.bytes.len() as u64;
-        let part = chunks.iter().rev().find(has_all)?;
+        let part = chunks.iter().rev().find(|part| part.from <= from)?;
+        let upto = upto.min(part.from + part.bytes.len() as u64);
         let at = |offset: u64| usize::try_from(offset - part.from).unwrap_or(usize::MAX);
         (from < upto).then(|| part.bytes.slice(at(from)..at(upto)))
     }
@@ -80,7 +78,7 @@ mod tests {
         assert_eq!(tail.get(0, 10), None);
         assert_eq!(tail.get((1 << 20) + 5, (1 << 20) + 8).unwrap(), [1; 3].as_slice());
         assert_eq!(tail.get((3 << 20) - 4, 3 << 20).unwrap(), [2; 4].as_slice());
-        assert_eq!(tail.get((2 << 20) - 4, (2 << 20) + 4), None, "in two parts");
+        assert_eq!(tail.get((2 << 20) - 4, (2 << 20) + 4).unwrap(), [1; 4].as_slice(), "up to the chunk's end");
         assert_eq!(tail.get(3 << 20, 4 << 20), None);
         tail.clear();
         assert_eq!(tail.get(2 << 20, 3 << 20), None);

@@ -79,6 +79,37 @@ async fn consume_chunk(reader: &mut BlobReader) -> usize {
 }
 
 #[tokio::test]
+async fn a_reader_that_fills_a_window_gets_large_chunks_again() {
+    let store = open(&MemoryDisk::default()).await;
+    let bytes = content(2 * P, 9);
+    let mut reader = fill(&store, &bytes).await.unwrap();
+    let mut held = Vec::new();
+    while let Some(chunk) = reader.chunk().await {
+        held.push(chunk.unwrap());
+    }
+    let kib: Vec<_> = held.iter().map(|chunk| chunk.len() >> 10).collect();
+    assert_eq!(kib, [1024, 32, 32, 32, 32, 32, 32, 32, 32, 256, 256, 256]);
+    assert_eq!(held.concat(), bytes);
+}
+
+/// On a slow link a blob grows in small steps, and every switch to another thread would delay the next node.
+#[tokio::test]
+async fn a_follower_gets_a_small_write_without_waiting_for_another_thread() {
+    let host = Host { blocking: Blocking::Pool, ..host(&MemoryDisk::default()) };
+    let store = BlobStore::open(host, config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap();
+    let bytes = content(2 * P, 9);
+    let mut writer = store.begin(&sha256(&bytes), ByteLen(bytes.len() as u64)).await.unwrap();
+    let mut reader = writer.reader();
+    for from in [0, 1400] {
+        let part = bytes.slice(from..from + 1400);
+        writer.write(part.clone()).await.unwrap();
+        writer.disk.wait_idle().await.unwrap();
+        let polled = reader.poll_chunk(&mut std::task::Context::from_waker(std::task::Waker::noop()));
+        assert!(matches!(polled, std::task::Poll::Ready(Some(Ok(chunk))) if chunk == part));
+    }
+}
+
+#[tokio::test]
 async fn stalled_readers_hold_bounded_memory_and_do_not_block_others() {
     let store = open(&MemoryDisk::default()).await;
     let bytes = content(4 * P, 9);

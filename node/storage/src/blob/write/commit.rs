@@ -33,7 +33,7 @@ impl PartialWriter {
             return Err(self.fail_and_discard(StorageError::Mismatch { digest }).await);
         }
         // The bytes are verified, so readers can have the last piece without waiting for the sync.
-        blob.set_readable(blob.len);
+        blob.set_progress(blob.len, blob.len);
         let write_guard = self.write_guard.clone();
         let outcome = self.blocking().run(move || write_guard.publish(disk.hashes)).await;
         self.finished = outcome.is_ok();

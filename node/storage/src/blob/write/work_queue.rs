@@ -5,10 +5,12 @@
 
 use std::{
     collections::VecDeque,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Waker},
 };
 
-use flotilla_runtime::Host;
+use flotilla_runtime::{Blocking, Host};
 use tokio::sync::Notify;
 
 use crate::blob::{StorageError, integrity::pieces::BlobChunk};
@@ -24,6 +26,8 @@ const MAX_QUEUED_CHUNKS: usize = 256;
 /// Maximum length of one queued chunk. Callers split longer input, because one huge chunk could exceed the queue's size
 /// limit by itself.
 pub(in crate::blob) const MAX_CHUNK_BYTES: usize = 256 << 10;
+/// [`WorkQueue::push_batched`] starts the worker at this many chunks, even if they are small.
+const BATCH_CHUNKS: usize = 16;
 
 pub(in crate::blob) trait Worker: Send + 'static {
     /// Processes one chunk.
@@ -104,23 +108,46 @@ impl<W: Worker> WorkQueue<W> {
     /// Queues a chunk of at most `MAX_CHUNK_BYTES`, and starts the worker if it is idle. Call
     /// [`WorkQueue::wait_for_room`] first.
     pub(in crate::blob) fn push(&self, part: BlobChunk) {
-        let worker = {
+        self.push_batched(part);
+        self.start();
+    }
+
+    /// Like [`WorkQueue::push`], but leaves an idle worker alone until a batch is queued or the caller waits for it.
+    /// Waking a thread costs more than hashing a small chunk.
+    pub(in crate::blob) fn push_batched(&self, part: BlobChunk) {
+        let is_batch = {
             let mut state = self.shared.lock();
             state.bytes += part.bytes().len();
             state.queue.push_back(part);
-            state.worker.take()
+            state.bytes >= MAX_CHUNK_BYTES || state.queue.len() >= BATCH_CHUNKS
+        };
+        if is_batch {
+            self.start();
+        }
+    }
+
+    /// Starts the worker if it is idle and chunks are queued.
+    fn start(&self) {
+        let worker = {
+            let mut state = self.shared.lock();
+            if state.queue.is_empty() { None } else { state.worker.take() }
         };
         let Some(mut worker) = worker else { return };
         let (shared, blocking) = (self.shared.clone(), self.host.blocking);
-        self.host.tasks.spawn("blob lane", async move {
-            let work = move || {
-                let panic_guard = PanicGuard(shared.clone());
-                if drain(&panic_guard.0, &mut worker) {
-                    shared.park(worker);
-                }
-            };
-            blocking.run(work).await;
+        let work = blocking.run(move || {
+            let panic_guard = PanicGuard(shared.clone());
+            if drain(&panic_guard.0, &mut worker) {
+                shared.park(worker);
+            }
         });
+        if matches!(blocking, Blocking::Pool) {
+            // The first poll hands the work to the pool, where it finishes on its own. A task that awaited it would cost
+            // two more wake-ups, and on a slow link the worker starts once for every chunk.
+            let _ = pin!(work).poll(&mut Context::from_waker(Waker::noop()));
+        } else {
+            // A simulation does the work in a task, so that it can freeze or kill the node in between.
+            self.host.tasks.spawn("blob lane", work);
+        }
     }
 
     /// Waits until all queued chunks are processed. Cancel safe.
@@ -128,6 +155,7 @@ impl<W: Worker> WorkQueue<W> {
     /// # Errors
     /// Returns the worker's error if it has failed.
     pub(in crate::blob) async fn wait_idle(&self) -> Result<(), StorageError> {
+        self.start();
         loop {
             {
                 let state = self.shared.lock();
@@ -252,6 +280,18 @@ mod tests {
         lane.push(Bytes::from("x").into());
         assert!(lane.finish().await.is_err());
         assert!(lane.wait_for_room().await.is_err());
+    }
+
+    #[tokio::test]
+    async fn small_chunks_start_the_worker_only_as_a_batch_or_at_the_end() {
+        for chunks in [BATCH_CHUNKS - 1, BATCH_CHUNKS] {
+            let (gate, gated) = mpsc::channel();
+            let lane = WorkQueue::new(Host::system(), Gated(gated, Vec::new()), panic_error());
+            (0..chunks).for_each(|_| lane.push_batched(Bytes::from("x").into()));
+            assert_eq!(lane.shared.lock().worker.is_none(), chunks == BATCH_CHUNKS);
+            (0..chunks).for_each(|_| gate.send(()).unwrap());
+            assert_eq!(lane.finish().await.unwrap().1.len(), chunks);
+        }
     }
 
     #[tokio::test]

@@ -132,7 +132,7 @@ impl DiskWorker {
                 write_guard.journal.write_at(at as u64, &hash).map_err(io_error("write", &write_guard.paths.pieces))?;
             }
         }
-        blob.set_readable(self.offset.min(held_back_from(blob.len)));
+        blob.set_progress(self.offset, self.offset.min(held_back_from(blob.len)));
         write_guard.record_written(self.offset, bytes.len() as u64);
         let is_due = self.offset - self.synced >= SYNC_INTERVAL_BYTES && self.offset < blob.len;
         if is_due && write_guard.background_sync.try_schedule() {
@@ -284,7 +284,7 @@ impl PartialWriter {
     ) -> Self {
         let host = &write_guard.inner.host;
         let panic_error = StorageError::Abandoned { digest: write_guard.blob.digest };
-        write_guard.blob.set_readable(resumed.min(held_back_from(write_guard.blob.len)));
+        write_guard.blob.set_progress(resumed, resumed.min(held_back_from(write_guard.blob.len)));
         Self {
             disk: WorkQueue::new(
                 host.clone(),
@@ -354,10 +354,13 @@ impl PartialWriter {
                 self.hash.wait_for_room().await?;
             }
             // There is no await below, so cancellation cannot leave the chunk in only one of the queues.
-            let part = part.split_to(part.bytes().len().min(MAX_CHUNK_BYTES));
+            // Chunks end at aligned offsets, where BLAKE3 and the page cache can work in large units.
+            let room = MAX_CHUNK_BYTES - (self.accepted_bytes % MAX_CHUNK_BYTES as u64) as usize;
+            let part = part.split_to(part.bytes().len().min(room));
             self.accepted_bytes += part.bytes().len() as u64;
             if self.root.is_none() {
-                self.hash.push(part.clone());
+                // No reader waits for the digest before the blob's end, so its worker is woken only for a batch.
+                self.hash.push_batched(part.clone());
             }
             self.disk.push(part);
         }
