@@ -151,6 +151,7 @@ pub fn run(
         forbid_dumps();
     }
     open_files::raise_limit();
+    keep_freed_buffers();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
     // Do not let leftover tasks keep the process alive. There can be some if a second stop signal, such as another
@@ -160,6 +161,15 @@ pub fn run(
         NextAction::Exit => Ok(()),
         NextAction::Reexec(sockets) => Err(NodeError::Restart(restart::reexec(&sockets))),
     }
+}
+
+/// Makes glibc's allocator reuse freed network buffers. By default it returns them to the kernel almost at once, and
+/// the page faults of the next buffers slow down a fill.
+///
+/// After glibc has freed one block of this size, it keeps up to twice as much free memory per arena (see
+/// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code.
+fn keep_freed_buffers() {
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 << 20)));
 }
 
 /// Disables core dumps, which would contain secrets in plaintext. A size limit is not enough, because the kernel
