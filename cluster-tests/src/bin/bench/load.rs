@@ -1,10 +1,12 @@
 use std::{
     io::{self, Read, Write},
     net::{SocketAddr, TcpStream},
+    process::{Command, Stdio},
     sync::Barrier,
     time::{Duration, Instant},
 };
 
+use cluster_tests::clients::{Tool, run};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The size of the read buffer: large enough to make system calls negligible, and small enough for the CPU cache.
@@ -78,6 +80,38 @@ pub fn downloads(address: SocketAddr, path: &str, clients: usize) -> Duration {
 
 pub fn buffer() -> Vec<u8> {
     vec![0; BUFFER_BYTES]
+}
+
+/// Returns the command that downloads `url` with curl. It offers one cipher, so that all servers do the same work.
+fn curl_command(curl: &Tool, url: &str) -> Command {
+    let mut command = Command::new(&curl.0);
+    command.args(["--silent", "--show-error", "--fail", "--insecure", "--http1.1", "--noproxy", "*"]);
+    command.args(["--tls13-ciphers", "TLS_AES_128_GCM_SHA256", url]);
+    command
+}
+
+/// Downloads `url` with curl, discards the bytes, and returns the seconds that curl reports.
+pub fn curl_seconds(curl: &Tool, url: &str) -> f64 {
+    let mut command = curl_command(curl, url);
+    run(command.args(["--output", "/dev/null", "--write-out", "%{time_total}"])).parse().expect("a number")
+}
+
+/// Downloads `url` with curl, and returns the BLAKE3 hash of the bytes.
+pub fn curl_sum(curl: &Tool, url: &str) -> blake3::Hash {
+    let mut child = curl_command(curl, url).stdout(Stdio::piped()).spawn().expect("curl starts");
+    let mut hasher = blake3::Hasher::new();
+    hasher.update_reader(child.stdout.take().expect("a pipe")).expect("curl's output");
+    assert!(child.wait().expect("a child of ours").success(), "curl {url}");
+    hasher.finalize()
+}
+
+/// Requests `url` back to back with one thread of wrk, which unlike [`requests`] speaks TLS. Returns the requests per
+/// second.
+pub fn wrk(wrk: &Tool, url: &str, connections: usize, seconds: u64) -> f64 {
+    let report = run(Command::new(&wrk.0).args(["-t1", &format!("-c{connections}"), &format!("-d{seconds}"), url]));
+    assert!(!report.contains("Non-2xx") && !report.contains("Socket errors"), "{report}");
+    let rate = report.lines().find_map(|line| line.strip_prefix("Requests/sec:")?.trim().parse().ok());
+    rate.expect("a rate in wrk's report")
 }
 
 /// The throughput and tail latency of a series of small requests.

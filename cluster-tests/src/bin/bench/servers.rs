@@ -14,11 +14,11 @@ use tempfile::TempDir;
 
 /// The servers to compare. All of them store the same image.
 pub struct Servers {
-    pub image: Image,
+    image: Image,
     flotilla: Flotilla,
     /// A server running the binary that `FLOTILLA_RELEASED` names, if that is set.
     release: Option<Flotilla>,
-    /// docker-registry, if installed. It is also the upstream for cold pulls.
+    /// docker-registry, if installed.
     registry: Option<Registry>,
     nginx: Option<(Nginx, TempDir)>,
 }
@@ -36,6 +36,20 @@ pub const FLOTILLA: &str = "flotilla";
 pub const RELEASE: &str = "release";
 pub const REGISTRY: &str = "docker-registry";
 pub const NGINX: &str = "nginx";
+
+impl Target {
+    /// Describes the server at `url`, which serves `image`. The scheme of `url` is ignored.
+    pub fn new(name: &'static str, url: &str, pid: u32, image: &Image) -> Self {
+        let prefix = if [FLOTILLA, RELEASE].contains(&name) { "docker-hub/" } else { "" };
+        Self {
+            name,
+            address: Client::new(&url.replace("https:", "http:")).address(),
+            pid,
+            blob_path: format!("/v2/{prefix}bench/image/blobs/{}", image.layers()[0].digest()),
+            manifest_path: format!("/v2/{prefix}bench/image/manifests/v1"),
+        }
+    }
+}
 
 impl Servers {
     /// Starts every installed server, and checks that each serves the right bytes.
@@ -65,23 +79,12 @@ impl Servers {
         servers
     }
 
-    pub fn registry(&self) -> Option<&Registry> {
-        self.registry.as_ref()
-    }
-
     pub fn targets(&self) -> Vec<Target> {
-        let layer = self.image.layers()[0].digest();
-        let at = |name, url: &str, pid, prefix: &str| Target {
-            name,
-            address: Client::new(url).address(),
-            pid,
-            blob_path: format!("/v2/{prefix}bench/image/blobs/{layer}"),
-            manifest_path: format!("/v2/{prefix}bench/image/manifests/v1"),
-        };
-        let mut targets = vec![at(FLOTILLA, self.flotilla.endpoint(), self.flotilla.pid(), "docker-hub/")];
-        targets.extend(self.release.as_ref().map(|one| at(RELEASE, one.endpoint(), one.pid(), "docker-hub/")));
-        targets.extend(self.registry.as_ref().map(|one| at(REGISTRY, &one.url(), one.pid(), "")));
-        targets.extend(self.nginx.as_ref().map(|(one, _)| at(NGINX, &one.url(), one.pid(), "")));
+        let at = |name, url: &str, pid| Target::new(name, url, pid, &self.image);
+        let mut targets = vec![at(FLOTILLA, self.flotilla.endpoint(), self.flotilla.pid())];
+        targets.extend(self.release.as_ref().map(|one| at(RELEASE, one.endpoint(), one.pid())));
+        targets.extend(self.registry.as_ref().map(|one| at(REGISTRY, &one.url(), one.pid())));
+        targets.extend(self.nginx.as_ref().map(|(one, _)| at(NGINX, &one.url(), one.pid())));
         targets
     }
 }
@@ -91,24 +94,44 @@ pub fn start_with_upstream(program: &Path, upstream: &str) -> Flotilla {
     Builder::new(program).upstream_url("registry-1.docker.io", upstream).start()
 }
 
-/// Starts nginx, serving the image's blob and manifest as static files at their registry paths.
-fn start_nginx(tool: &Tool, image: &Image) -> (Nginx, TempDir) {
+/// Starts a new server with TLS that uses `upstream` as Docker Hub. `folder` receives its configuration and data.
+pub fn start_with_tls(program: &Path, upstream: &str, folder: &Path, certificate: &Path, key: &Path) -> Flotilla {
+    let (file, data) = (folder.join("flotilla.toml"), folder.join("data"));
+    let config = format!(
+        "[node]\ndata_dir = {data:?}\n\
+         [http]\nlisten = ['127.0.0.1:0']\ntls = {{ cert_file = {certificate:?}, key_file = {key:?} }}\n\
+         [access.anonymous]\npull = true\n\
+         [upstream.hosts.'registry-1.docker.io']\nbase_url = '{upstream}'\n"
+    );
+    fs::write(&file, config).expect("a configuration file");
+    Builder::new(program).serve(&file).arg("--init").arg("--default-rules").arg("--import-by-rule").start()
+}
+
+/// Starts nginx, serving the image's blobs and manifest as static files at their registry paths. Also returns the folder
+/// of these files.
+pub fn start_nginx(tool: &Tool, image: &Image) -> (Nginx, TempDir) {
     let root = TempDir::new().expect("a temporary folder");
     let at = |path: &str| {
         let file = root.path().join(path);
         fs::create_dir_all(file.parent().expect("a file in a folder")).expect("a folder");
         BufWriter::with_capacity(1 << 20, fs::File::create(file).expect("a file"))
     };
-    let layer = &image.layers()[0];
-    let mut blob = at(&format!("v2/bench/image/blobs/{}", layer.digest()));
     let mut buffer = vec![0; 1 << 20];
-    let mut offset = 0;
-    while offset < layer.len() {
-        let n = layer.read_at(offset, &mut buffer);
-        blob.write_all(&buffer[..n]).expect("room for the blob");
-        offset += n as u64;
+    for blob in &image.blobs {
+        let mut file = at(&format!("v2/bench/image/blobs/{}", blob.digest()));
+        let mut offset = 0;
+        while offset < blob.len() {
+            let n = blob.read_at(offset, &mut buffer);
+            file.write_all(&buffer[..n]).expect("room for the blob");
+            offset += n as u64;
+        }
+        file.flush().expect("room for the blob");
     }
-    blob.flush().expect("room for the blob");
-    at("v2/bench/image/manifests/v1").write_all(&image.manifest.bytes()).expect("room for the manifest");
+    for reference in ["v1", image.digest()] {
+        let mut file = at(&format!("v2/bench/image/manifests/{reference}"));
+        file.write_all(&image.manifest.bytes()).expect("room for the manifest");
+    }
+    // docker-registry asks for `/v2/` before it uses an upstream.
+    at("v2/index.html");
     (Nginx::start(tool, root.path()), root)
 }

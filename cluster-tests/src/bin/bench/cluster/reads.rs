@@ -53,6 +53,7 @@ pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
     }
     row.check_relative(OTHER, OWNER, Bound::MinRatio(0.5));
     cost.figure("a plain TCP copy, both ends", tcp_cost(effort), 2, String::new());
+    cost.check_at_most(OTHER, 3.0);
     table.add(row);
     table.add(cost);
     table.note(
