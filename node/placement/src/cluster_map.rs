@@ -124,6 +124,10 @@ impl ClusterMap {
         self.epochs.iter().find_map(|rings| rings.node(node)).map(|node| node.region.as_str())
     }
 
+    pub fn zone_of(&self, node: NodeId) -> Option<&str> {
+        Some(&self.current()?.node(node)?.zone)
+    }
+
     /// Returns how many copies of a key the region can store: `wanted`, but at most one per node on its ring.
     pub fn copies(&self, region: &str, wanted: usize) -> usize {
         self.current().map_or(0, |rings| rings.ring(region).members().len().min(wanted))

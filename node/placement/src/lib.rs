@@ -1,6 +1,7 @@
-//! Decides which nodes own which keys, using consistent hashing, and which nodes should vote and lead in Raft.
+//! Decides which nodes own which keys, using consistent hashing, which nodes should vote and lead in Raft, and
+//! which node forwards a blob to which.
 //!
-//! Everything is a pure function of the node records, and their order does not matter. All nodes therefore compute the
+//! Ownership is a pure function of the node records, and their order does not matter. All nodes therefore compute the
 //! same owners from the same records. A key is 64 bits of a BLAKE3 hash, and the caller decides what is hashed. Start
 //! reading at [`ClusterMap`], and see `docs/protocols.md#the-ring`.
 //!
@@ -15,6 +16,7 @@ mod diff;
 mod leader;
 mod owners;
 mod ring;
+mod rollout;
 #[cfg(test)]
 mod tests;
 mod voters;
@@ -24,4 +26,5 @@ pub use diff::{OwnerChange, moved_share, ring_diff};
 pub use leader::better_leaders;
 pub use owners::{MAX_OWNERS, Owners, RingKey};
 pub use ring::{MAX_WEIGHT, POINTS_PER_WEIGHT, RingNode};
+pub use rollout::{MAX_PARENTS, RELAY_UNIT_BYTES, Rank, Rollout, fan_out};
 pub use voters::{MAX_VOTER_LAG, NodeDisposition, VoterCandidate, choose_voters};

@@ -70,7 +70,7 @@ impl Ring {
         let zones_above = std::array::from_fn(|n| numbers.values().filter(|(_, count)| *count > n).count());
         let mut points: Vec<(u64, u16)> = Vec::new();
         for (index, member) in (0..=u16::MAX).zip(&members) {
-            points.extend(positions(member).map(|position| (position, index)));
+            points.extend(positions(member).into_iter().map(|position| (position, index)));
         }
         // Points at the same position end up ordered by node id, because the members are sorted by id.
         points.sort_unstable();
@@ -145,12 +145,9 @@ impl fmt::Debug for Ring {
 ///
 /// BLAKE3 turns the member's id into an endless stream of bytes, and every 8 bytes give one position. A higher weight
 /// just reads more of the stream, so the existing positions do not move.
-fn positions(member: &RingNode) -> impl Iterator<Item = u64> {
-    let mut stream = blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof();
-    let count = member.weight.min(MAX_WEIGHT) * POINTS_PER_WEIGHT;
-    (0..count).map(move |_| {
-        let mut position = [0; 8];
-        stream.fill(&mut position);
-        u64::from_le_bytes(position)
-    })
+fn positions(member: &RingNode) -> Vec<u64> {
+    // Read the stream in one call, which is many times faster than reading each position on its own.
+    let mut bytes = vec![0; (member.weight.min(MAX_WEIGHT) * POINTS_PER_WEIGHT) as usize * size_of::<u64>()];
+    blake3::Hasher::new().update(&member.id.0.to_le_bytes()).finalize_xof().fill(&mut bytes);
+    bytes.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect()
 }

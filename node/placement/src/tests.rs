@@ -1,5 +1,6 @@
-//! Tests of the cluster map, the ring and the choice of voters.
+//! Tests of the cluster map, the ring, rollouts and the choice of voters.
 
 mod map;
 mod ring;
+mod rollout;
 mod voters;
