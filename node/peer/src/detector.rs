@@ -36,7 +36,7 @@ const DEADLINE: Duration = Duration::from_millis(900);
 /// Number of consecutive missed pings after which a node is suspected to be down.
 const MAX_MISSED_PINGS: u32 = 3;
 /// In a cluster of up to this many nodes, every node pings all others. In a larger cluster only the voters do.
-const FULL_MESH_MAX_NODES: usize = 16;
+pub(crate) const FULL_MESH_MAX_NODES: usize = 16;
 
 /// Asks a node for its current status.
 pub struct Ping;

@@ -8,8 +8,10 @@ pub(crate) mod holder_hints;
 pub(crate) mod lease;
 pub(crate) mod lease_table;
 pub(crate) mod protocol;
+pub(crate) mod relay;
 pub(crate) mod remove;
 pub(crate) mod replica_requirement;
+mod response;
 pub(crate) mod serve;
 mod survey;
 #[cfg(test)]
@@ -35,6 +37,7 @@ use self::{
     holder_hints::HolderHints,
     lease_table::LeaseTable,
     protocol::{Attach, AttachRequest, ClaimAnswer, ClaimRequest},
+    relay::children::Children,
 };
 use crate::LeaseKey;
 
@@ -72,6 +75,7 @@ pub(crate) struct Cluster {
     pub view: Published<View>,
     lease_table: Arc<Mutex<LeaseTable>>,
     hints: HolderHints,
+    pub children: Children,
     /// Number of live [`Obligation`]s. There is one for each response body that another node is reading, and for each
     /// lease that this node has not released.
     obligations: watch::Sender<usize>,
@@ -96,7 +100,8 @@ impl Cluster {
     ) -> Self {
         let members = LeaseTable::new(node, Instant::now(), view.load().cluster.map.clone());
         let (lease_table, obligations) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
-        Self { node, host, peers, health, view, lease_table, hints: HolderHints::default(), obligations }
+        let (hints, children) = (HolderHints::default(), Children::default());
+        Self { node, host, peers, health, view, lease_table, hints, children, obligations }
     }
 
     pub(crate) fn begin_obligation(&self) -> Obligation {

@@ -13,7 +13,7 @@ use crate::{
         Cluster,
         protocol::{WantMode, WantRequest},
     },
-    fill::{Fill, Follower, OrphanedFills},
+    fill::{Fill, Follower, OrphanedFills, urgency::ClientFills},
     metrics::{Metrics, PassThroughReason},
     origins::{
         failure_cache::FailureCache,
@@ -38,6 +38,7 @@ pub(crate) struct Core {
     pub cluster: Cluster,
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
+    pub client_fills: ClientFills,
     pub failures: FailureCache,
     /// Blobs that an untrusted upstream has just sent to this node in full, each with its upstream repository.
     ///

@@ -3,6 +3,7 @@ pub(crate) mod join;
 pub(crate) mod source_body;
 pub(crate) mod supplier;
 pub(crate) mod task;
+pub(crate) mod urgency;
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -11,11 +12,13 @@ use std::{
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
+use flotilla_placement::Rank;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::Drain;
 use flotilla_upstream::{Download, Priority, SharedPriority};
 use tokio::sync::watch;
 
+use self::urgency::Urgency;
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
 /// How long a stopping node lets a download continue if it still has readers. A short time is enough: the node has
@@ -45,6 +48,7 @@ pub(crate) struct Fill {
     rate_limit: Option<ByteLen>,
     /// The highest priority of any request that has joined this download so far.
     class: watch::Sender<Priority>,
+    urgency: watch::Sender<Urgency>,
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
@@ -99,6 +103,8 @@ pub(crate) enum FillStage {
 struct FillState {
     sources: Vec<(Origin, OriginStatus)>,
     supplier: Supplier,
+    /// This node's place among the nodes that forward the blob to each other. `None` while it waits for none of them.
+    rank: Option<Rank>,
     closed: bool,
     preempted: bool,
 }
@@ -127,6 +133,7 @@ impl Fill {
             bound_origin,
             rate_limit: None,
             class: watch::Sender::new(Priority::Background),
+            urgency: watch::Sender::new(Urgency::Nobody),
             stage: watch::Sender::new(FillStage::Deciding),
             followers: watch::Sender::new(0),
             paused: watch::Sender::new(false),
@@ -137,6 +144,7 @@ impl Fill {
             shared: Mutex::new(FillState {
                 sources: Vec::new(),
                 supplier: Supplier::default(),
+                rank: None,
                 closed: false,
                 preempted: false,
             }),
@@ -223,6 +231,34 @@ impl Fill {
 
     pub(crate) fn supplier(&self) -> Supplier {
         self.lock().supplier
+    }
+
+    pub(crate) fn set_rank(&self, rank: Option<Rank>) {
+        self.lock().rank = rank;
+    }
+
+    /// Returns this node's rank in the blob's rollout. A download that was taken over has none, even if its task has not
+    /// noticed that yet.
+    pub(crate) fn rank(&self) -> Option<Rank> {
+        self.lock().rank.filter(|_| !self.taken_over())
+    }
+
+    pub(crate) fn raise_urgency(&self, urgency: Urgency) {
+        self.urgency.send_if_modified(|highest| std::mem::replace(highest, urgency.max(*highest)) < urgency);
+    }
+
+    pub(crate) fn urgency(&self) -> Urgency {
+        *self.urgency.borrow()
+    }
+
+    /// Resolves when the download is at least this urgent. Cancel safe.
+    pub(crate) async fn wait_for_urgency(&self, least: Urgency) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.urgency.subscribe().wait_for(|urgency| *urgency >= least).await;
+    }
+
+    pub(crate) fn is_streaming(&self) -> bool {
+        matches!(*self.stage.borrow(), FillStage::Streaming)
     }
 
     pub(crate) fn set_lease_status(&self, status: FillLeaseStatus) {

@@ -26,12 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
-    Supplier, Transfer,
-    core::Core,
-    fill::{Fill, FillStage},
-    origins::limits::FillQuotas,
-};
+use crate::{Supplier, Transfer, core::Core, origins::limits::FillQuotas};
 
 /// Maximum size of one request. A client's longer range takes several requests.
 pub(crate) const MAX_RANGE_LEN: ByteLen = ByteLen::mib(4);
@@ -241,10 +236,11 @@ impl Core {
         };
         // A partial file is used only if its fill is bound to the same origin as the request, or neither is bound. The
         // fill must be streaming before and after the lookup, or the file could belong to another fill.
-        let fill = self.fill_of(&wanted.digest).filter(|fill| fill.bound_origin.as_ref() == only && is_streaming(fill));
+        let fill =
+            self.fill_of(&wanted.digest).filter(|fill| fill.bound_origin.as_ref() == only && fill.is_streaming());
         let reader = match self.blobs.peek(&wanted.digest).await.ok()? {
             BlobLookup::Complete(reader) if only.is_none() => reader,
-            BlobLookup::Partial(reader) if fill.is_some_and(|fill| is_streaming(&fill)) => reader,
+            BlobLookup::Partial(reader) if fill.is_some_and(|fill| fill.is_streaming()) => reader,
             _ => return None,
         };
         if reader.len() != wanted.len || reader.readable().0 < wanted.range.end {
@@ -258,7 +254,7 @@ impl Core {
     /// Returns the other nodes that have the complete blob, nearest first.
     async fn complete_holders(&self, digest: &Digest) -> Vec<NodeId> {
         // A fill turns to the upstream only after it has found no copy, so a second search would waste a round trip.
-        if self.fill_of(digest).is_some_and(|fill| is_streaming(&fill) && fill.supplier() == Supplier::Upstream) {
+        if self.fill_of(digest).is_some_and(|fill| fill.is_streaming() && fill.supplier() == Supplier::Upstream) {
             return Vec::new();
         }
         if let Some(nodes) = self.ranges.holders.get(digest) {
@@ -342,10 +338,6 @@ fn follow(progress: watch::Receiver<Option<Progress>>) -> ByteStream {
         let end = bytes.len().min(at + MAX_CHUNK_LEN);
         (end > at).then(|| (Ok(Bytes::copy_from_slice(&bytes[at..end])), (progress, end)))
     }))
-}
-
-fn is_streaming(fill: &Fill) -> bool {
-    matches!(*fill.stage().borrow(), FillStage::Streaming)
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -11,6 +11,7 @@ mod holders;
 mod ranges;
 mod regions;
 mod replicas;
+mod rollouts;
 mod untrusted_origins;
 
 use std::{sync::Arc, time::Duration};

@@ -17,12 +17,14 @@ use crate::{
         lease::MajorityLease,
         protocol,
         protocol::{Attach, Claim, Release},
+        relay::Relay,
     },
     core::Core,
     fill::{
         FillStage, Follower, OrphanedFills,
         bound_origin::FillOrigin,
         join::{JoinedFill, MAX_FILLS_PER_UPSTREAM},
+        urgency::ClientFills,
     },
     metrics::{Metrics, PassThroughReason},
     origins::{
@@ -162,6 +164,7 @@ impl Transfer {
             cluster,
             records,
             fills,
+            client_fills: ClientFills::default(),
             failures,
             delivered,
             verifier: Verifier::default(),
@@ -178,7 +181,7 @@ impl Transfer {
     #[must_use]
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         let cluster = Arc::new(self.core.cluster.clone());
-        let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster);
+        let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
         let router = router.mount::<ReadRange>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))

@@ -10,11 +10,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::shared::{QuicShared, lock};
-use crate::Class;
+use crate::{Class, detector::FULL_MESH_MAX_NODES};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an outgoing connection may carry no exchange before it is closed. Without this limit, every pair of nodes
-/// that ever exchanged a blob would send keep-alive packets forever.
+/// that ever exchanged a blob would send keep-alive packets forever. A small cluster can afford that, and keeps its
+/// connections, which saves two round trips on the next request.
 const MAX_UNUSED_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(shared: Arc<QuicShared>) {
@@ -32,8 +33,11 @@ pub(super) async fn run(shared: Arc<QuicShared>) {
 }
 
 fn recheck(shared: &QuicShared) {
+    let nodes = shared.context.get().map_or(0, |context| context.view.load().cluster.present().count());
     for link in &shared.links() {
-        link.close_if_unused_for(MAX_UNUSED_TIME);
+        if nodes > FULL_MESH_MAX_NODES {
+            link.close_if_unused_for(MAX_UNUSED_TIME);
+        }
         if let Some((connection, proof)) = link.open() {
             shared.recheck_admission(&connection, &proof);
         }

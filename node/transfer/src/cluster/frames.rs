@@ -1,4 +1,4 @@
-//! The format in which one node sends a blob to another, in response to a `Want` request.
+//! The format in which one node sends a blob to another, in response to a `Want` or `Relay` request.
 //!
 //! The response body is a sequence of frames. Each has a one-byte kind, a four-byte length and the payload. Data frames
 //! carry the blob's bytes, which are forwarded without copying. Control frames carry small messages.
@@ -6,15 +6,15 @@
 use std::collections::VecDeque;
 
 use bytes::{Bytes, BytesMut};
-use flotilla_base::{ByteLen, codec};
+use flotilla_base::{ByteLen, NodeId, codec};
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, StreamError};
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::failure_reason::FailureReason;
+use super::{failure_reason::FailureReason, relay::Place};
 
 const FORMAT: u8 = 1;
-/// Maximum payload size, in bytes, of the frames that begin and end a blob (`HEAD` and `END`).
+/// Maximum payload size, in bytes, of the frames that begin and end a blob (`PLACE`, `HEAD` and `END`).
 const MAX_CONTROL_FRAME_LEN: usize = 64 << 10;
 /// Maximum size in bytes of a blob's list of hashes, which has one hash per 1 MiB piece. This covers blobs of up to 32
 /// GiB. Larger blobs are verified only by their digest.
@@ -27,6 +27,8 @@ const HEAD: u8 = 1;
 const DATA: u8 = 2;
 const END: u8 = 3;
 const PIECES: u8 = 4;
+/// Sent only in response to `Relay`.
+const PLACE: u8 = 5;
 
 /// The frame that confirms that the blob is available. It precedes the data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,7 +42,7 @@ pub(crate) struct BlobHead {
 /// The last frame of a response, which gives its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum End {
-    /// All bytes were sent, and they match the digest.
+    /// All bytes were sent. In a response to `Want`, they have also matched the digest.
     Complete { root: [u8; 32] },
     /// The sender sent all the bytes it has, but they are only part of the blob.
     Incomplete,
@@ -50,12 +52,15 @@ pub(crate) enum End {
     Failed(Vec<(Origin, FailureReason)>),
     /// The sender cannot serve the request right now. The requester should try another node.
     Declined,
+    /// The requester should get the blob from this other node. Sent only in response to `Relay`.
+    Redirect(NodeId),
 }
 
 #[derive(Debug)]
 pub(crate) enum Frame {
     /// A keep-alive: the sender has nothing to send yet.
     Wait,
+    Place(Place),
     BlobHead(BlobHead),
     /// The BLAKE3 hash of each 1 MiB piece of a complete blob.
     Pieces(Vec<[u8; 32]>),
@@ -92,12 +97,20 @@ fn encode_frame<T: Serialize>(kind: u8, value: &T) -> Bytes {
     control_frame(kind, &codec::encode(FORMAT, value).unwrap_or_default())
 }
 
+fn decode<T: DeserializeOwned>(payload: &[u8]) -> Result<T, FrameError> {
+    codec::decode_version(FORMAT, ByteLen(MAX_CONTROL_FRAME_LEN as u64), payload).map_err(FrameError::Malformed)
+}
+
 pub(crate) fn wait() -> Bytes {
     Bytes::from_static(&[WAIT, 0, 0, 0, 0])
 }
 
 pub(crate) fn head(head: &BlobHead) -> Bytes {
     encode_frame(HEAD, head)
+}
+
+pub(crate) fn place(place: &Place) -> Bytes {
+    encode_frame(PLACE, place)
 }
 
 pub(crate) fn end(end: &End) -> Bytes {
@@ -161,7 +174,7 @@ impl FrameReader {
                     self.buffer.clear();
                     let limit = match kind {
                         WAIT => 0,
-                        HEAD | END => MAX_CONTROL_FRAME_LEN,
+                        PLACE | HEAD | END => MAX_CONTROL_FRAME_LEN,
                         PIECES => MAX_PIECE_HASHES_LEN,
                         DATA => MAX_DATA_FRAME_LEN,
                         _ => return Err(FrameError::Unknown(kind, len)),
@@ -186,14 +199,10 @@ impl FrameReader {
                     }
                     self.current = None;
                     let payload = self.buffer.split().freeze();
-                    let limit = ByteLen(MAX_CONTROL_FRAME_LEN as u64);
                     return Ok(Some(match kind {
-                        HEAD => Frame::BlobHead(
-                            codec::decode_version(FORMAT, limit, &payload).map_err(FrameError::Malformed)?,
-                        ),
-                        END => {
-                            Frame::End(codec::decode_version(FORMAT, limit, &payload).map_err(FrameError::Malformed)?)
-                        }
+                        PLACE => Frame::Place(decode(&payload)?),
+                        HEAD => Frame::BlobHead(decode(&payload)?),
+                        END => Frame::End(decode(&payload)?),
                         PIECES => match payload.as_chunks::<32>() {
                             (hashes, []) => Frame::Pieces(hashes.to_vec()),
                             _ => return Err(FrameError::Unknown(kind, len)),

@@ -1,36 +1,32 @@
 //! Handles other nodes' requests about leases and blobs.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use flotilla_base::ByteRange;
 use flotilla_peer::{Answer, Fault, FaultKind, Peer, Serve};
 use flotilla_registry::cache_rule::Origin;
-use flotilla_runtime::{BoxFuture, ByteStream, StreamError, Throttle};
-use flotilla_storage::{BlobLookup, BlobReader, StorageError};
+use flotilla_runtime::ByteStream;
+use flotilla_storage::BlobLookup;
 use flotilla_upstream::Priority;
 use tokio::{
     sync::watch,
-    time::{Instant, Interval, MissedTickBehavior, interval_at, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
-    Cluster, Obligation,
+    Cluster,
     failure_reason::FailureReason,
-    frames,
-    frames::{BlobHead, End},
+    frames::End,
     protocol::{
         Attach, AttachRequest, Claim, ClaimAnswer, ClaimRequest, Have, Holding, MAX_HAVE_DIGESTS, MAX_ORIGINS, Release,
         ReleaseRequest, Want, WantMode, WantRequest,
     },
+    response::{OpenedBlob, failures, respond},
 };
 use crate::{
     Transfer, TransferError,
-    fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, task, task::FillRole},
+    fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, task, task::FillRole, urgency::Urgency},
 };
-
-/// The interval between keep-alive frames.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How long a request from another node may wait for a download that runs on this node. It waits for one of two things:
 /// - The decision whether this node may fetch the blob from the upstream (the lease).
@@ -45,7 +41,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// moment.
 const MAX_JOIN_ATTEMPTS: usize = 8;
 
-fn malformed(message: &str) -> Fault {
+pub(super) fn malformed(message: &str) -> Fault {
     Fault::new(FaultKind::Malformed, message)
 }
 
@@ -137,173 +133,19 @@ impl Serve<Want> for Transfer {
         if request.origins.len() > MAX_ORIGINS {
             return Err(malformed("too many origins for one blob"));
         }
-        let mut keep_alives = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
-        keep_alives.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // Make this node's shutdown wait until the response has been sent. Rate-limited copies are the exception: they
         // can take hours, and no client waits for them.
         let obligation =
             (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.begin_obligation());
-        let opening = Box::pin(open(self, from, request));
-        let sending = WantResponse {
-            state: ResponseState::Opening(opening),
-            ready: VecDeque::new(),
-            keep_alives,
-            _obligation: obligation,
-        };
-        let body = ByteStream::new(futures_util::stream::unfold(sending, WantResponse::next));
-        Ok(Answer { head: (), body })
+        Ok(respond(Box::pin(open(self, from, request)), obligation))
     }
 }
 
-/// A blob that this node is sending to another node, which asked for it with a `Want` request.
-struct OpenedBlob {
-    reader: BlobReader,
-    head: BlobHead,
-    /// The running download whose bytes this response forwards, if the blob is not complete yet.
-    follow: Option<Follower>,
-    /// Watches whether the forwarded download still has its lease, which is the right to ask the upstream. If the lease
-    /// is lost, this response ends early. `None` if the response does not depend on the lease.
-    lease_watch: Option<watch::Receiver<FillLeaseStatus>>,
-    /// The offset at which the response stops, if that is before the end of the blob.
-    until: Option<u64>,
-    /// The rate limit, if the requester asked for one.
-    throttle: Option<Throttle>,
-    origins: Vec<Origin>,
-}
-
-struct WantResponse {
-    state: ResponseState,
-    ready: VecDeque<Bytes>,
-    keep_alives: Interval,
-    _obligation: Option<Obligation>,
-}
-
-enum ResponseState {
-    Opening(BoxFuture<'static, Result<OpenedBlob, End>>),
-    Open(Box<OpenedBlob>),
-    Ended,
-}
-
-impl WantResponse {
-    async fn next(mut self) -> Option<(Result<Bytes, StreamError>, Self)> {
-        loop {
-            if let Some(bytes) = self.ready.pop_front() {
-                self.keep_alives.reset();
-                return Some((Ok(bytes), self));
-            }
-            match &mut self.state {
-                ResponseState::Ended => return None,
-                ResponseState::Opening(opening) => tokio::select! {
-                    biased;
-                    opened = opening => match opened {
-                        Ok(opened) => {
-                            // Only a complete blob has hashes of its pieces to send. If the blob is still being
-                            // downloaded, the requester verifies it by its digest at the end.
-                            self.ready.extend(opened.reader.pieces().and_then(frames::pieces));
-                            self.ready.push_back(frames::head(&opened.head));
-                            self.state = ResponseState::Open(Box::new(opened));
-                        }
-                        Err(end) => self.end(&end),
-                    },
-                    _ = self.keep_alives.tick() => self.ready.push_back(frames::wait()),
-                },
-                ResponseState::Open(opened) => tokio::select! {
-                    biased;
-                    chunk = next_chunk(&mut opened.reader, opened.throttle.as_ref()) => match chunk {
-                        Some(Ok(bytes)) => frames::data(bytes, &mut self.ready),
-                        Some(Err(_)) => {
-                            let end = opened.end_after_error();
-                            self.end(&end);
-                        }
-                        None => {
-                            let end = opened.end_after_success();
-                            self.end(&end);
-                        }
-                    },
-                    () = lease_lost(&mut opened.lease_watch) => self.end(&End::Incomplete),
-                    _ = self.keep_alives.tick() => self.ready.push_back(frames::wait()),
-                },
-            }
-        }
-    }
-
-    fn end(&mut self, end: &End) {
-        self.ready.push_back(frames::end(end));
-        self.state = ResponseState::Ended;
-    }
-}
-
-impl OpenedBlob {
-    /// Returns the end frame for a response whose bytes have all been read.
-    fn end_after_success(&self) -> End {
-        match (self.until, self.reader.root()) {
-            (Some(_), _) => End::Incomplete,
-            // It is safe to report success, because the end of a blob can be read only after its digest was verified.
-            //
-            // `root`, the blob's BLAKE3 hash, may not be known yet. Send zeros in that case, since receivers ignore the
-            // field.
-            (None, root) => End::Complete { root: root.unwrap_or_default() },
-        }
-    }
-
-    fn end_after_error(&self) -> End {
-        let fill = self.follow.as_ref().map(Follower::fill);
-        fill.and_then(|fill| failures(fill, &self.origins)).map_or(End::Declined, End::Failed)
-    }
-}
-
-/// Waits for the rate limit, and then returns the next chunk. Cancel safe, so the caller can interrupt the wait to send
-/// a keep-alive message.
-async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Option<Result<Bytes, StorageError>> {
-    let Some(throttle) = throttle else { return reader.chunk().await };
-    throttle.wait_until_free().await;
-    let chunk = reader.chunk().await;
-    if let Some(Ok(bytes)) = &chunk {
-        throttle.spend(bytes.len() as u64);
-    }
-    chunk
-}
-
-/// Waits until this node loses its lease on a blob, which is the right to download it from the upstream. Cancel safe.
-///
-/// When this returns, the caller must stop forwarding the download to another node. Without the lease, this node may
-/// try to copy the blob from that same node, and the two would wait for each other forever.
-async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
-    if let Some(lease_status) = leased
-        && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
-    {
-        return;
-    }
-    std::future::pending::<()>().await;
-}
-
-/// Returns why the download failed, with one reason for each upstream repository in `origins`.
-///
-/// Returns `None` unless the download has given up and all of those repositories have failed.
-fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
-    if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
-        return None;
-    }
-    let reason = |origin: &Origin| Some((origin.clone(), FailureReason::from_error(&fill.failure_for(Some(origin))?)));
-    origins.iter().map(reason).collect()
-}
-
-fn open_from_offset(reader: BlobReader, request: WantRequest) -> OpenedBlob {
-    let range = ByteRange { start: request.from, end: reader.len().0 };
-    let head = BlobHead { len: reader.len(), complete: reader.root().is_some(), confirmed_origins: Vec::new() };
-    let throttle = match request.mode {
-        WantMode::CopySlowly { bytes_per_second } => Some(Throttle::new(bytes_per_second)),
-        _ => None,
-    };
-    let (reader, origins) = (reader.range(range), request.origins);
-    OpenedBlob { reader, head, follow: None, lease_watch: None, until: None, throttle, origins }
-}
-
-async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Result<OpenedBlob, End> {
+pub(super) async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Result<OpenedBlob, End> {
     let found = transfer.core.blobs.find(&request.digest).await.map_err(|_| End::Declined)?;
     if let BlobLookup::Complete(reader) = found {
         check_source(&transfer, &request).await?;
-        return Ok(open_from_offset(reader, request));
+        return Ok(OpenedBlob::new(reader, request));
     }
     match request.mode {
         WantMode::Lead | WantMode::LeadFromOrigin => lead(&transfer, from, request).await,
@@ -318,7 +160,7 @@ async fn open(transfer: Arc<Transfer>, from: Peer, request: WantRequest) -> Resu
 /// Most requests accept any source. But a request may accept only bytes from one untrusted upstream repository, to
 /// verify that this repository really has the blob. The check then passes only if this node recently downloaded the
 /// blob from there.
-async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
+pub(super) async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
     let Some(origin) = bound_origin(request)? else { return Ok(()) };
     // If a download from that repository is still running, wait for it to end. It adds its entry to `delivered` only
     // shortly after the blob is complete, so the check below could miss that entry.
@@ -333,7 +175,7 @@ async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), 
 /// Returns the upstream repository that the blob must come from, or `None` if the requester accepts any source.
 ///
 /// Fails if `request.mode` requires a particular upstream, but `request.origins` does not have exactly one entry.
-fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
+pub(super) fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
         [origin] => Ok(Some(origin)),
@@ -355,7 +197,7 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
     check_source(transfer, &request).await?;
     match core.blobs.peek(&request.digest).await {
-        Ok(BlobLookup::Complete(reader)) => Ok(open_from_offset(reader, request)),
+        Ok(BlobLookup::Complete(reader)) => Ok(OpenedBlob::new(reader, request)),
         _ => Err(End::NotHere),
     }
 }
@@ -400,7 +242,7 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
             transfer.core.blobs.find(&request.digest).await.map_err(|_| End::Declined)?
         {
             check_source(transfer, &request).await?;
-            return Ok(open_from_offset(reader, request));
+            return Ok(OpenedBlob::new(reader, request));
         }
         let ask = FillRequest {
             digest: request.digest,
@@ -408,6 +250,7 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
             origins: &request.origins,
             class: request.class,
             bound_origin: only,
+            urgency: Urgency::Cluster,
             role: FillRole::Fetcher,
             rate_limit: None,
         };
@@ -446,12 +289,19 @@ async fn open_from_fill(
         Some(FillStage::Streaming | FillStage::Complete) => {
             match transfer.core.blobs.find(&request.digest).await.map_err(|_| End::Declined)? {
                 _ if follow.fill().is_abandoned_proof() => Ok(None),
-                BlobLookup::Absent => Ok(None),
+                BlobLookup::Absent => {
+                    // The blob was just discarded, and the download is about to say why. A retry before that would fail
+                    // in the same way, and the requester would turn to another node, which asks the upstream again.
+                    let mut stage = follow.fill().stage();
+                    let ended = stage.wait_for(|stage| !matches!(stage, FillStage::Streaming));
+                    let _ = timeout(LEASE_WAIT_TIMEOUT, ended).await;
+                    Ok(None)
+                }
                 BlobLookup::Complete(reader) | BlobLookup::Partial(reader) => {
                     let delivered = (0..).zip(&request.origins);
                     let delivered = delivered.filter(|(_, origin)| follow.fill().is_confirmed_by(origin));
                     let delivered = delivered.map(|(at, _)| at).collect();
-                    let mut opened = open_from_offset(reader, request.clone());
+                    let mut opened = OpenedBlob::new(reader, request.clone());
                     opened.head.confirmed_origins = delivered;
                     opened.follow = Some(follow);
                     Ok(Some(opened))
@@ -485,11 +335,11 @@ async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBl
         }
     }
     match core.blobs.peek(&request.digest).await.map_err(|_| End::NotHere)? {
-        BlobLookup::Complete(reader) => Ok(open_from_offset(reader, request)),
+        BlobLookup::Complete(reader) => Ok(OpenedBlob::new(reader, request)),
         BlobLookup::Partial(reader) if reader.readable().0 > request.from => {
             let until = reader.readable().0;
             let range = ByteRange { start: request.from, end: until };
-            let mut opened = open_from_offset(reader, request);
+            let mut opened = OpenedBlob::new(reader, request);
             opened.reader = opened.reader.range(range);
             opened.until = Some(until);
             Ok(opened)

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::{
     BlobRequest, Transfer, TransferError,
-    fill::{Fill, Follower, task, task::FillRole},
+    fill::{Fill, Follower, task, task::FillRole, urgency::Urgency},
 };
 
 /// Maximum number of concurrent blob downloads. Each holds a few buffers and an open file. Further requests are told to
@@ -34,6 +34,7 @@ pub(crate) struct FillRequest<'a> {
     /// If set, the bytes must come from this upstream repository. This is used for an untrusted upstream, which must
     /// send the whole blob to prove that it has it.
     pub bound_origin: Option<&'a Origin>,
+    pub urgency: Urgency,
     /// This node's role in the download, which decides where it gets the bytes. Ignored if the request joins a download
     /// that is already running.
     pub role: FillRole,
@@ -66,6 +67,7 @@ impl Transfer {
             origins: wanted.origin.as_slice(),
             class: wanted.class,
             bound_origin,
+            urgency: Urgency::of_pull(shared_priority.map_or(wanted.class, SharedPriority::priority)),
             role: FillRole::Requester,
             rate_limit: None,
         };
@@ -103,6 +105,7 @@ impl Transfer {
                         Fill::new(request.digest, request.len, request.bound_origin.cloned())
                             .rate_limit(request.rate_limit),
                     );
+                    fill.raise_urgency(request.urgency);
                     lead.publish(fill.clone());
                     let flight = lead.follow();
                     let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone())
@@ -142,6 +145,7 @@ impl Transfer {
                     }
                     let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
                     if let Some(follow) = fill.and_then(attach) {
+                        follow.fill().raise_urgency(request.urgency);
                         // The running download may be too slow or indirect for this request. Make it fetch the blob
                         // itself, without a rate limit, in two cases:
                         // - This node was asked to fetch the blob itself.

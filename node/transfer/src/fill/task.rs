@@ -3,26 +3,30 @@
 //!
 //! Invariant: a node only waits for another node's download if that node is closer to an upstream, so waiting cannot
 //! form a cycle:
-//! - A requester waits for its *region head*, the node that fetches the blob for the region.
+//! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its *region head*, the node that
+//!   fetches the blob for the region.
 //! - The head waits for the *lease holder*, the one node that may ask the upstream.
 //! - The lease holder waits only for its upstream.
 
 mod choose_source;
+mod parents;
 mod read_source;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_placement::Owners;
+use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::Lead;
 use flotilla_storage::{BlobReader, PartialWriter, StorageError};
 use prometheus_client::metrics::gauge::Gauge;
 
+use self::parents::Parents;
 use crate::{
     LeaseGuard, TransferError,
-    cluster::{have::Holder, protocol::WantMode},
+    cluster::{have::Holder, protocol::WantMode, relay::RelayOptions},
     core::{Core, Source},
-    fill::{Fill, FillStage, StopReason},
+    fill::{Fill, FillStage, StopReason, urgency::Urgency},
     metrics::PassThroughReason,
     origins::limits::FillSlot,
 };
@@ -69,7 +73,17 @@ pub(crate) async fn run(
     _quota: Option<FillSlot>,
 ) {
     let _in_flight = InFlight::count(&core.metrics.in_flight);
-    let (stage, result) = match FillTask::new(&core, &fill, role).run().await {
+    let count_for_clients = async {
+        fill.wait_for_urgency(Urgency::Client).await;
+        let _counted = core.client_fills.add();
+        std::future::pending().await
+    };
+    let ended = tokio::select! {
+        biased;
+        never = count_for_clients => never,
+        ended = FillTask::new(&core, &fill, role).run() => ended,
+    };
+    let (stage, result) = match ended {
         Ok(()) => (FillStage::Complete, "sealed"),
         Err(FillError::PassThrough(reason)) => (FillStage::PassThrough(reason), "passed"),
         Err(FillError::Stop(StopReason::Paused)) => (FillStage::Paused, "paused"),
@@ -129,6 +143,18 @@ struct NextSource {
     source: Source,
     /// How to request the blob. Only used if the source is a node.
     mode: WantMode,
+    /// Set if the request takes part in the blob's rollout, in which nodes forward the blob to each other.
+    rollout: Option<RelayOptions>,
+}
+
+impl NextSource {
+    fn origin(origin: Origin) -> Self {
+        Self { source: Source::Origin(origin), mode: WantMode::Lead, rollout: None }
+    }
+
+    fn peer(node: NodeId, mode: WantMode) -> Self {
+        Self { source: Source::Peer(node), mode, rollout: None }
+    }
 }
 
 /// The state of the task that runs one download.
@@ -166,6 +192,11 @@ struct FillTask<'a> {
     /// Counts the attempts to get the blob from an untrusted upstream by having another node forward it. At most
     /// [`MAX_RELAYS`] are made.
     relays: usize,
+    parents: Parents,
+    /// Whether a parent has sent bytes of its own download, which it may not have verified yet.
+    has_unverified_parent: bool,
+    /// Whether this download has already made way for clients' downloads, which it does only once.
+    was_deferred: bool,
 }
 
 /// How reading from one source ended.
@@ -204,6 +235,9 @@ impl<'a> FillTask<'a> {
             header_timer_pending: true,
             owners_notified: false,
             relays: 0,
+            parents: Parents::default(),
+            has_unverified_parent: false,
+            was_deferred: false,
         }
     }
 
@@ -257,6 +291,12 @@ impl<'a> FillTask<'a> {
                 Ok(reader) => {
                     self.on_complete(&reader);
                     return Ok(());
+                }
+                // The parent only passed on what it got, so it is not to blame. Ask the source directly. It sends the last
+                // piece only if the digest matches, and otherwise says which upstream has failed.
+                Err(StorageError::Mismatch { .. }) if std::mem::take(&mut self.has_unverified_parent) => {
+                    self.parents.leave();
+                    self.suppliers.clear();
                 }
                 // The bytes came from several sources, so it is unknown which source is to blame. Fetch the blob once
                 // more, this time from a single source.
@@ -327,6 +367,7 @@ impl<'a> FillTask<'a> {
 
     fn blame(&mut self, node: NodeId) {
         self.core.metrics.wrong_peers.inc();
+        self.parents.leave();
         if !self.corrupt_peers.contains(&node) {
             self.corrupt_peers.push(node);
         }

@@ -15,6 +15,7 @@ use crate::{
         FillStage,
         join::FillRequest,
         task::{FillRole, MAX_FILLS_FOR_REPLICAS},
+        urgency::Urgency,
     },
     transfer::MAX_JOIN_ATTEMPTS,
 };
@@ -199,6 +200,7 @@ impl Transfer {
                 origins: &[],
                 class: Priority::Anonymous,
                 bound_origin: None,
+                urgency: Urgency::Cluster,
                 role,
                 rate_limit,
             };

@@ -261,6 +261,7 @@ async fn no_wrong_piece_reaches_a_client_if_the_root_hash_is_recorded() {
     let first = fleet.node(order[0]);
     assert_eq!(pull_blob(&first.transfer, &wanted).await, bytes);
     assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
+    assert!(fleet.eventually_stores(order[0], &wanted.digest).await);
     let Ok(flotilla_storage::BlobLookup::Complete(held)) = first.blobs.peek(&wanted.digest).await else {
         panic!("it is here")
     };

@@ -15,7 +15,8 @@ use flotilla_base::{
 };
 use flotilla_oci::Digest;
 use flotilla_peer::{
-    Health, HealthSample, MemoryNetwork, PeerError, PeerHealth, PeerNetwork, Peers, Request, Response, Router,
+    Fault, FaultKind, Health, HealthSample, MemoryNetwork, PeerError, PeerHealth, PeerNetwork, Peers, Protocol,
+    Request, Response, Router,
 };
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
@@ -28,7 +29,7 @@ use tokio::time::Instant;
 use super::fake::FakeFetch;
 use crate::{
     NoRecords, Transfer,
-    cluster::{Cluster, blob_key},
+    cluster::{Cluster, blob_key, relay::Relay},
 };
 
 pub(super) struct Fleet {
@@ -36,6 +37,7 @@ pub(super) struct Fleet {
     pub fetch: Arc<FakeFetch>,
     hub: MemoryNetwork,
     dead: DeadNodes,
+    old: OldNodes,
     map: ClusterMap,
 }
 
@@ -92,7 +94,7 @@ impl Fleet {
     /// Starts the nodes without waiting for their warm-up, so no node grants a lease yet.
     pub(super) async fn without_warm_up(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
         let (hub, dead, map) = (MemoryNetwork::default(), DeadNodes::default(), map(1, nodes));
-        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, map };
+        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, old: OldNodes::default(), map };
         for (id, _) in nodes {
             let node = fleet.start(*id, room(*id)).await;
             fleet.nodes.push(node);
@@ -114,7 +116,8 @@ impl Fleet {
         let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let (health, lives) = Publisher::new(Health::default());
         let (view, views) = Publisher::new(view_of(self.map.clone()));
-        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead: self.dead.clone() });
+        let (dead, old) = (self.dead.clone(), self.old.clone());
+        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old });
         let peers = Peers::new(network, views.clone());
         let cluster = Cluster::new(id, host.clone(), peers.clone(), lives, views.clone());
         let transfer =
@@ -140,6 +143,11 @@ impl Fleet {
     pub(super) fn kill(&self, id: NodeId) {
         self.dead.lock().unwrap().insert(id);
         self.hub.remove(id);
+    }
+
+    /// Makes the node answer `Relay` requests as release `31b2020` does.
+    pub(super) fn forget_rollouts(&self, id: NodeId) {
+        self.old.lock().unwrap().insert(id);
     }
 
     /// Makes the failure detector of every node suspect `ids`.
@@ -250,12 +258,14 @@ impl Node {
 }
 
 type DeadNodes = Arc<Mutex<BTreeSet<NodeId>>>;
+type OldNodes = Arc<Mutex<BTreeSet<NodeId>>>;
 
 /// A network port whose response bodies stall when the sending node is killed, as on a real network.
 struct KillablePort {
     inner: Arc<dyn PeerNetwork>,
     node: NodeId,
     dead: DeadNodes,
+    old: OldNodes,
 }
 
 struct KillableBody {
@@ -278,6 +288,9 @@ impl PeerNetwork for KillablePort {
         Box::pin(async move {
             if self.dead.lock().unwrap().contains(&self.node) {
                 return Err(PeerError::unreachable(to, "dead"));
+            }
+            if request.kind == Relay::KIND && self.old.lock().unwrap().contains(&to) {
+                return Ok(Err(Fault::new(FaultKind::UnknownProtocol, "unknown")));
             }
             let response = self.inner.exchange(to, request).await?;
             let fade = |body| ByteStream::new(KillableBody { body, sender: to, dead: self.dead.clone() });

@@ -132,7 +132,10 @@ impl BlobProver {
             // for an untrusted upstream, because the bytes have matched the digest.
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
-            prover.record_link(link).await;
+            // In a rollout, many nodes finish the same blob one after another. Only the first needs to record it.
+            if !prover.link(&link.repository, &digest).is_ok_and(|recorded| recorded.is_some()) {
+                prover.record_link(link).await;
+            }
             delivery.iter().for_each(|delivery| delivery.linked());
         });
     }

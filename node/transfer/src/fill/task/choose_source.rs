@@ -11,8 +11,7 @@ use crate::{
         have::Holder,
         protocol::{Holding, WantMode},
     },
-    core::Source,
-    fill::{FillLeaseStatus, FillStage, StopReason},
+    fill::{FillLeaseStatus, FillStage, StopReason, urgency::Urgency},
     metrics::PassThroughReason,
 };
 
@@ -26,11 +25,27 @@ impl FillTask<'_> {
         mut stopped: Pin<&mut impl Future<Output = StopReason>>,
     ) -> Result<NextSource, FillError> {
         let (core, fill) = (self.core.clone(), self.fill.clone());
-        let peer = |node, mode| Ok(NextSource { source: Source::Peer(node), mode });
-        let follow_peer = |node, mode| {
-            fill.set_lease_status(FillLeaseStatus::Follower);
-            peer(node, mode)
-        };
+        let peer = |node, mode| Ok(NextSource::peer(node, mode));
+        // Give up only if both of these hold:
+        // - The node that fetches this blob for the region has reported a failure.
+        // - All upstreams have failed recently.
+        //
+        // Failed upstreams alone are not enough, because another node may still have the blob.
+        if self.role == FillRole::Requester
+            && !fill.taken_over()
+            && self.head_reported_failure
+            && fill.has_origins()
+            && fill.next_origin(&core.failures).is_none()
+        {
+            return Err(FillError::Exhausted);
+        }
+        if self.role != FillRole::Fetcher
+            && !fill.taken_over()
+            && let Some((node, options)) = self.parents.next(&core.cluster, fill.urgency() < Urgency::Client)
+        {
+            let mode = if fill.bound_origin.is_some() { WantMode::FromOrigin } else { WantMode::Follow };
+            return Ok(NextSource { rollout: Some(options), ..NextSource::peer(node, mode) });
+        }
         // Fetch the blob on this node, instead of waiting for another node, in two cases:
         // - A request has told this download to stop waiting for its current source (`take_over`).
         // - An untrusted upstream has to send the whole blob, and part of it has already arrived here. Another node
@@ -39,38 +54,36 @@ impl FillTask<'_> {
             self.role = FillRole::Fetcher;
         }
         match self.role {
-            FillRole::Attached(node) if !self.avoid.contains(&node) => return follow_peer(node, WantMode::Follow),
+            FillRole::Attached(node) if !self.avoid.contains(&node) => {
+                return Ok(self.join_rollout(node, WantMode::Follow));
+            }
             FillRole::Attached(_) if !fill.has_origins() => return Err(FillError::Exhausted),
             FillRole::Replica(_) if !self.replicas.is_empty() => {
-                return follow_peer(self.replicas.remove(0), WantMode::Copy);
+                fill.set_lease_status(FillLeaseStatus::Follower);
+                return peer(self.replicas.remove(0), WantMode::Copy);
             }
             FillRole::Replica(_) if !fill.has_origins() => return Err(FillError::Exhausted),
             FillRole::Attached(_) | FillRole::Replica(_) => self.role = FillRole::Requester,
             FillRole::Requester | FillRole::Fetcher => {}
         }
         if self.role == FillRole::Requester {
-            // Give up only if both of these hold:
-            // - The node that fetches this blob for the region has reported a failure.
-            // - All upstreams have failed recently.
-            //
-            // Failed upstreams alone are not enough, because another node may still have the blob.
-            if self.head_reported_failure && fill.has_origins() && fill.next_origin(&core.failures).is_none() {
-                return Err(FillError::Exhausted);
-            }
             // If a node in this region is known to have the complete blob, copy it straight from there. This is quicker
             // than asking the region's designated fetcher, as below, which would first have to search for a copy.
             if fill.bound_origin.is_none()
                 && let Some(holder) =
                     core.cluster.take_hint_in_region(&fill.digest).filter(|node| !self.corrupt_peers.contains(node))
             {
-                return follow_peer(holder, WantMode::Copy);
+                return Ok(self.join_rollout(holder, WantMode::Copy));
             }
             match core.cluster.region_head(&fill.digest, &self.avoid) {
-                Some(head) if fill.bound_origin.is_some() => return follow_peer(head, WantMode::LeadFromOrigin),
-                Some(head) => return follow_peer(head, WantMode::Lead),
+                Some(head) if fill.bound_origin.is_some() => {
+                    return Ok(self.join_rollout(head, WantMode::LeadFromOrigin));
+                }
+                Some(head) => return Ok(self.join_rollout(head, WantMode::Lead)),
                 None => self.role = FillRole::Fetcher,
             }
         }
+        fill.set_rank(None);
         while !self.lease.as_ref().is_some_and(|lease| lease.is_valid()) {
             let Some(holder) = self.claim_or_find_holder(has_writer, stopped.as_mut()).await? else { break };
             if fill.bound_origin.is_some() {
@@ -105,7 +118,7 @@ impl FillTask<'_> {
             let is_busy = last.is_some() && fill.bound_origin.is_none();
             if !is_busy || self.lookup_repeated {
                 if let Some(origin) = fill.usable_origin(&core.failures) {
-                    return Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead });
+                    return Ok(NextSource::origin(origin));
                 }
             } else {
                 tokio::time::sleep(LEASE_RETRY_DELAY).await;
@@ -123,7 +136,16 @@ impl FillTask<'_> {
             self.holders.retain(|holder| !self.corrupt_peers.contains(&holder.node));
         }
         let origin = fill.next_origin(&core.failures).ok_or(FillError::Exhausted)?;
-        Ok(NextSource { source: Source::Origin(origin), mode: WantMode::Lead })
+        Ok(NextSource::origin(origin))
+    }
+
+    /// Chooses `source`, which either sends the blob or names the node that will forward it.
+    fn join_rollout(&mut self, source: NodeId, mode: WantMode) -> NextSource {
+        self.fill.set_lease_status(FillLeaseStatus::Follower);
+        NextSource {
+            rollout: self.parents.join(self.fill.urgency() < Urgency::Client),
+            ..NextSource::peer(source, mode)
+        }
     }
 
     /// Chooses `node` to pass on the blob from this download's upstream. The download must prove that this untrusted
@@ -137,7 +159,7 @@ impl FillTask<'_> {
         let is_supported = self.core.cluster.view.load().meta.has_strict_proofs();
         self.relays += 1;
         let is_allowed = is_supported && self.relays <= MAX_RELAYS && !self.corrupt_peers.contains(&node);
-        is_allowed.then_some(NextSource { source: Source::Peer(node), mode: WantMode::FromOrigin })
+        is_allowed.then_some(NextSource::peer(node, WantMode::FromOrigin))
     }
 
     /// Decides whether this node downloads the blob from the upstream, or copies it from another node.

@@ -19,6 +19,7 @@ use crate::{
     fill::{
         Fill, FillStage, StopReason,
         source_body::{SourceBodyError, SourceDownload},
+        urgency::{MAX_DEFERRAL, MIN_DEFERRED_LEN, Urgency},
     },
 };
 
@@ -34,6 +35,7 @@ impl FillTask<'_> {
         let source = &step.source;
         self.fill.set_supplier(self.supplier(source));
         let from = writer.as_ref().map_or(0, PartialWriter::resume_at);
+        tracing::debug!(digest = %self.fill.digest, ?step, from, "reading from a source");
         let mut windows = tokio::time::interval_at(Instant::now() + PROGRESS_WINDOW, PROGRESS_WINDOW);
         let fill = self.fill.clone();
         let mut takeover = std::pin::pin!(fill.wait_for_takeover());
@@ -64,7 +66,7 @@ impl FillTask<'_> {
                 }
             }
         };
-        let supply = match opened {
+        let mut supply = match opened {
             Ok(supply) => supply,
             Err(failure) => {
                 self.source_failed(step, failure);
@@ -86,6 +88,14 @@ impl FillTask<'_> {
             return Ok(ReadOutcome::Incomplete);
         }
         let len = supply.len();
+        if let (SourceDownload::Peer(remote), Source::Peer(node)) = (&mut supply, source)
+            && let Some(place) = remote.place.take()
+        {
+            self.fill.set_rank(Some(place.rank));
+            self.core.cluster.children.dismiss_up_to(&self.fill.digest, place.rank);
+            self.parents.set_place(*node, place);
+            self.avoid.retain(|avoided| avoided != node);
+        }
         // By starting to send the blob, the upstream has confirmed that it has it. Record that now, because the code
         // below returns early if there is no room to store the blob.
         if let Source::Origin(origin) = source {
@@ -100,6 +110,11 @@ impl FillTask<'_> {
                     match (source, supply, &self.fill.bound_origin) {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download);
+                        }
+                        // A response in a rollout can be redirected, so it cannot be streamed to a client. Ask again.
+                        (_, _, Some(_)) if step.rollout.is_some() => {
+                            self.parents.leave();
+                            return Ok(ReadOutcome::Incomplete);
                         }
                         // Keep the response so that a reader can stream it. Label it with the upstream repository
                         // `only`, because the other node is just forwarding bytes from there.
@@ -126,9 +141,6 @@ impl FillTask<'_> {
                 self.retry_same_source(step)
             });
         }
-        if !self.suppliers.contains(source) {
-            self.suppliers.push(source.clone());
-        }
         // If no other node relies on this node's copy, save the work of computing the digest. Compare the blob's BLAKE3
         // hash with the recorded one (`root`) instead. A node that must keep the blob always checks the digest, because
         // other nodes trust its copy.
@@ -137,6 +149,27 @@ impl FillTask<'_> {
         {
             partial.verify_by_root(root);
         }
+        let (speed_test, is_unverified) = match &supply {
+            SourceDownload::Peer(remote) if step.rollout.is_some() => {
+                let request = want_request(self.core, &fill, step, Some(len), from);
+                (Some(self.parents.speed_test(request, remote.body.position())), !remote.head.complete)
+            }
+            _ => (None, false),
+        };
+        let is_from_source = self.parents.is_source(source);
+        let cluster = &self.core.cluster;
+        let mut faster_parent = Box::pin(async {
+            match speed_test {
+                Some(speed_test) => speed_test.find_faster(cluster, &fill).await,
+                None => std::future::pending().await,
+            }
+        });
+        // Other nodes wait for the proof that a download from an untrusted upstream yields, so it never makes way.
+        let may_defer = step.rollout.is_some()
+            && !self.was_deferred
+            && len >= MIN_DEFERRED_LEN
+            && fill.bound_origin.is_none()
+            && fill.urgency() == Urgency::Nobody;
         let mut pump = supply.into_body();
         let mut window_from = from;
         while partial.resume_at() < partial.len().0 {
@@ -152,8 +185,28 @@ impl FillTask<'_> {
                     window_from = partial.resume_at();
                     continue;
                 }
+                // Ask for a client's rank, because a background copy's parent may make way at any time.
+                () = fill.wait_for_urgency(Urgency::Client), if self.parents.is_background() && !is_from_source => {
+                    return Ok(ReadOutcome::Incomplete);
+                }
+                () = self.core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
+                    drop(pump);
+                    return self.defer(stopped).await;
+                }
+                faster = &mut faster_parent => {
+                    tracing::debug!(digest = %fill.digest, slow = ?source, %faster, "replacing a slow parent");
+                    self.parents.skip_to(faster);
+                    return Ok(ReadOutcome::Incomplete);
+                }
                 part = pump.next_part() => part,
             };
+            if matches!(part, Some(Ok(_))) {
+                self.parents.record_progress();
+                self.has_unverified_parent |= is_unverified;
+                if !self.suppliers.contains(source) {
+                    self.suppliers.push(source.clone());
+                }
+            }
             let failure = match part {
                 Some(Ok(part)) => match partial.write_chunk(part).await {
                     Ok(()) if self.may_continue(source) => continue,
@@ -183,6 +236,19 @@ impl FillTask<'_> {
             return Ok(ReadOutcome::Incomplete);
         }
         Ok(ReadOutcome::Finished)
+    }
+
+    /// Waits while clients need this node's link and nobody needs this blob. The download has dropped its source.
+    async fn defer(&mut self, stopped: Pin<&mut impl Future<Output = StopReason>>) -> Result<ReadOutcome, FillError> {
+        self.was_deferred = true;
+        tokio::select! {
+            biased;
+            stop = stopped => return Err(FillError::Stop(stop)),
+            () = self.fill.wait_for_urgency(Urgency::Cluster) => {}
+            () = self.core.client_fills.wait_until_any(false) => {}
+            () = tokio::time::sleep(MAX_DEFERRAL) => {}
+        }
+        Ok(ReadOutcome::Incomplete)
     }
 
     fn supplier(&self, source: &Source) -> Supplier {
@@ -233,6 +299,9 @@ impl FillTask<'_> {
             SourceFailure::Peer(cut) => {
                 tracing::debug!(%digest, source = ?step.source, error = %cut, "a download from another node failed during a fill");
                 let Source::Peer(node) = step.source else { return };
+                if step.rollout.is_some() && self.parents.handle(node, &cut) {
+                    return;
+                }
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
                     self.core.metrics.lost_peers.inc();
                     // Allow one more try through another node, by not counting this one towards `MAX_RELAYS`. Clients
@@ -240,8 +309,7 @@ impl FillTask<'_> {
                     //
                     // A retry should succeed soon. The unreachable node loses its exclusive right to download the blob,
                     // so another node can take over.
-                    if step.mode == WantMode::FromOrigin && matches!(*self.fill.stage().borrow(), FillStage::Streaming)
-                    {
+                    if step.mode == WantMode::FromOrigin && self.fill.is_streaming() {
                         self.relays = self.relays.saturating_sub(1);
                     }
                 }
@@ -261,6 +329,11 @@ impl FillTask<'_> {
                             self.avoid_node(node);
                         }
                     }
+                    // A parent that does not forward the blob may still be fit to fetch it for the region.
+                    PeerDownloadError::NotHere(_)
+                    | PeerDownloadError::Declined(_)
+                    | PeerDownloadError::Failed { .. }
+                        if self.role == FillRole::Requester && !step.mode.is_lead() => {}
                     _ if step.mode != WantMode::Copy => self.avoid_node(node),
                     _ => {}
                 }
@@ -285,19 +358,12 @@ async fn open(
     match &step.source {
         Source::Disk => Err(SourceFailure::Origin(TransferError::NotFound(fill.digest))),
         Source::Peer(node) => {
-            let mut origins = fill.origins(MAX_ORIGINS);
-            if step.mode.is_lead() {
-                // Leave out upstreams that failed recently, so that the other node does not try them again. Send the
-                // request even if none is left, because that node may already have the blob.
-                origins.retain(|origin| core.failures.get(&fill.digest, origin).is_none());
-            }
-            let mode = match fill.rate() {
-                Some(bytes_per_second) if step.mode == WantMode::Copy => WantMode::CopySlowly { bytes_per_second },
-                _ => step.mode,
+            let request = want_request(core, fill, step, len, from);
+            let remote = match &step.rollout {
+                Some(options) => core.cluster.relay(*node, &request, options.clone()).await,
+                None => core.cluster.want(*node, &request).await,
             };
-            let (digest, class, seen) = (fill.digest, fill.class(), core.cluster.applied());
-            let request = WantRequest { digest, len, origins, class, from, mode, seen };
-            let remote = core.cluster.want(*node, &request).await.map_err(SourceFailure::Peer)?;
+            let remote = remote.map_err(SourceFailure::Peer)?;
             for at in &remote.head.confirmed_origins {
                 if let Some(origin) = request.origins.get(usize::from(*at)) {
                     fill.mark_confirmed(origin);
@@ -310,6 +376,21 @@ async fn open(
             result.map(SourceDownload::Origin).map_err(SourceFailure::Origin)
         }
     }
+}
+
+fn want_request(core: &Core, fill: &Fill, step: &NextSource, len: Option<ByteLen>, from: u64) -> WantRequest {
+    let mut origins = fill.origins(MAX_ORIGINS);
+    if step.mode.is_lead() {
+        // Leave out upstreams that failed recently, so that the other node does not try them again. Send the
+        // request even if none is left, because that node may already have the blob.
+        origins.retain(|origin| core.failures.get(&fill.digest, origin).is_none());
+    }
+    let mode = match fill.rate() {
+        Some(bytes_per_second) if step.mode == WantMode::Copy => WantMode::CopySlowly { bytes_per_second },
+        _ => step.mode,
+    };
+    let (digest, class, seen) = (fill.digest, fill.class(), core.cluster.applied());
+    WantRequest { digest, len, origins, class, from, mode, seen }
 }
 
 fn label(source: &Source) -> String {

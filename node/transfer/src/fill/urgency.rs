@@ -1,0 +1,56 @@
+//! Lets downloads that nobody waits for make way for those of clients, because they all share this node's link.
+
+use std::time::Duration;
+
+use flotilla_base::ByteLen;
+use flotilla_upstream::Priority;
+use tokio::sync::watch;
+
+/// The longest time for which one download makes way, so that it also finishes on a node that is always busy.
+pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(30);
+/// Smaller blobs never make way. Copying them ahead of time saves the client more than their bytes cost.
+pub(crate) const MIN_DEFERRED_LEN: ByteLen = ByteLen::kib(256);
+
+/// Says who waits for a download.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Urgency {
+    /// The download is a prefetch, or an owner's copy of a blob that another node is fetching.
+    Nobody,
+    /// Repair, a push or another node waits for it.
+    Cluster,
+    /// A client of this node waits for it.
+    Client,
+}
+
+impl Urgency {
+    /// Returns the urgency of a pull with this priority.
+    pub(crate) fn of_pull(class: Priority) -> Self {
+        if class > Priority::Background { Self::Client } else { Self::Nobody }
+    }
+}
+
+/// Counts this node's running downloads for which a client waits. Clones share the count.
+#[derive(Clone, Default)]
+pub(crate) struct ClientFills(watch::Sender<usize>);
+
+/// Counts one download in [`ClientFills`] until it is dropped.
+pub(crate) struct ClientFill(ClientFills);
+
+impl ClientFills {
+    pub(crate) fn add(&self) -> ClientFill {
+        self.0.send_modify(|count| *count += 1);
+        ClientFill(self.clone())
+    }
+
+    /// Waits until there are such downloads, or with `false` until there are none. Cancel safe.
+    pub(crate) async fn wait_until_any(&self, any: bool) {
+        // This cannot fail, because `self` holds the sender.
+        let _ = self.0.subscribe().wait_for(|count| (*count > 0) == any).await;
+    }
+}
+
+impl Drop for ClientFill {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|count| *count -= 1);
+    }
+}

@@ -1,0 +1,134 @@
+//! Tests that forwarding between nodes keeps the invariants. The simulator's `crowd` tests cover its speed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use flotilla_base::{LogIndex, NodeId};
+use flotilla_placement::Rank;
+use tokio::{task::JoinSet, time::sleep};
+
+use super::{
+    LEN, expect_local,
+    fake::{Reply, blob_of, read_all},
+    fleet::Fleet,
+    ignore_delivery, wanted,
+};
+use crate::{
+    BlobRequest, Reader, TransferError,
+    cluster::{
+        protocol::{WantMode, WantRequest},
+        relay::{RelayOptions, Step},
+        want::PeerDownloadError,
+    },
+};
+
+/// Opens the blob on each node in turn. Each joins the rollout in a wave of its own, so they form a chain in this order.
+async fn open_in_turn(fleet: &Fleet, nodes: &[NodeId], wanted: &BlobRequest) -> Vec<Reader> {
+    let mut readers = Vec::new();
+    for node in nodes {
+        let (transfer, done) = (&fleet.node(*node).transfer, ignore_delivery());
+        let blob = transfer.open_unproven(wanted, &wanted.class.into(), &done).await;
+        readers.push(expect_local(blob.unwrap().unwrap()));
+        sleep(Duration::from_secs(1)).await;
+    }
+    readers
+}
+
+async fn read_each(readers: Vec<Reader>) -> Vec<Result<Bytes, TransferError>> {
+    readers.into_iter().map(read_all).collect::<JoinSet<_>>().join_all().await
+}
+
+fn rank_on(fleet: &Fleet, node: NodeId, wanted: &BlobRequest) -> Rank {
+    fleet.node(node).transfer.core.fill_of(&wanted.digest).unwrap().rank().unwrap()
+}
+
+/// Makes the node of `rank` ask `parent` for the blob, and returns the refusal, if any.
+async fn attach(
+    fleet: &Fleet,
+    rank: Rank,
+    parent: NodeId,
+    wanted: &BlobRequest,
+    mode: WantMode,
+) -> Option<PeerDownloadError> {
+    let (digest, origins) = (wanted.digest, wanted.origin.iter().cloned().collect());
+    let request = WantRequest { digest, len: None, origins, class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+    let options = RelayOptions { step: Step::Attach(rank), skipped: Vec::new() };
+    fleet.node(rank.node).transfer.core.cluster.relay(parent, &request, options).await.err()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_forwards_a_growing_blob_only_to_higher_ranks() {
+    let fleet = Fleet::new(5).await;
+    let bytes = blob_of(1, LEN);
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply]);
+    let order = fleet.candidates(&wanted.digest);
+    let readers = open_in_turn(&fleet, &order[1..], &wanted).await;
+    let [early, late] = [2, 4].map(|at| rank_on(&fleet, order[at], &wanted));
+    let backwards = attach(&fleet, early, order[4], &wanted, WantMode::Follow).await;
+    assert!(matches!(backwards, Some(PeerDownloadError::NotHere(_))), "{backwards:?}");
+    let busy = attach(&fleet, late, order[2], &wanted, WantMode::Follow).await;
+    assert!(matches!(busy, Some(PeerDownloadError::Redirect(next)) if next == order[3]), "{busy:?}");
+    feed.send(Ok(bytes.clone())).await.unwrap();
+    assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+}
+
+/// Invariant 2. The last piece is forwarded before its digest has matched, so each node must catch the fault itself.
+#[tokio::test(start_paused = true)]
+async fn wrong_bytes_from_the_upstream_complete_no_response_and_no_parent_is_blamed() {
+    let fleet = Fleet::new(5).await;
+    let bytes = blob_of(2, LEN);
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply]);
+    let order = fleet.candidates(&wanted.digest);
+    let readers = open_in_turn(&fleet, &order[1..], &wanted).await;
+    feed.send(Ok(blob_of(3, LEN).slice(..LEN - 1))).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    feed.send(Ok(Bytes::from("x"))).await.unwrap();
+    assert!(read_each(readers).await.iter().all(Result::is_err));
+    for node in &fleet.nodes {
+        assert!(!node.transfer.wait_for_fill(&wanted.digest).await);
+        assert!(node.has_metric("flotilla_fill_wrong_peers_total 0"), "{}", node.id);
+    }
+    assert_eq!(fleet.fetch.opened().len(), 1);
+}
+
+/// Invariant 6, in both directions: the bytes neither reach other origins' clients, nor prove anything for them.
+#[tokio::test(start_paused = true)]
+async fn bytes_of_an_untrusted_origin_are_forwarded_only_for_that_origin() {
+    let fleet = Fleet::new(4).await;
+    let bytes = blob_of(4, LEN);
+    let (hostile, (reply, feed)) = (wanted(&bytes, "hostile"), Reply::fed(LEN));
+    fleet.fetch.script("hostile", [reply]);
+    let order = fleet.candidates(&hostile.digest);
+    let readers = open_in_turn(&fleet, &order[2..], &hostile).await;
+    let mut rank = rank_on(&fleet, order[3], &hostile);
+    (rank.node, rank.is_background) = (order[1], true);
+    let other = wanted(&bytes, "other");
+    for mode in [WantMode::Follow, WantMode::FromOrigin] {
+        let refusal = attach(&fleet, rank, order[3], &other, mode).await;
+        assert!(matches!(refusal, Some(PeerDownloadError::NotHere(_))), "{mode:?}: {refusal:?}");
+    }
+    feed.send(Ok(bytes.clone())).await.unwrap();
+    assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+    assert!(fleet.node(order[3]).transfer.wait_for_fill(&hostile.digest).await);
+    assert!(attach(&fleet, rank, order[3], &other, WantMode::FromOrigin).await.is_some());
+    assert!(attach(&fleet, rank, order[3], &hostile, WantMode::FromOrigin).await.is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_source_of_the_earlier_release_serves_every_node_itself() {
+    let fleet = Fleet::new(4).await;
+    let bytes = blob_of(5, LEN);
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply]);
+    let order = fleet.candidates(&wanted.digest);
+    fleet.forget_rollouts(order[0]);
+    let readers = open_in_turn(&fleet, &order[1..], &wanted).await;
+    feed.send(Ok(bytes.clone())).await.unwrap();
+    assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+    assert!(fleet.nodes.iter().all(|node| node.has_metric("flotilla_fill_lost_peers_total 0")));
+}
