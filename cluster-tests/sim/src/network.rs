@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use crate::{regions::Layout, rng::SeededRng};
+use crate::{bandwidth, bandwidth::Bandwidth, regions::Layout, rng::SeededRng};
 
 /// QUIC's idle timeout: a connection that is silent for this long fails.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -34,6 +34,7 @@ struct Shared {
     changed: watch::Sender<u64>,
     rng: SeededRng,
     layout: Layout,
+    bandwidth: Option<Bandwidth>,
 }
 
 #[derive(Default)]
@@ -51,7 +52,12 @@ const FAR_MS: (u64, u64) = (35, 45);
 
 impl Network {
     pub fn new(rng: SeededRng, layout: Layout) -> Self {
-        Self(Arc::new(Shared { links: Mutex::default(), changed: watch::Sender::new(0), rng, layout }))
+        Self::with_bandwidth(rng, layout, None)
+    }
+
+    /// With `bandwidth`, bodies are limited to the rates of the nodes' links, and all delays are equal.
+    pub fn with_bandwidth(rng: SeededRng, layout: Layout, bandwidth: Option<Bandwidth>) -> Self {
+        Self(Arc::new(Shared { links: Mutex::default(), changed: watch::Sender::new(0), rng, layout, bandwidth }))
     }
 
     fn links(&self) -> MutexGuard<'_, LinkTable> {
@@ -103,6 +109,9 @@ impl Network {
 
     /// Draws the delay of one datagram. Each simulated loss adds a retransmission timeout.
     fn delay(&self, from: NodeId, to: NodeId) -> Duration {
+        if self.0.bandwidth.is_some() {
+            return bandwidth::DELAY;
+        }
         let (links, layout) = (self.links(), &self.0.layout);
         let usual = if layout.region_of(from) == layout.region_of(to) { NEAR_MS } else { FAR_MS };
         let (min_ms, max_ms) = links.delays.get(&(from, to)).copied().unwrap_or(usual);
@@ -133,6 +142,9 @@ impl Network {
     /// Streams a body from one node to another, with the link's delay. The body is read on the sender's `tasks`.
     fn stream_body(&self, from: NodeId, to: NodeId, tasks: &Tasks, mut body: ByteStream) -> ByteStream {
         let (sender, receiver) = mpsc::channel::<Option<(Instant, Result<Bytes, StreamError>)>>(WINDOW_CHUNKS);
+        if let Some(bandwidth) = &self.0.bandwidth {
+            body = bandwidth.limit(from, to, body);
+        }
         let network = self.clone();
         tasks.spawn("body", async move {
             while let Some(chunk) = body.chunk().await {

@@ -90,6 +90,17 @@ pub struct Process {
     pub lag: watch::Sender<Duration>,
 }
 
+pub(crate) fn blob_config() -> BlobConfig {
+    BlobConfig {
+        dir: "/blobs".into(),
+        max_bytes: ByteLen::gib(1),
+        reserve: ByteLen(0),
+        verify_interval: Duration::from_secs(3600),
+        reuse_after: Duration::from_secs(60),
+        watermarks: Watermarks::default(),
+    }
+}
+
 impl Node {
     pub fn new(id: NodeId, zone: String) -> Self {
         let (disk, store) = (MemoryDisk::default(), InMemoryStore::default());
@@ -111,15 +122,7 @@ impl Node {
         };
         let mut registry = Registry::default();
         let (publisher, view) = Publisher::new(View::load(Arc::new(self.store.clone())).expect("a store in memory"));
-        let config = BlobConfig {
-            dir: "/blobs".into(),
-            max_bytes: ByteLen::gib(1),
-            reserve: ByteLen(0),
-            verify_interval: Duration::from_secs(3600),
-            reuse_after: Duration::from_secs(60),
-            watermarks: Watermarks::default(),
-        };
-        let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry);
+        let blobs = BlobStore::open(host.clone(), blob_config(), Arc::new(AlwaysEvictable), &mut registry);
         let blobs = blobs.await.expect("a disk in memory");
         let peers = Peers::new(env.network.port(self.id, tasks.clone()), view.clone());
         let sampled_view = view.clone();

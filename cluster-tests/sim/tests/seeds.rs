@@ -3,6 +3,8 @@
 //!
 //! To replay a seed, run `SEED=N cargo nextest run -p cluster-sim one`. Add `BUG=…` to inject a bug.
 
+mod crowd;
+
 use std::{
     ops::Range,
     process::{Command, Output},

@@ -61,8 +61,8 @@ impl Scale {
     pub const FULL: Self = Self {
         name: "crowd",
         blob_bytes: 32 << 20,
-        small: Crowd { askers: 16, bits_per_second: 40_000_000 },
-        large: Crowd { askers: 64, bits_per_second: 12_000_000 },
+        small: Crowd { askers: 16, bits_per_second: 20_000_000 },
+        large: Crowd { askers: 64, bits_per_second: 6_000_000 },
         arrival: Duration::from_secs(5),
         idle: Duration::from_secs(10),
     };

@@ -6,9 +6,11 @@
 //! - `control`: signed API calls, policies and templates.
 //! - `push`: pushes, long listings, and startup with many blobs.
 //! - `regions`: the use of a slow link between two regions, and the loss of a region.
+//! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
-//! arguments the program lists them. Each result is printed as soon as it is measured.
+//! arguments the program lists them. Each result is printed as soon as it is measured. If `FLOTILLA_BENCH_BINARY`
+//! names a `flotilla` binary, that one is measured and nothing is built.
 //!
 //! Compared servers take turns in each round, so that changes in the machine's speed affect all of them. Each figure is
 //! the median of its rounds. This process generates the load and shares the CPU with the servers, so it reads into a
@@ -20,9 +22,11 @@ mod access;
 mod cluster;
 mod cold;
 mod control;
+mod crowd;
 mod layers;
 mod load;
 mod machine;
+mod pull;
 mod push;
 mod regions;
 mod servers;
@@ -40,14 +44,15 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 7] = [
-    ("pull", &[("pulls", pull), ("layers", layers::cold_image)]),
+const ALL: [(&str, &[(&str, Case)]); 8] = [
+    ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
     ("growth", &[("tags", cluster::growth::tags)]),
     ("control", control::CASES),
     ("push", push::CASES),
     ("regions", regions::CASES),
+    ("crowd", crowd::CASES),
 ];
 
 /// The sizes and durations of the measurements.
@@ -66,6 +71,7 @@ pub struct Effort {
     pub stored_blobs: usize,
     /// The duration of the sustained load.
     pub steady_seconds: u64,
+    pub crowd: crowd::Scale,
 }
 
 impl Effort {
@@ -78,6 +84,7 @@ impl Effort {
         listed: 100_000,
         stored_blobs: 1_000_000,
         steady_seconds: 600,
+        crowd: crowd::Scale::FULL,
     };
     /// Small sizes that only check that the benchmark works.
     const QUICK: Self = Self {
@@ -89,6 +96,7 @@ impl Effort {
         listed: 5_000,
         stored_blobs: 10_000,
         steady_seconds: 60,
+        crowd: crowd::Scale::QUICK,
     };
 }
 
@@ -106,7 +114,7 @@ fn main() -> ExitCode {
         }
         return ExitCode::from(64);
     };
-    let Some(flotilla) = build() else {
+    let Some(flotilla) = std::env::var_os("FLOTILLA_BENCH_BINARY").map(PathBuf::from).or_else(build) else {
         println!("flotilla does not build");
         return ExitCode::FAILURE;
     };
@@ -131,17 +139,6 @@ fn select_cases(names: &[String]) -> Option<Vec<Case>> {
         return Some(cases.iter().map(|(_, case)| *case).collect());
     }
     names.iter().map(|name| cases.iter().find(|(known, _)| known == name).map(|(_, case)| *case)).collect()
-}
-
-fn pull(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let servers = servers::Servers::start(flotilla, effort.blob_bytes);
-    for clients in [1, 8, 32] {
-        warm::blobs(&servers, effort, clients, table);
-    }
-    for method in ["HEAD", "GET"] {
-        warm::manifests(&servers, effort, method, table);
-    }
-    cold::pulls(&servers, effort, flotilla, table);
 }
 
 /// Builds the `flotilla` binary with the same profile as this program, and returns its path. `cargo run` builds only
