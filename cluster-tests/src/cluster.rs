@@ -364,7 +364,9 @@ impl Cluster {
             3 | 4 => 3,
             _ => 5,
         };
-        for index in 0..self.nodes.len() {
+        // In a large cluster, listing the nodes makes a node connect to all others. So only the founder is asked there.
+        let asked = if self.nodes.len() > 16 { 1 } else { self.nodes.len() };
+        for index in 0..asked {
             let mut seen = Vec::new();
             wait_for(&format!("{} to see all nodes, {voters} of them voting", self.name(index)), WAIT_TIMEOUT, || {
                 seen = self.nodes_seen_by(index).unwrap_or_default();

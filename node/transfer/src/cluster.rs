@@ -48,6 +48,13 @@ pub const COPIES: usize = 2;
 /// ring lists for the blob.
 pub(crate) const MAX_CANDIDATES: usize = 8;
 
+/// Each node beyond [`SMALL_CLUSTER_NODES`] lengthens the wait for a silent node by this much, up to [`MAX_CROWD_NODES`]
+/// times. In a rollout, all nodes connect to one source at once. A node that gives up too early starts a second copy
+/// from that source, which slows down all others.
+const TIMEOUT_PER_NODE: Duration = Duration::from_millis(40);
+const SMALL_CLUSTER_NODES: usize = 16;
+const MAX_CROWD_NODES: usize = 64;
+
 /// Returns the blob's position on the hash ring. The position is the same in every region.
 pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
@@ -223,7 +230,8 @@ impl Cluster {
     /// Returns how long to wait for the next frame from `node` before treating the node as lost.
     pub(crate) fn idle_timeout(&self, node: NodeId) -> Duration {
         let rtt = self.health.load().rtt(node);
-        Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100))
+        let crowd = self.nodes().map.nodes().len().saturating_sub(SMALL_CLUSTER_NODES).min(MAX_CROWD_NODES);
+        Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100)) + TIMEOUT_PER_NODE * crowd as u32
     }
 
     /// Tells the other nodes that must keep the blob to copy it from this node. This node may still be downloading the

@@ -70,8 +70,8 @@ pub(crate) struct Fill {
 
 /// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster.
 ///
-/// Other nodes may wait only for a download that holds the lease. Any other download may itself be waiting for one of
-/// them, which would be a deadlock.
+/// A node that fetches for its region may wait only for a download that holds the lease. Any other download may itself
+/// be waiting for that node, which would be a deadlock. The remaining nodes follow the ranks in `cluster::relay`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,

@@ -24,7 +24,7 @@ use crate::{
         FillStage, Follower, OrphanedFills,
         bound_origin::FillOrigin,
         join::{JoinedFill, MAX_FILLS_PER_UPSTREAM},
-        urgency::ClientFills,
+        urgency::{ClientFills, Urgency},
     },
     metrics::{Metrics, PassThroughReason},
     origins::{
@@ -362,14 +362,14 @@ impl Transfer {
         }
     }
 
-    /// Removes the rate limit from the running download of `digest`, if there is one.
+    /// Makes the running download of `digest`, if there is one, proceed without a rate limit or a pause.
     ///
     /// Call this before waiting for a download that you do not read from, or the wait could be long. For example, an
     /// upload cannot finish until a download of the same blob has ended.
     pub fn lift_rate_limit(&self, digest: &Digest) {
-        if let Some(fill) = self.core.fill_of(digest)
-            && fill.rate().is_some()
-        {
+        let Some(fill) = self.core.fill_of(digest) else { return };
+        fill.raise_urgency(Urgency::Cluster);
+        if fill.rate().is_some() {
             fill.take_over();
         }
     }

@@ -167,6 +167,22 @@ async fn slow_nodes_at_the_front_of_the_chain_are_bypassed() {
     }
 }
 
+/// The three nodes behind the slow one all notice it, but only one of them may take its place.
+#[tokio::test(start_paused = true)]
+async fn a_node_that_becomes_slow_in_mid_blob_is_bypassed_by_one_node() {
+    for seconds in 3..6 {
+        let (crowd, blob) = start(NODES).await;
+        let source = crowd.owners(REGION, &blob)[0];
+        let mut nodes = non_owners(&crowd, &blob, NODES);
+        nodes.sort_by_key(|node| (zone_of(*node) != zone_of(source), zone_of(*node)));
+        let mut pulls = pull_on(&crowd, &nodes, std::slice::from_ref(&blob), Duration::from_millis(10));
+        sleep(Duration::from_secs(seconds)).await;
+        crowd.bandwidth.set_rate(nodes[1], RATE / 10);
+        pulls.remove(1);
+        finish(&crowd, pulls, LEN, RATE).await.assert_within(1.5);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_slow_owner_is_replaced_by_the_other_owner() {
     let (crowd, blob) = start(8).await;

@@ -152,8 +152,8 @@ impl UploadOwner {
                 if self.parts.get(&request.session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
-                // If this node is also copying the same blob from another region, `publish` waits for that copy to end.
-                // Remove the copy's bandwidth limit, so that the client does not wait long.
+                // If this node is also copying the same blob from another node, `publish` waits for that copy to end.
+                // Make the copy run at full speed, so that the client does not wait long.
                 self.transfer.lift_rate_limit(&digest);
                 let size = upload.publish(&digest).await?;
                 self.completed.put(request.session, (digest, size), COMPLETED_TTL);

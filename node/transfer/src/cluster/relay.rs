@@ -25,6 +25,9 @@ use super::protocol::{Want, WantRequest};
 /// Maximum number of nodes in [`RelayOptions::skipped`].
 pub(crate) const MAX_SKIPPED: usize = 32;
 
+/// The lead that [`Step::Probe`] asks for, as a multiple of the bytes that it gets.
+pub(crate) const PROBE_LEAD_FACTOR: u64 = 4;
+
 /// Asks another node for a blob like [`Want`], but lets that node name a better sender. Release `31b2020` does not know
 /// this message.
 ///
@@ -56,7 +59,7 @@ pub(crate) enum Step {
     Join { rank: Option<Rank>, is_background: bool },
     /// Makes the requester a child of the receiver. This starts no download.
     Attach(Rank),
-    /// Sends the blob for a speed test, but only if the receiver is at least `lead` bytes ahead of the requester.
+    /// Sends a part of the blob for a speed test, but only if the receiver is at least `lead` bytes ahead of the requester.
     Probe { lead: u64 },
 }
 

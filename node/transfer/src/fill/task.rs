@@ -292,8 +292,8 @@ impl<'a> FillTask<'a> {
                     self.on_complete(&reader);
                     return Ok(());
                 }
-                // The parent only passed on what it got, so it is not to blame. Ask the source directly. It sends the last
-                // piece only if the digest matches, and otherwise says which upstream has failed.
+                // The parent only passed on what it got, so it is not to blame. Start again outside the rollout. A plain
+                // `Want` request gets the last piece only if the digest matches, and otherwise the upstream's failure.
                 Err(StorageError::Mismatch { .. }) if std::mem::take(&mut self.has_unverified_parent) => {
                     self.parents.leave();
                     self.suppliers.clear();

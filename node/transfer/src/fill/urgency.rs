@@ -16,7 +16,7 @@ pub(crate) const MIN_DEFERRED_LEN: ByteLen = ByteLen::kib(256);
 pub(crate) enum Urgency {
     /// The download is a prefetch, or an owner's copy of a blob that another node is fetching.
     Nobody,
-    /// Repair, a push or another node waits for it.
+    /// Repair or a push waits for it, or another node has asked this one to fetch it.
     Cluster,
     /// A client of this node waits for it.
     Client,

@@ -5,13 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_base::{LogIndex, NodeId};
 use flotilla_placement::Rank;
-use tokio::{task::JoinSet, time::sleep};
+use flotilla_upstream::Priority;
+use tokio::{
+    task::JoinSet,
+    time::{sleep, timeout},
+};
 
 use super::{
     LEN, expect_local,
-    fake::{Reply, blob_of, read_all},
+    fake::{Reply, blob_of, cut, read_all},
     fleet::Fleet,
-    ignore_delivery, wanted,
+    ignore_delivery, pull_blob, wanted,
 };
 use crate::{
     BlobRequest, Reader, TransferError,
@@ -131,4 +135,66 @@ async fn a_source_of_the_earlier_release_serves_every_node_itself() {
     feed.send(Ok(bytes.clone())).await.unwrap();
     assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
     assert!(fleet.nodes.iter().all(|node| node.has_metric("flotilla_fill_lost_peers_total 0")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upstream_that_breaks_off_fails_the_whole_chain_without_being_asked_again() {
+    let fleet = Fleet::new(5).await;
+    let bytes = blob_of(6, LEN);
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply]);
+    let readers = open_in_turn(&fleet, &fleet.candidates(&wanted.digest)[1..], &wanted).await;
+    feed.send(Ok(bytes.slice(..1_500_000))).await.unwrap();
+    feed.send(Err(cut())).await.unwrap();
+    assert!(read_each(readers).await.iter().all(Result::is_err));
+    assert_eq!(fleet.fetch.opened().len(), 1);
+}
+
+/// The second owner has a background rank when it becomes the region head.
+#[tokio::test(start_paused = true)]
+async fn an_owner_that_takes_over_from_a_dead_source_serves_its_own_client() {
+    let fleet = Fleet::new(5).await;
+    let bytes = blob_of(7, LEN);
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply]);
+    let resumed = fleet.fetch.script_gated("a", Reply::body(&bytes));
+    let order = fleet.candidates(&wanted.digest);
+    let mut readers = open_in_turn(&fleet, &order[4..], &wanted).await;
+    feed.send(Ok(bytes.slice(..1_500_000))).await.unwrap();
+    sleep(Duration::from_secs(1)).await;
+    fleet.kill(order[0]);
+    fleet.fetch.wait_for_request_count(2).await;
+    readers.push(expect_local(fleet.node(order[1]).transfer.open(&wanted).await.unwrap()));
+    resumed.send(()).unwrap();
+    assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+    assert_eq!(fleet.fetch.opened().len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prefetch_makes_way_for_a_client_until_it_is_needed_or_has_waited_too_long() {
+    let fleet = Fleet::new(5).await;
+    let (stalled, _feed) = Reply::fed(LEN);
+    fleet.fetch.script("a", [stalled]);
+    let node = &fleet.nodes[0];
+    let mut blobs = (8..).map(|seed| blob_of(seed, LEN));
+    let mut from_elsewhere = || blobs.find(|bytes| fleet.candidates(&wanted(bytes, "a").digest)[0] != node.id).unwrap();
+    let _client = node.transfer.open(&wanted(&from_elsewhere(), "a")).await.unwrap();
+    for waiter in ["client", "upload", "nobody"] {
+        let bytes = from_elsewhere();
+        fleet.fetch.script("a", [Reply::body(&bytes)]);
+        let wanted = wanted(&bytes, "a");
+        let _prefetch =
+            node.transfer.open(&BlobRequest { class: Priority::Background, ..wanted.clone() }).await.unwrap();
+        let stored_within =
+            |seconds| timeout(Duration::from_secs(seconds), node.transfer.wait_for_fill(&wanted.digest));
+        assert!(stored_within(10).await.is_err(), "{waiter}");
+        match waiter {
+            "client" => assert_eq!(pull_blob(&node.transfer, &wanted).await, bytes),
+            "upload" => node.transfer.lift_rate_limit(&wanted.digest),
+            _ => sleep(Duration::from_secs(20)).await,
+        }
+        assert_eq!(stored_within(2).await, Ok(true), "{waiter}");
+    }
 }

@@ -19,6 +19,8 @@ use crate::{cluster::frames::End, fill::Fill};
 /// How long a source remembers a rollout after the last node has joined it.
 const ROLLOUT_TTL: Duration = Duration::from_secs(60);
 const MAX_ROLLOUTS: usize = 256;
+/// The time in which the nodes behind a child notice that it has found a better parent.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
 
 /// Identifies a rollout by its blob, and by the untrusted upstream repository that must send the blob, if any. Nodes
 /// that accept different bytes are thus never each other's parents (invariant 6).
@@ -36,6 +38,7 @@ pub(crate) struct Children {
 struct Child {
     rank: Rank,
     skipped: Vec<NodeId>,
+    since: Instant,
     /// Dropping this dismisses the child. The channel is closed once the child's response has ended.
     dismiss: oneshot::Sender<()>,
 }
@@ -106,11 +109,16 @@ impl Children {
         let children = table.entry(candidate.key.clone()).or_default();
         children.retain(|child| child.rank.node != rank.node);
         // A child that another one has skipped keeps its stream, but needs no room. It is dead, or uses little bandwidth.
+        // That does not hold for a node that has just skipped its own parent. It was only as slow as that parent.
         let is_skipped = |node| children.iter().any(|child| child.skipped.contains(&node));
-        let counts = |other: &Rank| !is_skipped(other.node) && !candidate.skipped.contains(&other.node);
-        let mut counted: Vec<Rank> = children.iter().map(|child| child.rank).filter(counts).collect();
+        let counts = |child: &&Child| {
+            let has_just_skipped = !child.skipped.is_empty() && child.since.elapsed() < RECOVERY_TIME;
+            has_just_skipped || !(is_skipped(child.rank.node) || candidate.skipped.contains(&child.rank.node))
+        };
+        let needs_room = !candidate.skipped.is_empty() || !is_skipped(rank.node);
+        let mut counted: Vec<Rank> = children.iter().filter(counts).map(|child| child.rank).collect();
         counted.sort_unstable();
-        if counted.len() >= candidate.fan_out && !is_skipped(rank.node) {
+        if counted.len() >= candidate.fan_out && needs_room {
             let Some(last) = counted.pop_if(|last| *last > rank) else {
                 // The ticket spreads redirected nodes evenly over the children.
                 let next = counted.get((rank.ticket % candidate.fan_out as u64) as usize);
@@ -119,7 +127,7 @@ impl Children {
             children.retain(|child| child.rank != last);
         }
         let (dismiss, dismissed) = oneshot::channel();
-        children.push(Child { rank, skipped: candidate.skipped.to_vec(), dismiss });
+        children.push(Child { rank, skipped: candidate.skipped.to_vec(), since: Instant::now(), dismiss });
         Ok(Slot { table: self.clone(), key: candidate.key.clone(), dismissed })
     }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::{ByteLen, ByteRange, NodeId};
 use flotilla_peer::{Answer, Fault, Peer, Serve};
 use flotilla_placement::{Rank, Rollout, fan_out};
 use flotilla_runtime::ByteStream;
@@ -10,7 +10,7 @@ use flotilla_storage::BlobLookup;
 use flotilla_upstream::Priority;
 
 use super::{
-    MAX_SKIPPED, Place, Relay, RelayOptions, Step,
+    MAX_SKIPPED, PROBE_LEAD_FACTOR, Place, Relay, RelayOptions, Step,
     children::{Candidate, RolloutKey},
 };
 use crate::{
@@ -67,7 +67,10 @@ async fn open_for_relay(
     match options.step {
         Step::Join { rank, is_background } => cluster.place(&mut opened, from.node, rank, is_background, &candidate)?,
         Step::Attach(rank) => opened.slot = Some(cluster.children.admit(rank, &candidate)?),
-        Step::Probe { lead } if opened.reader.readable().0 >= offset.saturating_add(lead) => {}
+        Step::Probe { lead } if opened.reader.readable().0 >= offset.saturating_add(lead) => {
+            // Without a limit, the transport would read many megabytes into its buffer for a moment's test.
+            opened.reader = opened.reader.range(ByteRange { start: offset, end: offset + lead / PROBE_LEAD_FACTOR });
+        }
         Step::Probe { .. } => return Err(End::NotHere),
     }
     Ok(opened)

@@ -41,7 +41,7 @@ impl FillTask<'_> {
         }
         if self.role != FillRole::Fetcher
             && !fill.taken_over()
-            && let Some((node, options)) = self.parents.next(&core.cluster, fill.urgency() < Urgency::Client)
+            && let Some((node, options)) = self.parents.next(&core.cluster, fill.urgency() == Urgency::Nobody)
         {
             let mode = if fill.bound_origin.is_some() { WantMode::FromOrigin } else { WantMode::Follow };
             return Ok(NextSource { rollout: Some(options), ..NextSource::peer(node, mode) });
@@ -84,6 +84,7 @@ impl FillTask<'_> {
             }
         }
         fill.set_rank(None);
+        self.parents.leave();
         while !self.lease.as_ref().is_some_and(|lease| lease.is_valid()) {
             let Some(holder) = self.claim_or_find_holder(has_writer, stopped.as_mut()).await? else { break };
             if fill.bound_origin.is_some() {
@@ -143,7 +144,7 @@ impl FillTask<'_> {
     fn join_rollout(&mut self, source: NodeId, mode: WantMode) -> NextSource {
         self.fill.set_lease_status(FillLeaseStatus::Follower);
         NextSource {
-            rollout: self.parents.join(self.fill.urgency() < Urgency::Client),
+            rollout: self.parents.join(self.fill.urgency() == Urgency::Nobody),
             ..NextSource::peer(source, mode)
         }
     }

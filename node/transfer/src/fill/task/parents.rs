@@ -18,7 +18,7 @@ use crate::{
     cluster::{
         Cluster,
         protocol::WantRequest,
-        relay::{MAX_SKIPPED, Place, RelayOptions, Step},
+        relay::{MAX_SKIPPED, PROBE_LEAD_FACTOR, Place, RelayOptions, Step},
         want::PeerDownloadError,
     },
     core::Source,
@@ -39,11 +39,9 @@ const MAX_RESETS: usize = 2;
 const FIRST_BYTE_WAIT: Duration = Duration::from_secs(2);
 /// The time over which the download's rate is measured.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
-/// Another node is tested as a parent only if its lead is at least what arrives here in this many rate windows.
-const LEAD_WINDOWS: u64 = 4;
-/// The smallest lead that is worth a test, in bytes.
+/// Another node is tested as a parent only if it is several rate windows ahead, and at least this many bytes.
 const MIN_LEAD: u64 = 256 << 10;
-/// A test takes this fraction of a rate window. Its bytes are discarded, so it must be short.
+/// A test lasts one rate window divided by this number. Its bytes are discarded, so it must be short.
 const PROBES_PER_WINDOW: u32 = 3;
 /// Number of other possible parents that are tested in turn. More than one is needed if several nodes in a row are slow.
 const PROBED_PARENTS: usize = 3;
@@ -83,7 +81,7 @@ impl Parents {
     /// Returns the node to ask next, with the options for the request. That is the best parent, or the source if no
     /// parent is left. Returns `None` if a new source must be chosen.
     pub(super) fn next(&mut self, cluster: &Cluster, is_background: bool) -> Option<(NodeId, RelayOptions)> {
-        // A client has started to wait for a background copy, so the copy is due a better rank.
+        // A client or a job has started to wait for a background copy, so the copy is due a better rank.
         if self.is_background() && !is_background {
             self.rank = None;
         }
@@ -118,7 +116,8 @@ impl Parents {
         (self.rank, self.joins) = (None, MAX_JOINS);
     }
 
-    /// Chooses what to do after `node` has stopped sending or has refused to. Returns `true` if `node` is not at fault.
+    /// Chooses what to do after `node` has stopped sending or has refused to. Returns `true` after a redirect, or a
+    /// reset that will be retried. These need no further handling.
     pub(super) fn handle(&mut self, node: NodeId, error: &PeerDownloadError) -> bool {
         match error {
             PeerDownloadError::Redirect(parent) => {
@@ -212,8 +211,11 @@ impl SpeedTest {
     }
 
     async fn is_faster(&self, cluster: &Cluster, candidate: NodeId, rate: u64) -> bool {
-        let (from, lead) = (self.request.from, rate.saturating_mul(LEAD_WINDOWS).max(MIN_LEAD));
-        if self.request.len.is_some_and(|len| len.0 < from.saturating_add(lead)) {
+        let from = self.request.from;
+        let missing = self.request.len.map_or(u64::MAX, |len| len.0.saturating_sub(from));
+        // A parent that has stalled just before the end must be replaced too, so the smallest lead is capped.
+        let lead = rate.saturating_mul(PROBE_LEAD_FACTOR).max(MIN_LEAD.min(missing));
+        if lead > missing {
             return false;
         }
         let options = RelayOptions { step: Step::Probe { lead }, skipped: Vec::new() };
@@ -224,7 +226,7 @@ impl SpeedTest {
         let _ = timeout(RATE_WINDOW / PROBES_PER_WINDOW, read).await;
         // The parent may have become faster during the test, so take the better of its two rates.
         let own = (self.position.load(Ordering::Relaxed) - own_before)
-            .max(lead / LEAD_WINDOWS / u64::from(PROBES_PER_WINDOW));
+            .max(lead / PROBE_LEAD_FACTOR / u64::from(PROBES_PER_WINDOW));
         probed.load(Ordering::Relaxed) - from >= own.saturating_mul(2)
     }
 }

@@ -185,8 +185,8 @@ impl FillTask<'_> {
                     window_from = partial.resume_at();
                     continue;
                 }
-                // Ask for a client's rank, because a background copy's parent may make way at any time.
-                () = fill.wait_for_urgency(Urgency::Client), if self.parents.is_background() && !is_from_source => {
+                // Ask for a better rank, because a background copy's parent may make way at any time.
+                () = fill.wait_for_urgency(Urgency::Cluster), if self.parents.is_background() && !is_from_source => {
                     return Ok(ReadOutcome::Incomplete);
                 }
                 () = self.core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
@@ -318,7 +318,10 @@ impl FillTask<'_> {
                         tracing::warn!(%digest, %node, "a node sent corrupt bytes, avoiding it for this blob");
                         self.blame(node);
                     }
-                    PeerDownloadError::Failed { reasons, .. } if step.mode.is_lead() => {
+                    // A parent passes on the head's failure. Without that, each node of a chain would ask the upstream again.
+                    PeerDownloadError::Failed { reasons, .. }
+                        if step.mode.is_lead() || (self.role == FillRole::Requester && !reasons.is_empty()) =>
+                    {
                         self.head_reported_failure = true;
                         for (origin, reason) in reasons {
                             let error = reason.into_error(&digest, &origin);
