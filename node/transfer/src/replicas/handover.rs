@@ -67,7 +67,8 @@ impl Protocol for Verify {
 
 /// The server-side state of [`Verify`].
 pub(crate) struct Verifier {
-    verified: TtlCache<(Digest, u64), ()>,
+    /// For each recent success, the nodes that have been told of it.
+    verified: TtlCache<(Digest, u64), Arc<Mutex<BTreeSet<NodeId>>>>,
     reads: Semaphore,
     repeated_pushes: Arc<Semaphore>,
 }
@@ -81,15 +82,17 @@ impl Default for Verifier {
 }
 
 impl Serve<Verify> for Transfer {
-    async fn serve(self: Arc<Self>, _: Peer, request: (Digest, u64), _: ByteStream) -> Result<Answer<bool>, Fault> {
+    async fn serve(self: Arc<Self>, from: Peer, request: (Digest, u64), _: ByteStream) -> Result<Answer<bool>, Fault> {
         let (verifier, digest) = (&self.core.verifier, &request.0);
         let _permit = verifier.reads.acquire().await;
-        if verifier.verified.get(&request).is_some() {
+        // A node that asks again is about to give up a copy later than it planned, or another copy. It gets a new check.
+        let is_first_request = |told: Arc<Mutex<BTreeSet<_>>>| told.lock().is_ok_and(|mut told| told.insert(from.node));
+        if verifier.verified.get(&request).is_some_and(is_first_request) {
             return self.holds(digest).await.map(Answer::head).map_err(|error| Fault::failed(&error));
         }
         let is_intact = self.core.blobs.verify(digest).await.map_err(|error| Fault::failed(&error))?;
         if is_intact {
-            verifier.verified.put(request, (), VERIFICATION_TTL);
+            verifier.verified.put(request, Arc::new(Mutex::new([from.node].into())), VERIFICATION_TTL);
         }
         Ok(Answer::head(is_intact))
     }

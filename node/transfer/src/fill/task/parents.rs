@@ -43,7 +43,7 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 const MIN_LEAD: u64 = 256 << 10;
 /// A test lasts one rate window divided by this number. Its bytes are discarded, so it must be short.
 const PROBES_PER_WINDOW: u32 = 3;
-/// Number of other possible parents that are tested in turn. More than one is needed if several nodes in a row are slow.
+/// Number of other possible parents that may be tested. More than one is needed if several nodes in a row are slow.
 const PROBED_PARENTS: usize = 3;
 
 /// This node's place in the rollout of one blob.
@@ -59,6 +59,8 @@ pub(super) struct Parents {
     /// The possible parents, best first. The first one is the current parent.
     list: VecDeque<NodeId>,
     skipped: Vec<NodeId>,
+    /// Number of nodes at the end of `skipped` that were found slow since the last byte arrived.
+    found_slow: usize,
     joins: usize,
     attaches: usize,
     /// The bytes per rate window at the last speed test, plus one, or 0 if there was none.
@@ -108,7 +110,7 @@ impl Parents {
     }
 
     pub(super) fn record_progress(&mut self) {
-        (self.redirects, self.resets) = (0, 0);
+        (self.redirects, self.resets, self.found_slow) = (0, 0, 0);
     }
 
     /// Makes the download use plain `Want` requests from now on.
@@ -121,6 +123,12 @@ impl Parents {
     pub(super) fn handle(&mut self, node: NodeId, error: &PeerDownloadError) -> bool {
         match error {
             PeerDownloadError::Redirect(parent) => {
+                // The faster node is not the parent's parent, so the test said nothing about the parent. The redirects
+                // will find the right node to test.
+                if self.found_slow > 0 {
+                    self.skipped.truncate(self.skipped.len().saturating_sub(std::mem::take(&mut self.found_slow)));
+                    self.tested_rate.store(0, Ordering::Relaxed);
+                }
                 self.list.retain(|known| known != parent);
                 self.list.push_front(*parent);
                 self.list.truncate(MAX_PARENTS);
@@ -148,6 +156,7 @@ impl Parents {
     pub(super) fn skip_to(&mut self, faster: NodeId) {
         while self.list.front().is_some_and(|parent| *parent != faster) {
             self.skip_parent();
+            self.found_slow += 1;
         }
     }
 
@@ -184,13 +193,15 @@ pub(super) struct SpeedTest {
 impl SpeedTest {
     /// Returns a node that sends at least twice as fast as the current parent. Never returns if there is none.
     pub(super) async fn find_faster(mut self, cluster: &Cluster, fill: &Fill) -> NodeId {
+        let candidates = std::mem::take(&mut self.candidates);
         let first_byte = async {
             while self.position.load(Ordering::Relaxed) == self.request.from {
                 sleep(RATE_WINDOW / 10).await;
             }
         };
         let _ = timeout(FIRST_BYTE_WAIT, first_byte).await;
-        for candidate in self.candidates.clone().into_iter().cycle() {
+        // Most windows test only the nearest candidate, which keeps the requests few.
+        for depth in (1..=PROBED_PARENTS).cycle().take_while(|_| !candidates.is_empty()) {
             let before = self.position.load(Ordering::Relaxed);
             sleep(RATE_WINDOW).await;
             self.request.from = self.position.load(Ordering::Relaxed);
@@ -203,23 +214,32 @@ impl SpeedTest {
                 continue;
             }
             // A background copy must not take bandwidth from clients.
-            if fill.urgency() == Urgency::Client && self.is_faster(cluster, candidate, rate).await {
-                return candidate;
+            if fill.urgency() < Urgency::Client {
+                continue;
+            }
+            // Only the nearest node that is ahead is tested. Skipping further would overload a node whose child is fine.
+            for candidate in candidates.iter().take(if depth == PROBED_PARENTS { depth } else { 1 }) {
+                match self.is_faster(cluster, *candidate, rate).await {
+                    Some(true) => return *candidate,
+                    Some(false) => break,
+                    None => {}
+                }
             }
         }
         std::future::pending().await
     }
 
-    async fn is_faster(&self, cluster: &Cluster, candidate: NodeId, rate: u64) -> bool {
+    /// Returns whether `candidate` sends twice as fast as the parent, or `None` if it is not far enough ahead for a test.
+    async fn is_faster(&self, cluster: &Cluster, candidate: NodeId, rate: u64) -> Option<bool> {
         let from = self.request.from;
         let missing = self.request.len.map_or(u64::MAX, |len| len.0.saturating_sub(from));
         // A parent that has stalled just before the end must be replaced too, so the smallest lead is capped.
         let lead = rate.saturating_mul(PROBE_LEAD_FACTOR).max(MIN_LEAD.min(missing));
         if lead > missing {
-            return false;
+            return None;
         }
         let options = RelayOptions { step: Step::Probe { lead }, skipped: Vec::new() };
-        let Ok(mut probe) = cluster.relay(candidate, &self.request, options).await else { return false };
+        let mut probe = cluster.relay(candidate, &self.request, options).await.ok()?;
         self.tested_rate.store(rate, Ordering::Relaxed);
         let (probed, own_before) = (probe.body.position(), self.position.load(Ordering::Relaxed));
         let read = async { while let Some(Ok(_)) = probe.body.next_part().await {} };
@@ -227,6 +247,6 @@ impl SpeedTest {
         // The parent may have become faster during the test, so take the better of its two rates.
         let own = (self.position.load(Ordering::Relaxed) - own_before)
             .max(lead / PROBE_LEAD_FACTOR / u64::from(PROBES_PER_WINDOW));
-        probed.load(Ordering::Relaxed) - from >= own.saturating_mul(2)
+        Some(probed.load(Ordering::Relaxed) - from >= own.saturating_mul(2))
     }
 }
