@@ -1,7 +1,7 @@
 //! Disk faults: the file of a complete blob gets a flipped byte, is truncated, or disappears. One good copy is always
 //! left.
 
-use std::path::PathBuf;
+use std::{path::PathBuf, sync::atomic::Ordering};
 
 use bytes::Bytes;
 use flotilla_base::NodeId;
@@ -55,7 +55,13 @@ impl World {
             return;
         }
         let spare = copies.iter().position(|node| !keepers.contains(node));
-        copies.remove(spare.unwrap_or_else(|| self.rng.below(copies.len())));
+        let survivor = copies.remove(spare.unwrap_or_else(|| self.rng.below(copies.len())));
+        // A node that is deleting its spare copies may already have had the others verified. No protocol can survive
+        // damage between that check and the deletion, so such a copy does not count as the one that is left.
+        let process = self.nodes[&survivor].process.as_ref();
+        if spare.is_some() && process.is_some_and(|process| process.collections.load(Ordering::Relaxed) > 0) {
+            return;
+        }
         if self.rng.chance(0.4) {
             copies = vec![*self.rng.pick(&copies)];
         }
@@ -93,8 +99,10 @@ impl World {
             pushed.map(|push| push.digest).filter(|digest| !self.required_holders(digest).contains(&node)).collect();
         if self.flaw != Some(Flaw::TrustsFileNames) {
             let tasks = process.tasks.clone();
+            process.collections.fetch_add(1, Ordering::Relaxed);
             tasks.spawn("collection", async move {
                 drop(process.transfer.remove_local(&digests, &process.consensus).await);
+                process.collections.fetch_sub(1, Ordering::Relaxed);
             });
             return;
         }

@@ -88,6 +88,8 @@ pub struct Process {
     pub blobs: BlobStore,
     pub registry: Arc<Registry>,
     pub lag: watch::Sender<Duration>,
+    /// Number of running attempts to delete spare copies.
+    pub collections: Arc<AtomicU64>,
 }
 
 pub(crate) fn blob_config() -> BlobConfig {
@@ -180,7 +182,9 @@ impl Node {
         tasks.spawn("apply", env.raft.clone().follow(replica.clone(), publisher, lag.subscribe()));
         env.raft.set_voter(self.id, gate.clone());
         let registry = Arc::new(registry);
-        self.process = Some(Process { gate, tasks, replica, consensus, job, transfer, blobs, registry, lag });
+        let collections = Arc::default();
+        self.process =
+            Some(Process { gate, tasks, replica, consensus, job, transfer, blobs, registry, lag, collections });
         self.disturbed_at = Instant::now();
     }
 
