@@ -212,7 +212,7 @@ impl PeerBody {
                 let from = self.position.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 match &mut self.check {
                     Some(check) => {
-                        check.feed(bytes, &mut self.ready).map_err(|_| PeerDownloadError::WrongBytes(node))?
+                        check.feed(bytes, &mut self.ready).map_err(|_| PeerDownloadError::WrongBytes(node))?;
                     }
                     None => self.collect_units(from, bytes),
                 }
