@@ -169,6 +169,10 @@ impl Cluster {
         nodes.map.nodes().iter().all(|node| node.id == self.node)
     }
 
+    pub(crate) fn is_large(&self) -> bool {
+        self.nodes().map.nodes().len() > SMALL_CLUSTER_NODES
+    }
+
     pub(crate) fn region<'a>(&self, map: &'a ClusterMap) -> &'a str {
         map.region_of(self.node).unwrap_or_default()
     }

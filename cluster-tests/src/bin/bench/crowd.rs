@@ -62,7 +62,7 @@ impl Scale {
         name: "crowd",
         blob_bytes: 32 << 20,
         small: Crowd { askers: 16, bits_per_second: 20_000_000 },
-        large: Crowd { askers: 64, bits_per_second: 6_000_000 },
+        large: Crowd { askers: 64, bits_per_second: 5_000_000 },
         arrival: Duration::from_secs(5),
         idle: Duration::from_secs(10),
     };

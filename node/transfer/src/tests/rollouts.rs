@@ -198,3 +198,19 @@ async fn a_prefetch_makes_way_for_a_client_until_it_is_needed_or_has_waited_too_
         assert_eq!(stored_within(2).await, Ok(true), "{waiter}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn in_a_large_cluster_a_source_that_is_slow_to_answer_is_asked_again() {
+    let fleet = Fleet::new(17).await;
+    let bytes = blob_of(9, 1_000);
+    let wanted = wanted(&bytes, "a");
+    fleet.fetch.script("a", [Reply::body(&bytes)]);
+    let requester = fleet.node(fleet.candidates(&wanted.digest)[7]);
+    fleet.set_delay(Duration::from_secs(10));
+    let heal = async {
+        sleep(Duration::from_millis(100)).await;
+        fleet.set_delay(Duration::ZERO);
+    };
+    assert_eq!(tokio::join!(pull_blob(&requester.transfer, &wanted), heal).0, bytes);
+    assert!(requester.has_metric("flotilla_fill_lost_peers_total 0"));
+}

@@ -119,8 +119,8 @@ impl Parents {
     }
 
     /// Chooses what to do after `node` has stopped sending or has refused to. Returns `true` after a redirect, or a
-    /// reset that will be retried. These need no further handling.
-    pub(super) fn handle(&mut self, node: NodeId, error: &PeerDownloadError) -> bool {
+    /// failure that will be retried. These need no further handling.
+    pub(super) fn handle(&mut self, cluster: &Cluster, node: NodeId, error: &PeerDownloadError) -> bool {
         match error {
             PeerDownloadError::Redirect(parent) => {
                 // The faster node is not the parent's parent, so the test said nothing about the parent. The redirects
@@ -139,6 +139,13 @@ impl Parents {
             }
             // A parent resets the stream of a child that it dismisses. Asked again, it says where to turn.
             error if error.is_reset() && self.resets < MAX_RESETS => self.resets += 1,
+            // When a large cluster connects to one source at once, some handshakes are lost and take seconds. A source
+            // that is really dead is not chosen again once it is suspect.
+            PeerDownloadError::Lost { .. }
+                if self.source.is_none() && cluster.is_large() && self.resets < MAX_RESETS =>
+            {
+                self.resets += 1;
+            }
             _ => {
                 self.resets = 0;
                 if self.rank.is_some() && self.list.front() == Some(&node) {

@@ -299,7 +299,7 @@ impl FillTask<'_> {
             SourceFailure::Peer(cut) => {
                 tracing::debug!(%digest, source = ?step.source, error = %cut, "a download from another node failed during a fill");
                 let Source::Peer(node) = step.source else { return };
-                if step.rollout.is_some() && self.parents.handle(node, &cut) {
+                if step.rollout.is_some() && self.parents.handle(&self.core.cluster, node, &cut) {
                     return;
                 }
                 if matches!(cut, PeerDownloadError::Lost { .. }) {
