@@ -22,7 +22,7 @@ use serde_json::Value;
 use crate::clients::{Tool, find, is_root, run};
 
 /// The start of 198.18.0.0/15, which is reserved for benchmarks and so does not clash with real networks. Each wire
-/// uses four addresses of its first half.
+/// uses four addresses of 198.18.0.0/16.
 const FIRST_ADDRESS: u32 = u32::from_be_bytes([198, 18, 0, 0]);
 const MAX_WIRES: u32 = 1 << 14;
 /// The token bucket's burst size, which is the same for every rate.

@@ -13,10 +13,10 @@ use tokio::time::{Instant, sleep_until};
 
 /// The one-way delay between two nodes. This is the resolution of tokio's timers.
 pub const DELAY: Duration = Duration::from_millis(1);
-/// The most that one body sends in one turn.
+/// Maximum bytes that one body sends in one turn.
 const TURN_BYTES: u64 = 32 << 10;
-/// On a slow link, turns are smaller so that at least this many fit in a second. The receiver would otherwise take a long
-/// turn for silence.
+/// On a slow link, turns are smaller so that at least this many fit in a second. The receiver could otherwise time out
+/// while it waits for a long turn.
 const MIN_TURNS_PER_SECOND: u64 = 48;
 /// Chunks below this size do not wait for a turn. A real link would send them between the packets of the other bodies.
 const SMALL_BYTES: usize = 1 << 10;
@@ -34,7 +34,7 @@ struct State {
 
 struct Link {
     bytes_per_second: u64,
-    /// The times until which the sending and the receiving direction are taken.
+    /// The times until which the sending and the receiving direction are reserved.
     busy_until: [Instant; 2],
 }
 
@@ -53,7 +53,7 @@ impl Bandwidth {
         std::mem::take(&mut self.state().sent)
     }
 
-    /// Returns `body` slowed down to what the links of `from` and `to` allow.
+    /// Returns `body` limited to the rates of the links of `from` and `to`.
     pub fn limit(&self, from: NodeId, to: NodeId, body: ByteStream) -> ByteStream {
         let state = (self.clone(), body, Bytes::new(), Instant::now());
         ByteStream::new(futures_util::stream::unfold(state, move |(links, mut body, mut rest, last)| async move {

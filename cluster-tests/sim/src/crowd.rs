@@ -1,6 +1,6 @@
 //! Simulates rollouts: many nodes that pull the same blobs at once, each behind its own link. The nodes run the real
 //! code for placement, leases, fills, forwarding and the blob store. They have no Raft, repair or failure detector, so
-//! they notice a dead node only when it falls silent.
+//! they notice a dead node only when it stops answering.
 //!
 //! The links have no packet headers, losses or congestion control, and CPU time is free.
 
@@ -113,8 +113,8 @@ impl Crowd {
         &self.nodes[id.0 as usize - 1]
     }
 
-    /// Gives the upstream a blob, and returns the request for it through the cache rule `rule`. Blobs of equal length are
-    /// equal.
+    /// Adds a blob to the upstream, and returns the request for it through the cache rule `rule`. Two blobs of the same
+    /// length have the same content.
     pub fn add_blob(&self, len: usize, rule: &str) -> BlobRequest {
         let digest = self.blobs.add(self.pattern.slice(..len));
         BlobRequest { digest, len: None, origin: Some(origin(rule)), class: Priority::Authenticated }

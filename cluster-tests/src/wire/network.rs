@@ -4,8 +4,8 @@
 //! this process ─ `clients` bridge ─ eth1  machine  eth0 ═ site bridge ─ `core` bridge ─ this process, as the upstream
 //! ```
 //!
-//! Only the link drawn as `═` is limited. A real client runs on its node's machine, so its requests take the other way.
-//! The bridges are in a namespace of their own, where this machine's firewall does not apply.
+//! Only the link drawn as `═` is limited. A real client runs on its node's machine, so client requests bypass that link
+//! through the `clients` bridge. The bridges are in a namespace of their own, where the host's firewall does not apply.
 
 use std::net::Ipv4Addr;
 
@@ -16,7 +16,7 @@ use crate::clients::run;
 
 /// A rate in bits per second that is too high to limit anything. The queues stay in place, and keep counting.
 pub const UNLIMITED: u64 = 10_000_000_000;
-/// Each network uses two /24 subnets of 198.19.0.0/16.
+/// Number of networks that fit into 198.19.0.0/16. Each uses two /24 subnets.
 const MAX_NETWORKS: u32 = 128;
 /// The last byte of this process's address in both subnets. The machines use the lower ones.
 const OWN_ADDRESS: u8 = 254;
@@ -24,7 +24,8 @@ const OWN_ADDRESS: u8 = 254;
 /// A set of machines with their links. Drop it after the processes that use it.
 pub struct Network {
     tools: Tools,
-    /// The name of the bridges' namespace, which is also the prefix of the other namespaces and of our own devices.
+    /// The name of the bridges' namespace, which is also the prefix of the other namespaces and of this process's
+    /// devices.
     name: String,
     /// The third byte of the addresses on the limited links. The clients use the next subnet.
     subnet: u8,
@@ -95,7 +96,7 @@ impl Network {
             vec![format!("address add {address}/24 dev eth0"), format!("address add {http_address}/24 dev eth1")];
         lines.extend(["lo", "eth0", "eth1"].map(|device| format!("link set {device} up")));
         // All namespaces share one ARP table of 1,024 entries, which 33 machines would fill. Permanent entries do not
-        // count.
+        // count towards that limit.
         lines.extend((0..self.machines).filter(|other| *other != machine).map(|other| {
             format!("neighbour add {} lladdr {} dev eth0 nud permanent", self.end(other).address, mac_address(other))
         }));

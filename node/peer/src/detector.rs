@@ -1,7 +1,8 @@
 //! Detects nodes that are down. It pings other nodes once a second and publishes their health.
 //!
 //! In a small cluster, every node pings all others. In a large one only the voters do, so that the total number of
-//! pings grows linearly. The other nodes ask a voter which nodes are in trouble, and check those (see [`watchlist`]).
+//! pings grows linearly. The other nodes ask a voter which nodes are *troubled* (silent, full, draining or pausing an
+//! upstream), and ping these themselves (see [`watchlist`]).
 //!
 //! Invariants:
 //! - This node suspects another node only after its own ping or connection to that node has failed. A voter's report
@@ -55,7 +56,7 @@ impl Protocol for Ping {
     type Response = HealthSample;
 }
 
-/// Asks a voter, which pings all nodes, for the nodes that are in trouble.
+/// Asks a voter, which pings all nodes, for the troubled ones.
 struct ListTroubled;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -108,8 +109,8 @@ impl FailureDetector {
 
     /// Starts pinging the other nodes, until this node begins to stop. Call this only once.
     ///
-    /// In a large cluster, the detector also checks each node that leaves a request through `peers` or one of its
-    /// clones unanswered.
+    /// In a large cluster, the detector also pings any node that fails to answer a request sent through `peers` or one
+    /// of its clones.
     pub fn start(self: &Arc<Self>, peers: Peers, view: Published<View>) {
         let detector = self.clone();
         self.host.tasks.spawn("failure detector", async move { detector.run(peers, view).await });
@@ -128,7 +129,8 @@ impl FailureDetector {
             tokio::select! {
                 () = drain.begun() => return,
                 _ = ticks.tick() => {
-                    // Abort pings that outlived their deadline, which happens if the machine was suspended.
+                    // Abort the previous round's requests. One may still run if it began late in the round, or if the
+                    // machine was suspended.
                     pings.abort_all();
                     reports.abort_all();
                     let cluster = view.load().cluster.clone();

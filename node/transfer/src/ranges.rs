@@ -39,7 +39,7 @@ const MAX_CHUNK_LEN: usize = 64 << 10;
 const MAX_READERS: usize = 256;
 /// Maximum number of concurrent range requests per upstream. Anonymous callers cannot use the last quarter.
 const MAX_UPSTREAM_REQUESTS: usize = 32;
-/// Maximum bytes of all shared ranges in memory. The finished ones are dropped when half of it is in use.
+/// Maximum bytes of all shared ranges in memory. Finished ranges are dropped early once half of this is in use.
 const MAX_SHARED_BYTES: usize = 64 << 20;
 
 /// Time limit for fetching one range, and for each wait of its readers.
@@ -58,7 +58,8 @@ impl Protocol for ReadRange {
     const KIND: Kind = Kind(0x020A);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // The receiver needs only the cache rule, with which it is normally fetching the blob already.
+    // The receiver does not catch up with the log first. It needs only the cache rule, which its own fill of the blob
+    // normally uses already.
     const AFTER_SEEN: bool = false;
     type Request = RangeRequest;
     type Response = ();
@@ -210,7 +211,8 @@ impl Core {
         Some(RangeBody::new(answer.body, request.wanted.range))
     }
 
-    /// Opens a range in this node's store, or else joins or starts its shared fetch. Returns `None` at a limit.
+    /// Opens a range in this node's store, or else joins or starts its shared fetch. Returns `None` if a memory or
+    /// budget limit is reached, or if a [`Sources::Store`] request is not in the store.
     pub(crate) async fn open_range(self: &Arc<Self>, request: RangeRequest) -> Option<ByteStream> {
         let stored = self.open_stored_range(&request.wanted).await;
         if stored.is_some() || request.wanted.sources == Sources::Store {
@@ -267,7 +269,7 @@ impl Core {
     }
 }
 
-/// The task that fetches one range into memory, and keeps it there for a while.
+/// The task that fetches one range into memory, and keeps it there for at most [`SHARE_FOR`].
 struct SharedFetch {
     core: Arc<Core>,
     /// The request for the bytes that are still missing.

@@ -1,5 +1,5 @@
-//! A disk that does not store the bytes of blobs, so that thousands of nodes fit in memory. Every blob of a crowd is the
-//! start of one shared pattern. The disk checks each write against that pattern, and keeps only the file's length.
+//! A disk that does not store the bytes of blobs, so that thousands of nodes fit in memory. Every blob of a crowd is a
+//! prefix of one shared pattern. The disk checks each write against that pattern, and keeps only the file's length.
 
 use std::{
     io,

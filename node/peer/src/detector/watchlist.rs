@@ -1,7 +1,7 @@
 //! Chooses the nodes to ping in each round.
 //!
 //! The *regular* targets are pinged in every round. For a non-voter of a large cluster, they are only the voters and a
-//! few other nodes. Each remaining node is assumed to be well, until it is *doubted* for one of these reasons:
+//! few other nodes. Each remaining node is assumed to be healthy, until it is *doubted* for one of these reasons:
 //! - A voter lists it as troubled.
 //! - It has left this node's last request or ping unanswered.
 //! - No voter reports, because the voters are unreachable or run an older release. All nodes are doubted then.
@@ -23,11 +23,12 @@ use crate::{Health, PeerHealth};
 
 /// Number of non-voters of each region that a non-voter pings regularly, to learn the round-trip time to that region.
 const SAMPLES_PER_REGION: usize = 2;
-/// Maximum number of such nodes, from all regions together.
+/// Maximum number of non-voters that a non-voter pings regularly, in all regions together.
 const MAX_SAMPLES: usize = 8;
 /// Maximum number of doubted nodes that are pinged in one round.
 const MAX_CHECKS_PER_ROUND: usize = 8;
-/// Number of rounds for which a doubted node whose state is known lets the nodes with an unknown state go first.
+/// Number of rounds by which a doubted node with a known state is moved back in the ping order, so that nodes with an
+/// unknown state are pinged first.
 const RECHECK_DELAY_ROUNDS: u64 = 16;
 /// Number of rounds without a report after which all nodes are doubted. It is enough to try each of five voters.
 const MAX_ROUNDS_WITHOUT_REPORT: u64 = 5;
@@ -75,7 +76,8 @@ impl Watchlist {
         }
     }
 
-    /// Starts a round and returns the nodes to ping. `unanswered` lists the nodes that owe this node an answer.
+    /// Starts a round and returns the nodes to ping. `unanswered` lists the nodes that have not answered this node's
+    /// last request.
     pub(super) fn begin_round(&mut self, cluster: &Cluster, unanswered: BTreeSet<NodeId>) -> Vec<NodeId> {
         self.round += 1;
         (self.unanswered, self.checks_left) = (unanswered, MAX_CHECKS_PER_ROUND);
@@ -123,8 +125,9 @@ impl Watchlist {
         due.into_iter().map(|(_, _, node)| node).collect()
     }
 
-    /// Assumes for each irregular node the longest round-trip time among the regular targets of its region, or of all
-    /// regions if its own has none. Callers derive timeouts from it, so too long is safer than too short.
+    /// Estimates each irregular node's round-trip time as the longest one among the regular targets of its region, or
+    /// of all regions if its own has none. Callers derive timeouts from the estimate, so too long is safer than too
+    /// short.
     fn estimate_rtts(&self, cluster: &Cluster, regular: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Duration> {
         let region_of = |node: NodeId| cluster.get(node).map(|node| node.record.region.as_str());
         let mut longest = BTreeMap::new();

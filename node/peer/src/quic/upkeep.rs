@@ -14,8 +14,8 @@ use crate::{Class, detector::FULL_MESH_MAX_NODES};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an outgoing connection may carry no exchange before it is closed. Without this limit, every pair of nodes
-/// that ever exchanged a blob would send keep-alive packets forever. A small cluster can afford that, and keeps its
-/// connections, which saves two round trips on the next request.
+/// that ever exchanged a blob would send keep-alive packets forever. The limit does not apply in a small cluster, where
+/// these packets are few and an open connection saves two round trips on the next request.
 const MAX_UNUSED_TIME: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(shared: Arc<QuicShared>) {

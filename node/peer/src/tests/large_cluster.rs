@@ -23,7 +23,7 @@ use crate::{
 
 const NODES: u64 = 48;
 const VOTERS: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-/// The non-voter whose view the tests check. It samples no node from 10 to 40.
+/// The non-voter whose view the tests check. Nodes 10 to 40 are not among its regular targets.
 const OBSERVER: NodeId = NodeId(6);
 /// The nodes from this id on are in a distant region.
 const FIRST_FAR: u64 = 41;

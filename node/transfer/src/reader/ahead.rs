@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// A range that starts less than this far ahead of the fill waits for it. Plain and resumed downloads therefore read
-/// only the fill, so they are verified and cause no second request.
+/// only from the fill. They are verified, and cause no second request.
 const MIN_DISTANCE: ByteLen = ByteLen::mib(1);
 
 /// Requests a client's range in parts of at most [`MAX_RANGE_LEN`], one after the other.

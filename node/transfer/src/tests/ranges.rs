@@ -142,7 +142,7 @@ async fn parallel_ranges_on_every_node_cost_the_upstream_at_most_one_more_copy()
     let len = 12 * MIB;
     let (fleet, bytes) = (Fleet::new(5).await, blob_of(6, len));
     let _feed = stall(&fleet, &bytes);
-    // Each node uses other offsets, so no request can be shared.
+    // Each node uses different offsets, so no request can be shared.
     for (shift, node) in fleet.nodes.iter().enumerate() {
         let mut ahead = 0;
         for start in [2, 5, 8].map(|at| at * MIB + shift) {

@@ -26,7 +26,7 @@ use crate::{
     },
 };
 
-/// Opens the blob on each node in turn. Each joins the rollout in a wave of its own, so they form a chain in this order.
+/// Opens the blob on each node in turn. The nodes join the rollout a second apart, so they form a chain in this order.
 async fn open_in_turn(fleet: &Fleet, nodes: &[NodeId], wanted: &BlobRequest) -> Vec<Reader> {
     let mut readers = Vec::new();
     for node in nodes {
@@ -78,7 +78,8 @@ async fn a_node_forwards_a_growing_blob_only_to_higher_ranks() {
     assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
 }
 
-/// Invariant 2. The last piece is forwarded before its digest has matched, so each node must catch the fault itself.
+/// The last piece is forwarded before the blob's digest is checked, so each node must detect the wrong bytes itself
+/// (invariant 2).
 #[tokio::test(start_paused = true)]
 async fn wrong_bytes_from_the_upstream_complete_no_response_and_no_parent_is_blamed() {
     let fleet = Fleet::new(5).await;
@@ -99,7 +100,7 @@ async fn wrong_bytes_from_the_upstream_complete_no_response_and_no_parent_is_bla
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
 
-/// Invariant 6, in both directions: the bytes neither reach other origins' clients, nor prove anything for them.
+/// The bytes neither reach clients of other origins, nor prove that those origins have the blob (invariant 6).
 #[tokio::test(start_paused = true)]
 async fn bytes_of_an_untrusted_origin_are_forwarded_only_for_that_origin() {
     let fleet = Fleet::new(4).await;
