@@ -245,7 +245,10 @@ impl Enrolment {
     fn admitted(&self, node: NodeId, credentials: NodeCredentials) -> Result<EnrolAnswer, ServiceError> {
         let keys = self.authorities.keys_for(node)?;
         let view = self.view();
-        let members = view.cluster.present().filter_map(EnrolledMember::of).take(EnrolledMember::MAX).collect();
+        let mut members: Vec<_> = view.cluster.present().filter_map(EnrolledMember::of).collect();
+        // The new node accepts the state only from a listed node, and any voter may be the leader.
+        members.sort_by_key(|member| !view.cluster.voters.set.contains(&member.node));
+        members.truncate(EnrolledMember::MAX);
         Ok(EnrolAnswer::Admitted(Box::new(Admitted {
             cluster: view
                 .meta

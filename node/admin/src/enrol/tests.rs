@@ -22,11 +22,11 @@ use flotilla_state::{CLUSTER_VERSION, ClusterNode, Founding, JoinToken, Op, Prom
 use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
-use super::{Admitted, EnrolAnswer, EnrolRequest, Enrolment, JoinParams, RejoinParams, approve};
+use super::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, approve};
 use crate::{Authorities, sha256::sha256};
 
-const FOUNDER: NodeId = NodeId(7);
-const NEWCOMER: NodeId = NodeId(8);
+const FOUNDER: NodeId = NodeId(700);
+const NEWCOMER: NodeId = NodeId(800);
 const ACCOUNT: &str = "123456789012";
 const FROM: &str = "10.1.2.3:4000";
 
@@ -177,6 +177,21 @@ fn operator() -> Caller {
 
 fn permit(caller: &Caller) -> Permit<'_> {
     unchecked_permit(caller, Action("flotilla:ApproveJoinRequest"))
+}
+
+/// A new node refuses every node that the response does not list, so it would never get the state from the leader.
+#[tokio::test]
+async fn the_response_lists_the_voters_even_if_it_has_no_room_for_all_members() {
+    let world = World::new().await;
+    world.add_token(b"secret", |token| JoinToken { uses_left: 100, ..token }).await;
+    for id in 1..=EnrolledMember::MAX as u64 + 1 {
+        let key = NodeKey::generate().unwrap();
+        let (node, name, peer_addresses) = (NodeId(id), format!("new-{id}"), vec![format!("new-{id}.example:7000")]);
+        let params = JoinParams { node, name, peer_addresses, ..join_params(&key, b"secret") };
+        let answer = admitted(world.enrol(&EnrolRequest::Join(Box::new(params)), non_member(&key)).await);
+        assert!(answer.members.len() <= EnrolledMember::MAX);
+        assert!(answer.members.iter().any(|member| member.node == FOUNDER), "the response to node {id}");
+    }
 }
 
 #[tokio::test]
