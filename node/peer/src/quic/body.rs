@@ -18,8 +18,11 @@ pub(super) const RESET_SOURCE_FAILED: VarInt = VarInt::from_u32(2);
 /// The reset code for a stream that made no progress for [`BODY_IDLE_TIMEOUT`].
 pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 
-/// The longest time that a body may go without transferring a byte.
+/// The longest wait for the next byte of a body.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for room to send. A receiver grants more room only after it has read an eighth of its window, which
+/// is 2 MiB for a blob. This time is enough for that at 35 kB/s.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of received packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with
 /// jumbo frames.
@@ -30,7 +33,7 @@ const MAX_PACKETS_PER_CHUNK: usize = 64;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
-    #[error("no data was transferred for {} s", BODY_IDLE_TIMEOUT.as_secs())]
+    #[error("no data was transferred for too long")]
     IdleTimeout,
     #[error("cannot read from the other node")]
     Read(#[source] ReadError),
@@ -64,11 +67,11 @@ impl SendHalf {
     /// Writes all of `bytes` to the stream.
     ///
     /// # Errors
-    /// `IdleTimeout` after [`BODY_IDLE_TIMEOUT`] without progress. `Write` if the stream or its connection fails.
+    /// `IdleTimeout` after [`WRITE_TIMEOUT`] without progress. `Write` if the stream or its connection fails.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BodyError> {
         let mut rest = [bytes];
         while !rest[0].is_empty() {
-            match timeout(BODY_IDLE_TIMEOUT, self.stream.write_chunks(&mut rest)).await {
+            match timeout(WRITE_TIMEOUT, self.stream.write_chunks(&mut rest)).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => return Err(BodyError::Write(error)),
                 Err(_) => {

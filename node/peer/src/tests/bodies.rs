@@ -75,6 +75,17 @@ async fn more_exchanges_than_the_stream_limit_all_complete() {
     assert!(answers.iter().enumerate().all(|(n, answer)| *answer == format!("1 to 2: {n}")));
 }
 
+/// A receiver on a slow link grants more room so rarely that it looks the same to the sender.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sender_waits_for_room_longer_than_a_receiver_waits_for_bytes() {
+    let world = World::new();
+    let (one, two) = (world.node(1), world.node(2));
+    let mut body =
+        one.peers.call::<BodyProtocol>(two.id, &BodyRequest::Generate { bytes: 24 << 20 }).await.unwrap().body;
+    tokio::time::sleep(BODY_IDLE_TIMEOUT * 5 / 4).await;
+    hash(&mut body).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_body_times_out_on_both_sides() {
     let world = World::new();
