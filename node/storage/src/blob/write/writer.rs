@@ -8,7 +8,7 @@ use flotilla_runtime::{Blocking, File};
 use tokio::sync::watch;
 
 use super::{
-    background_sync::{BackgroundSync, SYNC_INTERVAL_BYTES},
+    background_sync::{BackgroundSync, STREAMING_SYNC_INTERVAL_S, SYNC_INTERVAL_BYTES},
     resume::read_at,
     work_queue::{MAX_CHUNK_BYTES, WorkQueue, Worker},
 };
@@ -72,6 +72,8 @@ pub(in crate::blob) struct DiskWorker {
     offset: u64,
     pub(in crate::blob) hashes: Vec<Hash>,
     synced: u64,
+    /// The time of the last background sync or of this worker's start, as given by `Inner::now_s`.
+    synced_at_s: u32,
 }
 
 /// The worker that computes the blob's digest.
@@ -108,7 +110,8 @@ impl Worker for DiskWorker {
 impl DiskWorker {
     pub(in crate::blob) fn new(write_guard: Arc<WriteGuard>, offset: u64, hashes: Vec<Hash>) -> Self {
         let hasher = PieceHasher::new(offset, write_guard.blob.len);
-        Self { write_guard, hasher, offset, hashes, synced: offset }
+        let synced_at_s = write_guard.inner.now_s();
+        Self { write_guard, hasher, offset, hashes, synced: offset, synced_at_s }
     }
 
     fn write(&mut self, write_guard: &Arc<WriteGuard>, part: &BlobChunk) -> Result<(), StorageError> {
@@ -134,9 +137,8 @@ impl DiskWorker {
         }
         blob.set_progress(self.offset, self.offset.min(held_back_from(blob.len)));
         write_guard.record_written(self.offset, bytes.len() as u64);
-        let is_due = self.offset - self.synced >= SYNC_INTERVAL_BYTES && self.offset < blob.len;
-        if is_due && write_guard.background_sync.try_schedule() {
-            self.synced = self.offset;
+        if self.is_sync_due() && write_guard.background_sync.try_schedule() {
+            (self.synced, self.synced_at_s) = (self.offset, write_guard.inner.now_s());
             // Give the sync task only a weak reference to the guard. If the write is abandoned while the task is still
             // queued, the guard can then be dropped at once.
             let (host, weak) = (&write_guard.inner.host, Arc::downgrade(write_guard));
@@ -150,6 +152,12 @@ impl DiskWorker {
             host.tasks.spawn("blob sync", async move { blocking.run(syncing).await });
         }
         Ok(())
+    }
+
+    fn is_sync_due(&self) -> bool {
+        let WriteGuard { inner, blob, .. } = &*self.write_guard;
+        let is_put_off = || blob.is_pinned() && inner.now_s() - self.synced_at_s < STREAMING_SYNC_INTERVAL_S;
+        self.offset - self.synced >= SYNC_INTERVAL_BYTES && self.offset < blob.len && !is_put_off()
     }
 
     /// Hashes `bytes` as part of the current piece, the 1 MiB section of the blob that ends at offset `end`. Returns
