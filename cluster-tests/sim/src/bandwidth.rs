@@ -78,7 +78,7 @@ impl Bandwidth {
     fn turn_bytes(&self, from: NodeId, to: NodeId) -> usize {
         let state = self.state();
         let rates = [from, to].into_iter().filter_map(|node| state.links.get(&node)).map(|link| link.bytes_per_second);
-        rates.map(|rate| rate / MIN_TURNS_PER_SECOND).fold(TURN_BYTES, u64::min) as usize
+        rates.map(|rate| rate / MIN_TURNS_PER_SECOND).fold(TURN_BYTES, u64::min).max(SMALL_BYTES as u64) as usize
     }
 
     /// Reserves both links for `len` bytes from `earliest` on, and returns when the last byte has passed.

@@ -19,7 +19,7 @@ mod tests;
 pub(crate) mod want;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -83,6 +83,8 @@ pub(crate) struct Cluster {
     lease_table: Arc<Mutex<LeaseTable>>,
     hints: HolderHints,
     pub children: Children,
+    /// The blob bytes that this node has received so far, from other nodes and from upstreams.
+    pub received: Arc<AtomicU64>,
     /// Number of live [`Obligation`]s. There is one for each response body that another node is reading, and for each
     /// lease that this node has not released.
     obligations: watch::Sender<usize>,
@@ -107,8 +109,8 @@ impl Cluster {
     ) -> Self {
         let members = LeaseTable::new(node, Instant::now(), view.load().cluster.map.clone());
         let (lease_table, obligations) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
-        let (hints, children) = (HolderHints::default(), Children::default());
-        Self { node, host, peers, health, view, lease_table, hints, children, obligations }
+        let (hints, children, received) = (HolderHints::default(), Children::default(), Arc::default());
+        Self { node, host, peers, health, view, lease_table, hints, children, received, obligations }
     }
 
     pub(crate) fn begin_obligation(&self) -> Obligation {
@@ -234,8 +236,13 @@ impl Cluster {
     /// Returns how long to wait for the next frame from `node` before treating the node as lost.
     pub(crate) fn idle_timeout(&self, node: NodeId) -> Duration {
         let rtt = self.health.load().rtt(node);
+        Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100)) + self.crowd_delay()
+    }
+
+    /// Returns how much longer a request may take while all nodes of a large cluster connect to one of them.
+    fn crowd_delay(&self) -> Duration {
         let crowd = self.nodes().map.nodes().len().saturating_sub(SMALL_CLUSTER_NODES).min(MAX_CROWD_NODES);
-        Duration::from_millis(500).max(rtt * 4 + Duration::from_millis(100)) + TIMEOUT_PER_NODE * crowd as u32
+        TIMEOUT_PER_NODE * crowd as u32
     }
 
     /// Tells the other nodes that must keep the blob to copy it from this node. This node may still be downloading the

@@ -163,7 +163,8 @@ async fn slow_nodes_at_the_front_of_the_chain_are_bypassed() {
         nodes[..slow_count].iter().for_each(|node| crowd.bandwidth.set_rate(*node, RATE / 10));
         let mut pulls = pull_on(&crowd, &nodes, std::slice::from_ref(&blob), Duration::from_millis(10));
         finish(&crowd, pulls.split_off(slow_count), LEN, RATE).await.assert_within(1.5);
-        finish(&crowd, pulls, LEN, RATE).await;
+        let rest = finish(&crowd, pulls, LEN, RATE).await;
+        assert!(rest.sent.keys().all(|(from, _)| *from != source), "the slow nodes have moved to the end: {rest:.2?}");
     }
 }
 

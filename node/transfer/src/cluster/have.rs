@@ -86,6 +86,17 @@ impl Cluster {
         self.holders_among(&rest, digest).await
     }
 
+    /// Returns the region head if it answers, and has the blob or is fetching it from the upstream. Returns `None` if this
+    /// node is the head. Cancel safe.
+    ///
+    /// A node checks this before it takes over from the head. Otherwise one lost request would make the head send the
+    /// blob twice, which halves the rate of the whole rollout.
+    pub(crate) async fn working_head(&self, digest: &Digest) -> Option<NodeId> {
+        let head = self.region_head(digest, &[])?;
+        let holder = self.holders_among(&[head], digest).await.pop()?;
+        matches!(holder.held, Holding::Complete { .. } | Holding::Partial { has_lease: true, .. }).then_some(head)
+    }
+
     fn is_durable(&self, digest: &Digest) -> bool {
         self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_durable()))
     }

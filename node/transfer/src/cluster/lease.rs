@@ -170,7 +170,7 @@ impl ClaimAttempt {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
         let slowest = others.map(|member| health.rtt(*member)).max().unwrap_or_default();
-        Duration::from_millis(500).max(slowest * 4)
+        Duration::from_millis(500).max(slowest * 4) + self.cluster.crowd_delay()
     }
 
     /// Sends one request for the lease to each node that votes on it, and counts the votes.

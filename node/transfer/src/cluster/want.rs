@@ -60,6 +60,8 @@ pub(crate) enum PeerDownloadError {
     WrongBytes(NodeId),
     #[error("the blob is to be copied from node {0} instead")]
     Redirect(NodeId),
+    #[error("this node has been bypassed and needs a new place in the rollout")]
+    Requeue,
 }
 
 impl PeerDownloadError {
@@ -75,6 +77,7 @@ impl PeerDownloadError {
             End::Declined => Self::Declined(node),
             End::Failed(reasons) => Self::Failed { node, reasons },
             End::Redirect(parent) => Self::Redirect(parent),
+            End::Requeue => Self::Requeue,
         }
     }
 }
@@ -93,6 +96,8 @@ pub(crate) struct PeerBody {
     unit: BytesMut,
     /// The offset in the blob up to which bytes have arrived.
     position: Arc<AtomicU64>,
+    /// See [`Cluster::received`].
+    received: Arc<AtomicU64>,
     /// The error to return after the chunks in `ready`.
     error: Option<PeerDownloadError>,
 }
@@ -149,6 +154,7 @@ impl Cluster {
             ready: VecDeque::new(),
             unit: BytesMut::new(),
             position: Arc::new(AtomicU64::new(request.from)),
+            received: self.received.clone(),
             error: None,
         };
         let (mut pieces, mut place) = (None, None);
@@ -209,6 +215,7 @@ impl PeerBody {
         }
         match frame.map_err(|source| PeerDownloadError::Lost { node, source })? {
             Frame::Data(bytes) => {
+                self.received.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 let from = self.position.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 match &mut self.check {
                     Some(check) => {

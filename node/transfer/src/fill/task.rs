@@ -47,6 +47,10 @@ const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 /// currently fetch the blob from the upstream.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
+/// Maximum number of times that a download returns to a region head that it had given up, and the pause before each.
+const MAX_RETURNS_TO_HEAD: usize = 4;
+const RETURN_DELAY: Duration = Duration::from_millis(500);
+
 /// Maximum number of relay requests per download. An untrusted upstream must prove that it has a blob by sending it. A
 /// relay request asks another node to forward what that upstream has sent there, which saves downloading it again.
 const MAX_RELAYS: usize = 3;
@@ -193,6 +197,7 @@ struct FillTask<'a> {
     /// [`MAX_RELAYS`] are made.
     relays: usize,
     parents: Parents,
+    returns_to_head: usize,
     /// Whether a parent has sent bytes of its own download, which it may not have verified yet.
     has_unverified_parent: bool,
     /// Whether this download has already made way for clients' downloads, which it does only once.
@@ -236,6 +241,7 @@ impl<'a> FillTask<'a> {
             owners_notified: false,
             relays: 0,
             parents: Parents::default(),
+            returns_to_head: 0,
             has_unverified_parent: false,
             was_deferred: false,
         }
@@ -378,6 +384,17 @@ impl<'a> FillTask<'a> {
 
     fn check_corrupt_limit(&self, error: TransferError) -> Result<(), FillError> {
         if self.corrupt_peers.len() > MAX_CORRUPT_PEERS { Err(FillError::Failed(error)) } else { Ok(()) }
+    }
+
+    /// Makes the download try `head` again, because that node is known to work. If it has been tried too often, leaves
+    /// the rollout instead, which makes the next node take over.
+    async fn return_to_head(&mut self, head: NodeId) {
+        self.returns_to_head += 1;
+        if self.returns_to_head > MAX_RETURNS_TO_HEAD || self.corrupt_peers.contains(&head) {
+            return self.parents.leave();
+        }
+        self.avoid.retain(|avoided| *avoided != head);
+        tokio::time::sleep(RETURN_DELAY).await;
     }
 
     fn avoid_node(&mut self, node: NodeId) {

@@ -173,6 +173,32 @@ async fn an_owner_that_takes_over_from_a_dead_source_serves_its_own_client() {
     assert_eq!(fleet.fetch.opened().len(), 2);
 }
 
+/// The second owner takes over if it gives up the head itself, or if another node that has given up the head asks it.
+#[tokio::test(start_paused = true)]
+async fn a_working_head_is_not_replaced_because_one_node_missed_it_for_a_moment() {
+    for unlucky in [1, 3] {
+        let fleet = Fleet::new(5).await;
+        let bytes = blob_of(10, LEN);
+        let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(LEN));
+        fleet.fetch.trust("a");
+        fleet.fetch.script("a", [reply]);
+        let order = fleet.candidates(&wanted.digest);
+        fleet.set_delay(Duration::from_secs(10));
+        let others = async {
+            sleep(Duration::from_millis(100)).await;
+            fleet.set_delay(Duration::ZERO);
+            open_in_turn(&fleet, &order[2..3], &wanted).await
+        };
+        let (late, mut readers) = tokio::join!(fleet.node(order[unlucky]).transfer.open(&wanted), others);
+        readers.push(expect_local(late.unwrap()));
+        sleep(Duration::from_secs(3)).await;
+        assert!(!fleet.node(order[1]).transfer.core.fill_of(&wanted.digest).unwrap().taken_over());
+        assert!(rank_on(&fleet, order[unlucky], &wanted) > rank_on(&fleet, order[2], &wanted));
+        feed.send(Ok(bytes.clone())).await.unwrap();
+        assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_prefetch_makes_way_for_a_client_until_it_is_needed_or_has_waited_too_long() {
     let fleet = Fleet::new(5).await;

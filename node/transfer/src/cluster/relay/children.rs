@@ -96,7 +96,8 @@ impl Children {
         change(&mut rollout, u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Makes the node `rank` a child. If there is no room, dismisses a child with a higher rank.
+    /// Makes the node `rank` a child. Dismisses the children that it has skipped, or if there is no room, a child with a
+    /// higher rank.
     ///
     /// # Errors
     /// Returns the frame that tells the node where to turn instead.
@@ -108,24 +109,23 @@ impl Children {
         }
         let children = table.entry(candidate.key.clone()).or_default();
         children.retain(|child| child.rank.node != rank.node);
-        // A child that another one has skipped keeps its stream, but needs no room. It is dead, or uses little bandwidth.
-        // That does not hold for a node that has just skipped its own parent. It was only as slow as that parent.
-        let is_skipped = |node| children.iter().any(|child| child.skipped.contains(&node));
-        let counts = |child: &&Child| {
-            let has_just_skipped = !child.skipped.is_empty() && child.since.elapsed() < RECOVERY_TIME;
-            has_just_skipped || !(is_skipped(child.rank.node) || candidate.skipped.contains(&child.rank.node))
-        };
-        let needs_room = !candidate.skipped.is_empty() || !is_skipped(rank.node);
-        let mut counted: Vec<Rank> = children.iter().filter(counts).map(|child| child.rank).collect();
-        counted.sort_unstable();
-        if counted.len() >= candidate.fan_out && needs_room {
-            let Some(last) = counted.pop_if(|last| *last > rank) else {
-                // The ticket spreads redirected nodes evenly over the children.
-                let next = counted.get((rank.ticket % candidate.fan_out as u64) as usize);
-                return Err(next.map_or(End::NotHere, |child| End::Redirect(child.node)));
-            };
-            children.retain(|child| child.rank != last);
+        if children.iter().any(|child| child.rank > rank && child.skipped.contains(&rank.node)) {
+            return Err(End::Requeue);
         }
+        // The candidate takes the place of the children that it has skipped. That does not hold for a child that has just
+        // skipped its own parent, because it was only as slow as that parent.
+        let stays = |child: &Child| {
+            let has_just_skipped = !child.skipped.is_empty() && child.since.elapsed() < RECOVERY_TIME;
+            has_just_skipped || !candidate.skipped.contains(&child.rank.node)
+        };
+        let mut staying: Vec<Rank> = children.iter().filter(|child| stays(child)).map(|child| child.rank).collect();
+        staying.sort_unstable();
+        if staying.len() >= candidate.fan_out && staying.pop_if(|last| *last > rank).is_none() {
+            // The ticket spreads redirected nodes evenly over the children.
+            let next = staying.get((rank.ticket % candidate.fan_out as u64) as usize);
+            return Err(next.map_or(End::NotHere, |child| End::Redirect(child.node)));
+        }
+        children.retain(|child| staying.contains(&child.rank));
         let (dismiss, dismissed) = oneshot::channel();
         children.push(Child { rank, skipped: candidate.skipped.to_vec(), since: Instant::now(), dismiss });
         Ok(Slot { table: self.clone(), key: candidate.key.clone(), dismissed })

@@ -18,7 +18,7 @@ use crate::{
     cluster::{
         Cluster,
         frames::End,
-        protocol::{MAX_ORIGINS, WantRequest},
+        protocol::{MAX_ORIGINS, WantMode, WantRequest},
         response::{OpenedBlob, respond},
         serve::{bound_origin, check_source, malformed, open},
     },
@@ -53,6 +53,12 @@ async fn open_for_relay(
 ) -> Result<OpenedBlob, End> {
     let (cluster, offset) = (&transfer.core.cluster, request.from);
     let key: RolloutKey = (request.digest, bound_origin(&request)?.cloned());
+    if request.mode == WantMode::Lead
+        && !matches!(transfer.core.blobs.peek(&request.digest).await, Ok(BlobLookup::Complete(_)))
+        && let Some(head) = cluster.working_head(&request.digest).await
+    {
+        return Err(End::Redirect(head));
+    }
     let mut opened = match options.step {
         Step::Join { .. } => open(transfer.clone(), from, request).await?,
         Step::Attach(_) | Step::Probe { .. } => open_as_parent(&transfer, &key, request).await?,

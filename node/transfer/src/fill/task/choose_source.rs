@@ -80,8 +80,18 @@ impl FillTask<'_> {
                     return Ok(self.join_rollout(head, WantMode::LeadFromOrigin));
                 }
                 Some(head) => return Ok(self.join_rollout(head, WantMode::Lead)),
-                None => self.role = FillRole::Fetcher,
+                None => {}
             }
+            if !self.parents.has_left()
+                && fill.bound_origin.is_none()
+                && let Some(head) = core.cluster.working_head(&fill.digest).await
+            {
+                self.return_to_head(head).await;
+                if !self.parents.has_left() {
+                    return Ok(self.join_rollout(head, WantMode::Lead));
+                }
+            }
+            self.role = FillRole::Fetcher;
         }
         fill.set_rank(None);
         self.parents.leave();

@@ -43,6 +43,9 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 const MIN_LEAD: u64 = 256 << 10;
 /// A test lasts one rate window divided by this number. Its bytes are discarded, so it must be short.
 const PROBES_PER_WINDOW: u32 = 3;
+/// A download is never compared with more than this multiple of its own rate. So a very slow parent is replaced even on a
+/// node whose other downloads keep its link busy.
+const MAX_SHARING: u64 = 8;
 /// Number of other possible parents that may be tested. More than one is needed if several nodes in a row are slow.
 const PROBED_PARENTS: usize = 3;
 
@@ -118,6 +121,10 @@ impl Parents {
         (self.rank, self.joins) = (None, MAX_JOINS);
     }
 
+    pub(super) fn has_left(&self) -> bool {
+        self.joins >= MAX_JOINS
+    }
+
     /// Chooses what to do after `node` has stopped sending or has refused to. Returns `true` after a redirect, or a
     /// failure that will be retried. These need no further handling.
     pub(super) fn handle(&mut self, cluster: &Cluster, node: NodeId, error: &PeerDownloadError) -> bool {
@@ -137,6 +144,7 @@ impl Parents {
                     self.list.clear();
                 }
             }
+            PeerDownloadError::Requeue => (self.rank, self.list, self.skipped) = (None, VecDeque::new(), Vec::new()),
             // A parent resets the stream of a child that it dismisses. Asked again, it says where to turn.
             error if error.is_reset() && self.resets < MAX_RESETS => self.resets += 1,
             // When a large cluster connects to one source at once, some handshakes are lost and take seconds. A source
@@ -210,9 +218,12 @@ impl SpeedTest {
         // Most windows test only the nearest candidate, which keeps the requests few.
         for depth in (1..=PROBED_PARENTS).cycle().take_while(|_| !candidates.is_empty()) {
             let before = self.position.load(Ordering::Relaxed);
+            let all_before = cluster.received.load(Ordering::Relaxed);
             sleep(RATE_WINDOW).await;
             self.request.from = self.position.load(Ordering::Relaxed);
-            let rate = self.request.from - before + 1;
+            // Count this node's other downloads too. If they fill the link, a new parent only takes bandwidth from them.
+            let all = cluster.received.load(Ordering::Relaxed) - all_before;
+            let rate = all.min((self.request.from - before).saturating_mul(MAX_SHARING)) + 1;
             // A test costs bandwidth. Repeat it only after the rate has halved, or has recovered in between.
             let tested = self.tested_rate.load(Ordering::Relaxed);
             if rate > tested.saturating_mul(2) {

@@ -1,6 +1,9 @@
 //! Reads from one source into the partial file, until the source ends or fails.
 
-use std::{pin::Pin, sync::Arc};
+use std::{
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+};
 
 use flotilla_base::ByteLen;
 use flotilla_storage::PartialWriter;
@@ -68,6 +71,10 @@ impl FillTask<'_> {
         };
         let mut supply = match opened {
             Ok(supply) => supply,
+            Err(SourceFailure::Peer(PeerDownloadError::Redirect(head))) if step.mode.is_lead() => {
+                self.return_to_head(head).await;
+                return Ok(ReadOutcome::Incomplete);
+            }
             Err(failure) => {
                 self.source_failed(step, failure);
                 if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
@@ -200,7 +207,10 @@ impl FillTask<'_> {
                 }
                 part = pump.next_part() => part,
             };
-            if matches!(part, Some(Ok(_))) {
+            if let Some(Ok(part)) = &part {
+                if matches!(source, Source::Origin(_)) {
+                    cluster.received.fetch_add(part.bytes().len() as u64, Ordering::Relaxed);
+                }
                 self.parents.record_progress();
                 self.has_unverified_parent |= is_unverified;
                 if !self.suppliers.contains(source) {
