@@ -27,6 +27,7 @@ pub(crate) const PURPOSE: &str = "authority";
 #[derive(Clone)]
 pub struct Authorities {
     pub(crate) host: Host,
+    pub(crate) consensus: Arc<Consensus>,
     pub(crate) view: Published<View>,
     pub(crate) keyring: Arc<Keyring>,
     pub(crate) proposer: Proposer,
@@ -47,6 +48,7 @@ impl Authorities {
     pub fn new(host: &Host, consensus: &Arc<Consensus>, keyring: &Arc<Keyring>) -> Self {
         Self {
             host: host.clone(),
+            consensus: consensus.clone(),
             view: consensus.view(),
             keyring: keyring.clone(),
             proposer: Proposer::from_consensus(consensus.clone()),

@@ -247,7 +247,8 @@ impl Enrolment {
         let view = self.view();
         let mut members: Vec<_> = view.cluster.present().filter_map(EnrolledMember::of).collect();
         // The new node accepts the state only from a listed node, and any voter may be the leader.
-        members.sort_by_key(|member| !view.cluster.voters.set.contains(&member.node));
+        let group = self.authorities.consensus.status().members;
+        members.sort_by_key(|listed| !group.iter().any(|member| member.node == listed.node && member.is_voter));
         members.truncate(EnrolledMember::MAX);
         Ok(EnrolAnswer::Admitted(Box::new(Admitted {
             cluster: view
