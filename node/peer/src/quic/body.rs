@@ -15,13 +15,13 @@ use tokio::time::timeout;
 pub(super) const RESET_CANCELLED: VarInt = VarInt::from_u32(1);
 /// The reset code for a body whose source failed.
 pub(super) const RESET_SOURCE_FAILED: VarInt = VarInt::from_u32(2);
-/// The reset code for a stream that made no progress for [`BODY_IDLE_TIMEOUT`].
+/// The reset code for a stream that made no progress for too long.
 pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 
 /// The longest wait for the next byte of a body.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest wait for room to send. A receiver grants more room only after it has read an eighth of its window, which
-/// is 2 MiB for a blob. This time is enough for that at 35 kB/s.
+/// The longest wait for room to send. A receiver grants more room only after it has read an eighth of its window
+/// (2 MiB of 16 MiB for a blob). This time is enough for that at 35 kB/s.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum number of received packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with

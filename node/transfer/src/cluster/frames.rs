@@ -54,7 +54,7 @@ pub(crate) enum End {
     Declined,
     /// The requester should get the blob from this other node. Sent only in response to `Relay`.
     Redirect(NodeId),
-    /// The requester has been bypassed, and should ask for a new place. Sent only in response to `Relay`.
+    /// The requester has been skipped by its child, and should ask for a new place. Sent only in response to `Relay`.
     Requeue,
 }
 

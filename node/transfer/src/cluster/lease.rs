@@ -170,7 +170,9 @@ impl ClaimAttempt {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
         let slowest = others.map(|member| health.rtt(*member)).max().unwrap_or_default();
-        Duration::from_millis(500).max(slowest * 4) + self.cluster.crowd_delay()
+        let usual = Duration::from_millis(500).max(slowest * 4);
+        // A later answer would leave no time to renew the lease.
+        usual.max((usual + self.cluster.crowd_delay()).min(HOLDER_VALIDITY.saturating_sub(RENEW_EVERY)))
     }
 
     /// Sends one request for the lease to each node that votes on it, and counts the votes.
@@ -296,7 +298,7 @@ impl ClaimAttempt {
         let last_holder = last_holder.filter(|node| *node != self.cluster.node);
         let (dropped, guard_dropped) = watch::channel(());
         let tasks = self.cluster.host.tasks.clone();
-        tasks.spawn("lease", renew_loop(self, state.clone(), guard_dropped, metrics));
+        tasks.spawn("lease", renew_loop(self, state.clone(), sent.unwrap_or(state.base), guard_dropped, metrics));
         MajorityLeaseGuard { state, last_holder, _dropped: dropped }
     }
 }
@@ -386,13 +388,14 @@ impl LeaseGuard for MajorityLeaseGuard {
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,
+    claimed_at: Instant,
     mut guard_dropped: watch::Receiver<()>,
     metrics: Metrics,
 ) {
-    let mut wait = RENEW_EVERY;
+    // The lease's time runs from each request, so the pause must not begin only with a slow answer.
+    let mut next_round = claimed_at + RENEW_EVERY;
     loop {
-        let next = tokio::time::sleep(wait);
-        wait = RENEW_EVERY;
+        let next = tokio::time::sleep_until(next_round);
         tokio::select! {
             biased;
             _ = guard_dropped.changed() => return finish_attempt(&mut attempt, &state, &metrics),
@@ -401,6 +404,7 @@ async fn renew_loop(
         if !state.is_valid() {
             break;
         }
+        next_round = Instant::now() + RENEW_EVERY;
         let renew = !state.ungoverned.load(Ordering::Acquire);
         let round = tokio::select! {
             biased;
@@ -419,7 +423,7 @@ async fn renew_loop(
             RoundResult::IdExpired if !renew => break,
             RoundResult::Stale(epoch) => {
                 attempt.catch_up(epoch).await;
-                wait = Duration::ZERO;
+                next_round = Instant::now();
             }
             RoundResult::HeldBy(_) | RoundResult::IdExpired | RoundResult::Split | RoundResult::NoQuorum => {}
         }

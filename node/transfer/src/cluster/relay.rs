@@ -6,7 +6,7 @@
 //! 2. Otherwise the node sends [`Step::Attach`] to its best parent.
 //! 3. A parent that has no room for another child keeps the children with the lowest ranks. It redirects the other one
 //!    to a child that it kept.
-//! 4. A node that skips a slow parent takes that parent's place. The slow node joins again, at the end of the rollout.
+//! 4. A node that skips a slow or silent parent normally takes its place. That parent joins again, at the end of the rollout.
 //!
 //! Invariant: a node forwards a growing blob only to nodes with a higher rank than its own. A node without a rank waits
 //! for no parent, and so may forward to any node.
@@ -49,7 +49,7 @@ impl Protocol for Relay {
 pub(crate) struct RelayOptions {
     pub step: Step,
     /// The parents that the requester has given up, because they failed or were slow. If one of them is a child of the
-    /// receiver, the requester takes its place.
+    /// receiver, the requester normally takes its place.
     pub skipped: Vec<NodeId>,
 }
 

@@ -60,7 +60,7 @@ pub(crate) enum PeerDownloadError {
     WrongBytes(NodeId),
     #[error("the blob is to be copied from node {0} instead")]
     Redirect(NodeId),
-    #[error("this node has been bypassed and needs a new place in the rollout")]
+    #[error("this node has been skipped by its child and needs a new place in the rollout")]
     Requeue,
 }
 
@@ -113,8 +113,8 @@ impl Cluster {
         self.read_head(node, request, answer).await
     }
 
-    /// Like [`Cluster::want`], but takes part in the blob's rollout. The body may end with
-    /// [`PeerDownloadError::Redirect`] before its first byte.
+    /// Like [`Cluster::want`], but takes part in the blob's rollout. The request or its body may end with
+    /// [`PeerDownloadError::Redirect`] or [`PeerDownloadError::Requeue`] before the first byte.
     ///
     /// If `node` is too old for rollouts, a request to join becomes a plain `Want` request.
     pub(crate) async fn relay(

@@ -20,6 +20,7 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::Lead;
 use flotilla_storage::{BlobReader, PartialWriter, StorageError};
 use prometheus_client::metrics::gauge::Gauge;
+use tokio::time::Instant;
 
 use self::parents::Parents;
 use crate::{
@@ -47,8 +48,9 @@ const PROGRESS_WINDOW: Duration = Duration::from_secs(5);
 /// currently fetch the blob from the upstream.
 const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 
-/// Maximum number of times that a download returns to a region head that it had given up, and the pause before each.
-const MAX_RETURNS_TO_HEAD: usize = 4;
+/// For how long a download keeps returning to a region head that it had given up, while that head is known to work.
+const RETURN_PERIOD: Duration = Duration::from_secs(2);
+/// The pause before each such return.
 const RETURN_DELAY: Duration = Duration::from_millis(500);
 
 /// Maximum number of relay requests per download. An untrusted upstream must prove that it has a blob by sending it. A
@@ -197,7 +199,8 @@ struct FillTask<'a> {
     /// [`MAX_RELAYS`] are made.
     relays: usize,
     parents: Parents,
-    returns_to_head: usize,
+    /// When this download first returned to a region head that it had given up.
+    first_return: Option<Instant>,
     /// Whether a parent has sent bytes of its own download, which it may not have verified yet.
     has_unverified_parent: bool,
     /// Whether this download has already made way for clients' downloads, which it does only once.
@@ -241,7 +244,7 @@ impl<'a> FillTask<'a> {
             owners_notified: false,
             relays: 0,
             parents: Parents::default(),
-            returns_to_head: 0,
+            first_return: None,
             has_unverified_parent: false,
             was_deferred: false,
         }
@@ -386,11 +389,11 @@ impl<'a> FillTask<'a> {
         if self.corrupt_peers.len() > MAX_CORRUPT_PEERS { Err(FillError::Failed(error)) } else { Ok(()) }
     }
 
-    /// Makes the download try `head` again, because that node is known to work. If it has been tried too often, leaves
-    /// the rollout instead, which makes the next node take over.
+    /// Pauses, and makes the download try `head` again, because that node is known to work. After [`RETURN_PERIOD`], or if
+    /// `head` has sent corrupt bytes, leaves the rollout instead, so that the head is replaced.
     async fn return_to_head(&mut self, head: NodeId) {
-        self.returns_to_head += 1;
-        if self.returns_to_head > MAX_RETURNS_TO_HEAD || self.corrupt_peers.contains(&head) {
+        let first_return = *self.first_return.get_or_insert_with(Instant::now);
+        if first_return.elapsed() >= RETURN_PERIOD || self.corrupt_peers.contains(&head) {
             return self.parents.leave();
         }
         self.avoid.retain(|avoided| *avoided != head);

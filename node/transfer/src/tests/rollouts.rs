@@ -18,7 +18,7 @@ use super::{
     ignore_delivery, pull_blob, wanted,
 };
 use crate::{
-    BlobRequest, Reader, TransferError,
+    BlobRequest, LeaseKey, Reader, TransferError,
     cluster::{
         protocol::{WantMode, WantRequest},
         relay::{RelayOptions, Step},
@@ -124,6 +124,28 @@ async fn bytes_of_an_untrusted_origin_are_forwarded_only_for_that_origin() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_skipped_child_must_join_again_unless_a_background_copy_skipped_it() {
+    for is_background in [false, true] {
+        let fleet = Fleet::new(5).await;
+        let (wanted, (reply, _feed)) = (wanted(&blob_of(11, LEN), "a"), Reply::fed(LEN));
+        fleet.fetch.trust("a");
+        fleet.fetch.script("a", [reply]);
+        let order = fleet.candidates(&wanted.digest);
+        let _readers = open_in_turn(&fleet, &order[2..4], &wanted).await;
+        let [first, second] = [2, 3].map(|at| rank_on(&fleet, order[at], &wanted));
+        let mut skipper = second;
+        (skipper.node, skipper.is_background) = (order[4], is_background);
+        let (digest, mode) = (wanted.digest, WantMode::Follow);
+        let request =
+            WantRequest { digest, len: None, origins: vec![], class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+        let options = RelayOptions { step: Step::Attach(skipper), skipped: vec![order[2]] };
+        let _stream = fleet.node(order[4]).transfer.core.cluster.relay(order[0], &request, options).await.unwrap();
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(rank_on(&fleet, order[2], &wanted) == first, is_background);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_source_of_the_earlier_release_serves_every_node_itself() {
     let fleet = Fleet::new(4).await;
     let bytes = blob_of(5, LEN);
@@ -224,6 +246,16 @@ async fn a_prefetch_makes_way_for_a_client_until_it_is_needed_or_has_waited_too_
         }
         assert_eq!(stored_within(2).await, Ok(true), "{waiter}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn in_a_large_cluster_a_lease_is_won_and_kept_although_its_voters_answer_slowly() {
+    let fleet = Fleet::new(48).await;
+    fleet.set_delay(Duration::from_millis(550));
+    let key = LeaseKey::Fill(wanted(&blob_of(12, 10), "a").digest);
+    let lease = fleet.nodes[0].transfer.core.lease.claim(&key).await.ok().unwrap();
+    sleep(Duration::from_secs(10)).await;
+    assert!(lease.has_majority() && lease.is_valid());
 }
 
 #[tokio::test(start_paused = true)]

@@ -109,7 +109,9 @@ impl Children {
         }
         let children = table.entry(candidate.key.clone()).or_default();
         children.retain(|child| child.rank.node != rank.node);
-        if children.iter().any(|child| child.rank > rank && child.skipped.contains(&rank.node)) {
+        // A background copy never takes a client's place. No new rank would put that client behind it.
+        let may_replace = |child: &Child| child.rank > rank && child.rank.is_background == rank.is_background;
+        if children.iter().any(|child| may_replace(child) && child.skipped.contains(&rank.node)) {
             return Err(End::Requeue);
         }
         // The candidate takes the place of the children that it has skipped. That does not hold for a child that has just
@@ -125,7 +127,7 @@ impl Children {
             let next = staying.get((rank.ticket % candidate.fan_out as u64) as usize);
             return Err(next.map_or(End::NotHere, |child| End::Redirect(child.node)));
         }
-        children.retain(|child| staying.contains(&child.rank));
+        children.retain(|child| staying.contains(&child.rank) || (rank.is_background && !child.rank.is_background));
         let (dismiss, dismissed) = oneshot::channel();
         children.push(Child { rank, skipped: candidate.skipped.to_vec(), since: Instant::now(), dismiss });
         Ok(Slot { table: self.clone(), key: candidate.key.clone(), dismissed })

@@ -53,7 +53,9 @@ async fn open_for_relay(
 ) -> Result<OpenedBlob, End> {
     let (cluster, offset) = (&transfer.core.cluster, request.from);
     let key: RolloutKey = (request.digest, bound_origin(&request)?.cloned());
+    // The requester has given up the region head. Send it back there, unless this node cannot use the head either.
     if request.mode == WantMode::Lead
+        && matches!(options.step, Step::Join { .. })
         && !matches!(transfer.core.blobs.peek(&request.digest).await, Ok(BlobLookup::Complete(_)))
         && let Some(head) = cluster.working_head(&request.digest).await
     {

@@ -43,8 +43,8 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 const MIN_LEAD: u64 = 256 << 10;
 /// A test lasts one rate window divided by this number. Its bytes are discarded, so it must be short.
 const PROBES_PER_WINDOW: u32 = 3;
-/// A download is never compared with more than this multiple of its own rate. So a very slow parent is replaced even on a
-/// node whose other downloads keep its link busy.
+/// Limit on the rate that a faster parent must double, as a multiple of this download's own rate. So a very slow parent is
+/// replaced even on a node whose other downloads keep its link busy.
 const MAX_SHARING: u64 = 8;
 /// Number of other possible parents that may be tested. More than one is needed if several nodes in a row are slow.
 const PROBED_PARENTS: usize = 3;

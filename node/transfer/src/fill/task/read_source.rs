@@ -71,7 +71,10 @@ impl FillTask<'_> {
         };
         let mut supply = match opened {
             Ok(supply) => supply,
-            Err(SourceFailure::Peer(PeerDownloadError::Redirect(head))) if step.mode.is_lead() => {
+            // A redirect without a place in the rollout names the region head, not a parent.
+            Err(SourceFailure::Peer(PeerDownloadError::Redirect(head)))
+                if step.mode.is_lead() && step.rollout.is_some() =>
+            {
                 self.return_to_head(head).await;
                 return Ok(ReadOutcome::Incomplete);
             }
