@@ -3,7 +3,11 @@
 
 mod config;
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -41,6 +45,7 @@ pub struct Builder {
     peer: String,
     extra_config: String,
     disks: Vec<(usize, PathBuf)>,
+    environment: Vec<(String, String)>,
 }
 
 /// A running cluster. Dropping it kills its processes and deletes their files.
@@ -71,7 +76,15 @@ impl Builder {
             peer: String::new(),
             extra_config,
             disks,
+            environment: Vec::new(),
         }
+    }
+
+    /// Sets an environment variable for every node.
+    #[must_use]
+    pub fn env(mut self, name: &str, value: &str) -> Self {
+        self.environment.push((name.to_owned(), value.to_owned()));
+        self
     }
 
     /// Assigns the nodes to these regions round-robin, as `flotilla dev --regions` does: with two regions, `n1` and
@@ -145,7 +158,7 @@ impl Builder {
 
     /// Uses `folder` as the data folder of the node with index `node`.
     #[must_use]
-    pub fn data(mut self, node: usize, folder: &std::path::Path) -> Self {
+    pub fn data(mut self, node: usize, folder: &Path) -> Self {
         self.disks.push((node, folder.to_owned()));
         self
     }
@@ -201,7 +214,12 @@ impl Cluster {
     fn process(&self, index: usize) -> process::Builder {
         let spec = &self.node_specs[index];
         let file = spec.write(self.folder.path(), &self.builder, None);
-        process::Builder::new(&self.builder.program).with_launcher(&spec.launcher).data(&spec.data).serve(&file)
+        self.serving(spec, &file)
+    }
+
+    fn serving(&self, spec: &config::NodeSpec, file: &Path) -> process::Builder {
+        let process = process::Builder::new(&self.builder.program).with_launcher(&spec.launcher).data(&spec.data);
+        self.builder.environment.iter().fold(process, |process, (name, value)| process.env(name, value)).serve(file)
     }
 
     fn joining(&self, index: usize, token: &str) -> process::Builder {
@@ -209,7 +227,7 @@ impl Cluster {
         let seeds: Vec<_> = self.node_specs.iter().filter(|other| other.name != spec.name).collect();
         let join = config::Join { seeds: seeds.iter().map(|seed| seed.advertised.to_string()).collect(), token };
         let file = spec.write(self.folder.path(), &self.builder, Some(&join));
-        process::Builder::new(&self.builder.program).with_launcher(&spec.launcher).data(&spec.data).serve(&file)
+        self.serving(spec, &file)
     }
 
     /// Creates a join token through node 0.

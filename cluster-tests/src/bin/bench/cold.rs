@@ -9,7 +9,7 @@ use cluster_tests::{
 
 use crate::{
     Effort, load,
-    machine::{cpu_seconds, sync_disks},
+    machine::{cpu_seconds, sync_disks, warm_free_memory},
     servers::{FLOTILLA, NGINX, REGISTRY, RELEASE, Target, start_nginx, start_with_upstream},
     table::{Bound, Row, Table, median},
 };
@@ -37,6 +37,7 @@ pub fn pulls(flotilla: &Path, effort: Effort, table: &mut Table) {
         let client = Client::new(url).with("Accept", ACCEPT_ALL);
         assert_eq!(client.get(&target.manifest_path).status, 200, "{name}");
         sync_disks();
+        warm_free_memory(2 * bytes);
         let before = cpu_seconds(pid);
         let one = load::download(target.address, &target.blob_path, &mut load::buffer()).expect("a whole download");
         rounds.entry(name).or_default().push((one, cpu_seconds(pid) - before));

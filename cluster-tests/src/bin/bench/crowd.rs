@@ -29,6 +29,7 @@ pub const CASES: &[(&str, Case)] = &[
     ("faults", faults),
     ("regions", regions),
     ("large", large),
+    ("idle", idle_clusters),
     ("nginx", nginx::one_server),
 ];
 
@@ -55,22 +56,24 @@ pub struct Scale {
 struct Crowd {
     askers: usize,
     bits_per_second: u64,
+    /// The value of `raft.profile`. The full queue of a very slow link delays packets by more than `lan` allows.
+    raft_profile: &'static str,
 }
 
 impl Scale {
     pub const FULL: Self = Self {
         name: "crowd",
         blob_bytes: 32 << 20,
-        small: Crowd { askers: 16, bits_per_second: 20_000_000 },
-        large: Crowd { askers: 64, bits_per_second: 5_000_000 },
+        small: Crowd { askers: 16, bits_per_second: 10_000_000, raft_profile: "lan" },
+        large: Crowd { askers: 64, bits_per_second: 5_000_000, raft_profile: "wan" },
         arrival: Duration::from_secs(5),
         idle: Duration::from_secs(10),
     };
     pub const QUICK: Self = Self {
         name: "crowd-quick",
         blob_bytes: 4 << 20,
-        small: Crowd { askers: 6, bits_per_second: 40_000_000 },
-        large: Crowd { askers: 10, bits_per_second: 40_000_000 },
+        small: Crowd { askers: 6, bits_per_second: 40_000_000, raft_profile: "lan" },
+        large: Crowd { askers: 10, bits_per_second: 40_000_000, raft_profile: "lan" },
         arrival: Duration::from_secs(1),
         idle: Duration::from_secs(2),
     };
@@ -85,7 +88,6 @@ impl Crowd {
 
 fn small(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
     let Some(mut fleet) = Fleet::start(flotilla, scale, scale.small, ONE_REGION, table) else { return };
-    idle::measure(&fleet, table);
     for askers in [1, 4, scale.small.askers] {
         scenario::measure(&mut fleet, askers, &[Scenario::Cold, Scenario::OwnersOnly], table);
     }
@@ -111,9 +113,16 @@ fn regions(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Tab
 fn large(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
     use Scenario::{Cold, Image, KillAskers, KillFetcher, OwnersOnly, SlowAsker};
     let Some(mut fleet) = Fleet::start(flotilla, scale, scale.large, ONE_REGION, table) else { return };
-    idle::measure(&fleet, table);
     let scenarios = [Cold, OwnersOnly, Image, SlowAsker, KillAskers, KillFetcher];
     scenario::measure(&mut fleet, scale.large.askers, &scenarios, table);
+}
+
+/// Measures idle clusters of both sizes, with the default Raft timers.
+fn idle_clusters(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
+    for crowd in [scale.small, Crowd { raft_profile: "lan", ..scale.large }] {
+        let Some(fleet) = Fleet::start(flotilla, scale, crowd, ONE_REGION, table) else { return };
+        idle::measure(&fleet, table);
+    }
 }
 
 /// Returns whether the row with this title is to be measured.

@@ -18,6 +18,14 @@ pub fn sync_disks() {
     let _ = Command::new("sync").status();
 }
 
+/// Writes to `bytes` of memory and frees it, so that the next measurement finds that much memory ready for use.
+///
+/// A virtual machine may return its free memory to the host. The first write to such a page then costs many times more
+/// than usual, and chance would decide which of the compared servers pays for that.
+pub fn warm_free_memory(bytes: u64) {
+    std::hint::black_box(vec![1_u8; bytes as usize]);
+}
+
 /// Returns the CPU seconds that the process and its running children have used so far.
 pub fn cpu_seconds(pid: u32) -> f64 {
     // USER_HZ is 100 on every Linux that Rust runs on.

@@ -11,7 +11,7 @@ use cluster_tests::{Cluster, Content, Image, wait_for};
 use super::{REPOSITORY, start_three_nodes};
 use crate::{
     Effort, load,
-    machine::cpu_seconds,
+    machine::{cpu_seconds, warm_free_memory},
     table::{Bound, Row, Table, median},
 };
 
@@ -37,6 +37,7 @@ pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
         std::thread::sleep(Duration::from_secs(1));
         let path = format!("/v2/{REPOSITORY}/blobs/{}", blob.digest());
         for (name, node) in [(OWNER, owner), (OTHER, other)] {
+            warm_free_memory(2 * blob.len());
             let before = cluster_cpu(&cluster);
             let download = load::download(cluster.client(node).address(), &path, &mut load::buffer());
             let took = download.expect("a whole download").took.as_secs_f64();

@@ -13,7 +13,7 @@ use cluster_tests::{Client, Content, Image, image::ACCEPT_ALL};
 /// The number of parallel layer downloads, which is Docker's default.
 const PARALLEL_DOWNLOADS: usize = 3;
 /// A pull that takes longer than this counts as failed.
-const DEADLINE: Duration = Duration::from_secs(120);
+const DEADLINE: Duration = Duration::from_secs(300);
 
 /// The downloads that make up one pull.
 pub struct Pull {

@@ -65,6 +65,9 @@ impl Fleet {
         let upstream = Upstream::start_at(network.upstream_address());
         let builder = Builder::new(flotilla, nodes).on(&network).regions(regions).zones(ZONES);
         let builder = builder.config(&format!("[rules]\nallowed_upstreams = [\"{}\"]", ADDED.1));
+        let builder = builder.config(&format!("[raft]\nprofile = \"{}\"", crowd.raft_profile));
+        // There are far more nodes than cores, so a second thread per node would only add thread switches.
+        let builder = builder.env("TOKIO_WORKER_THREADS", "1");
         let cluster = builder.upstream(BUILT_IN.1, &upstream).upstream(ADDED.1, &upstream).start();
         for (prefix, host) in [BUILT_IN, ADDED] {
             let rule = json!({"ecrRepositoryPrefix": prefix, "upstreamRegistryUrl": host});
@@ -134,6 +137,8 @@ impl Fleet {
     pub fn keep_logs(&self, title: &str) -> PathBuf {
         let words: Vec<_> = title.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
         let folder = output_folder().join("crowd-logs").join(words.join("-"));
+        // The nodes of an earlier run had other ids, so their logs would not be overwritten.
+        let _ = fs::remove_dir_all(&folder);
         fs::create_dir_all(&folder).expect("a folder for the logs");
         for node in self.nodes() {
             let file = folder.join(format!("{}-{}.log", self.cluster.name(node), self.ids[node]));
