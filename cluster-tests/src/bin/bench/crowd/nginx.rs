@@ -10,6 +10,7 @@ use cluster_tests::{
 use tempfile::TempDir;
 
 use super::{
+    Crowd,
     chart::{self, Curve},
     client::Pull,
     note_missing_network,
@@ -20,7 +21,9 @@ use crate::{
 };
 
 /// The blob is this many times smaller than Flotilla's, because every client adds one link's time.
-const SHRINK: u64 = 16;
+const SHRINK: u64 = 8;
+/// The link is faster than the nodes' links. On those, some of 64 connections starve until their clients give up.
+const BITS_PER_SECOND: u64 = 40_000_000;
 const REPOSITORY: &str = "app";
 
 pub fn one_server(_flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
@@ -28,7 +31,8 @@ pub fn one_server(_flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: 
     let Some(network) = Network::open(1, 1) else { return note_missing_network(table) };
     let (folder, blob) = (TempDir::new().expect("a temporary folder"), Content::seeded(1, scale.blob_bytes / SHRINK));
     let (_daemon, client) = start(&nginx, &network.end(0), folder.path(), &blob);
-    network.set_rate(0, scale.small.bits_per_second);
+    let crowd = Crowd { bits_per_second: BITS_PER_SECOND, ..scale.small };
+    network.set_rate(0, crowd.bits_per_second);
     let pull = Pull::of_blob(REPOSITORY, &blob);
     for clients in [1, 4, scale.small.askers, scale.large.askers] {
         let slowest = std::thread::scope(|scope| {
@@ -36,8 +40,8 @@ pub fn one_server(_flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: 
                 (0..clients).map(|_| scope.spawn(|| pull.run(&client).expect("a whole download"))).collect();
             pulls.into_iter().map(|pull| pull.join().expect("a whole download")).fold(0.0, f64::max)
         });
-        let time = slowest / scale.small.link_seconds(blob.len());
-        let (kib, mbit) = (blob.len() >> 10, scale.small.bits_per_second / 1_000_000);
+        let time = slowest / crowd.link_seconds(blob.len());
+        let (kib, mbit) = (blob.len() >> 10, crowd.bits_per_second / 1_000_000);
         let mut row = Row::new(format!("{clients} asking, one nginx (a smaller blob: {kib} KiB, {mbit} Mbit/s)"), "×");
         row.figure("time", time, 2, format!("{slowest:.1} s"));
         table.add(row);
