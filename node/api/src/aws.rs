@@ -1,7 +1,7 @@
 //! The AWS API. For each request, it looks up the operation in `table`, verifies the signature and runs the handler.
 //!
 //! The same code serves two wire protocols:
-//! - JSON, for ECR, Secrets Manager and Flotilla's own operations.
+//! - JSON, for ECR, EventBridge, Secrets Manager and Flotilla's own operations.
 //! - AWS Query with XML responses, for IAM and STS.
 //!
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
@@ -10,6 +10,7 @@
 mod dispatch;
 mod ecr;
 mod error;
+mod events;
 mod flotilla;
 mod handle;
 mod iam;

@@ -13,6 +13,7 @@
 pub mod arn;
 pub mod ecr;
 mod error;
+pub mod events;
 pub mod flotilla;
 pub mod iam;
 pub mod json;

@@ -7,6 +7,8 @@ use crate::validate::InvalidParameter;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Service {
     Ecr,
+    /// EventBridge.
+    Events,
     Flotilla,
     Iam,
     SecretsManager,
@@ -14,12 +16,13 @@ pub enum Service {
 }
 
 impl Service {
-    pub const ALL: [Self; 5] = [Self::Ecr, Self::Flotilla, Self::Iam, Self::SecretsManager, Self::Sts];
+    pub const ALL: [Self; 6] = [Self::Ecr, Self::Events, Self::Flotilla, Self::Iam, Self::SecretsManager, Self::Sts];
 
     /// Returns the part of `X-Amz-Target` before the dot.
     pub const fn target_prefix(self) -> &'static str {
         match self {
             Self::Ecr => "AmazonEC2ContainerRegistry_V20150921",
+            Self::Events => "AWSEvents",
             Self::Flotilla => "Flotilla_20261101",
             Self::Iam => "AWSIdentityManagementV20100508",
             Self::SecretsManager => "secretsmanager",
@@ -31,6 +34,7 @@ impl Service {
     pub const fn signing_name(self) -> &'static str {
         match self {
             Self::Ecr => "ecr",
+            Self::Events => "events",
             Self::Flotilla => "flotilla",
             Self::Iam => "iam",
             Self::SecretsManager => "secretsmanager",

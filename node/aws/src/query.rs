@@ -16,7 +16,9 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     match service {
         Service::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",
         Service::Sts => "https://sts.amazonaws.com/doc/2011-06-15/",
-        Service::Ecr | Service::Flotilla | Service::SecretsManager => "https://ecr.amazonaws.com/doc/2015-09-21/",
+        Service::Ecr | Service::Events | Service::Flotilla | Service::SecretsManager => {
+            "https://ecr.amazonaws.com/doc/2015-09-21/"
+        }
     }
 }
 

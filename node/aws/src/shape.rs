@@ -1,13 +1,14 @@
 /// Declares API shapes: structs with camel-case members, where a missing member deserializes as its default. A member
-/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`.
+/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`. Begin with `case = "PascalCase";`
+/// for a service whose members are capitalized.
 macro_rules! shapes {
-    ($($(#[$doc:meta])* $name:ident {
+    (case = $case:literal; $($(#[$doc:meta])* $name:ident {
         $($(#[$about:meta])* $member:ident: $type:ty,)*
         $(+ $(#[$of_option:meta])* $option:ident: $optional:ty,)*
     })*) => { $(
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
-        #[serde(rename_all = "camelCase", default)]
+        #[serde(rename_all = $case, default)]
         pub struct $name {
             $($(#[$about])* pub $member: $type,)*
             $(
@@ -17,5 +18,6 @@ macro_rules! shapes {
             )*
         }
     )* };
+    ($($shapes:tt)*) => { shapes! { case = "camelCase"; $($shapes)* } };
 }
 pub(crate) use shapes;

@@ -19,5 +19,5 @@ pub use glob::Glob;
 pub use id::{AppliedPosition, BootId, ClusterId, Epoch, LogIndex, NodeId, OpId, RequestId};
 pub use pause::UpstreamPause;
 pub use secret::Secret;
-pub use size::{ByteLen, ByteRange};
+pub use size::{ByteLen, ByteRange, readable_size};
 pub use time::Timestamp;

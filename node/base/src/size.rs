@@ -1,6 +1,6 @@
 use std::{fmt, str::FromStr};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, de};
 
 /// A number of bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -17,6 +17,23 @@ impl ByteLen {
 
     pub const fn gib(n: u64) -> Self {
         Self(n << 30)
+    }
+}
+
+/// Deserializes a size in a configuration file, where it is a number of bytes or a text such as `"20 GiB"`.
+///
+/// # Errors
+/// Fails if the value is neither.
+pub fn readable_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ByteLen, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Size {
+        Bytes(u64),
+        Text(String),
+    }
+    match Size::deserialize(deserializer)? {
+        Size::Bytes(bytes) => Ok(ByteLen(bytes)),
+        Size::Text(text) => text.parse().map_err(de::Error::custom),
     }
 }
 

@@ -117,7 +117,7 @@ impl CliError {
         is_service || (matches!(self, Self::Call(_)) && self.code() == 3)
     }
 
-    fn service_code(&self) -> Option<&str> {
+    pub(crate) fn service_code(&self) -> Option<&str> {
         if let Self::Call(error) = self { error.code() } else { None }
     }
 

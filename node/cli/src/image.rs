@@ -1,4 +1,4 @@
-//! `flotilla image`: lists, blocks and restores images, and copies them to and from archives.
+//! `flotilla image`: lists, scans, blocks and restores images, and copies them to and from archives.
 
 mod archive;
 mod blocks;
@@ -11,16 +11,24 @@ mod import;
 mod layout;
 mod list;
 mod name;
+mod packages;
 mod pull;
 mod registry;
 #[cfg(test)]
 mod round_trip;
+mod scan;
 mod tar;
 
 use clap::Subcommand;
 
 pub(crate) use self::registry::ACCEPT;
-pub use self::{error::CopyError, export::ExportOptions, import::ImportOptions, pull::Puller};
+pub use self::{
+    error::CopyError,
+    export::ExportOptions,
+    import::ImportOptions,
+    pull::Puller,
+    scan::{ScanOptions, Severity},
+};
 use crate::{
     error::CliError,
     session::{Report, Session},
@@ -33,6 +41,20 @@ pub enum ImageCommand {
     List {
         /// Name of the repository
         repository: String,
+    },
+    /// Scan an image for vulnerabilities, and show its findings
+    Scan(ScanOptions),
+    /// Print the list of packages in a scanned image, as a CycloneDX document
+    Sbom {
+        /// The image
+        #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
+        image: String,
+    },
+    /// List the scanned images that have a vulnerability, and when they were last pulled
+    #[command(after_help = "Example:\n  flotilla image affected CVE-2023-4911")]
+    Affected {
+        /// Id of the vulnerability
+        id: String,
     },
     /// Write images into an archive that skopeo, podman, containerd and docker read
     Export(ExportOptions),
@@ -88,6 +110,9 @@ pub(crate) async fn run(
 ) -> Result<Report, CliError> {
     match command {
         ImageCommand::List { repository } => list::run(repository, session).await,
+        ImageCommand::Scan(options) => scan::run(options, session).await,
+        ImageCommand::Sbom { image } => packages::sbom(&image, session).await,
+        ImageCommand::Affected { id } => packages::affected(id, session).await,
         ImageCommand::Export(options) => export::run(options, session, environment).await,
         ImageCommand::Import(options) => import::run(options, session, environment).await,
         ImageCommand::Block { image, reason } => blocks::block(&image, reason, session).await,

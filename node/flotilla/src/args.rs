@@ -15,6 +15,7 @@ use flotilla_recovery::{
     backup::{self, BackupArguments, RestoreArguments},
     divergence,
 };
+use flotilla_scanner::sandbox;
 use flotilla_state::CLUSTER_VERSION;
 
 use crate::{
@@ -115,7 +116,11 @@ pub fn main() -> ExitCode {
 /// Like [`main`], but nodes only support cluster versions (versions of the replicated state's format) up to
 /// `max_level`. Upgrade tests use this to imitate an older release.
 pub fn main_with_max_level(max_level: u16) -> ExitCode {
-    let Arguments { client, command } = Arguments::parse_from(command_line(std::env::args_os()));
+    let command_line = command_line(std::env::args_os());
+    if command_line.get(1).is_some_and(|command| command == sandbox::COMMAND) {
+        return sandbox::main(&command_line[2..]);
+    }
+    let Arguments { client, command } = Arguments::parse_from(command_line);
     match command {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
         Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),

@@ -12,8 +12,8 @@ use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
     Collection, CollectionParts, CopyCounts, CrossRegionLimiter, Events, EventsParts, Post, Replicas, Replication,
-    ReplicationParts, Scrub, spawn_budget_eviction, spawn_lifecycle_job, spawn_retention_job, spawn_warming_job,
-    spawn_watermark_eviction,
+    ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction, spawn_lifecycle_job, spawn_retention_job,
+    spawn_scanning_jobs, spawn_warming_job, spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
@@ -226,6 +226,19 @@ pub async fn assemble(
     let admin = Admin::new(&parts, &services.audit, &mut registry);
     spawn_lifecycle_job(host, consensus.clone(), services.lifecycle.clone());
     spawn_warming_job(host, consensus.clone(), services.warmings.clone());
+    let parts = ScanningParts {
+        node,
+        host: host.clone(),
+        view: view.clone(),
+        health: parts.health,
+        group: consensus.clone(),
+        transfer: transfer.clone(),
+        inputs: services.scan_inputs.clone(),
+        dir: folder.join("scanner"),
+        reserve,
+        config: config.scanning.clone(),
+    };
+    spawn_scanning_jobs(parts, &mut registry);
     admin.cluster.set_backlog_source(replica_progress_source(host, &replicas));
     admin.cluster.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {

@@ -14,14 +14,15 @@ use std::{
 };
 
 use flotilla_api::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
-use flotilla_base::{ByteLen, text};
+use flotilla_base::{ByteLen, readable_size, text};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
+use flotilla_scanner::ScanningConfig;
 use flotilla_service::{AccessConfig, AuditConfig, LimitsConfig, PullConfig, RulesConfig};
 use flotilla_storage::Watermarks;
 use flotilla_upstream::UpstreamConfig;
-use serde::{Deserialize, Deserializer, de};
+use serde::{Deserialize, Deserializer};
 
 use crate::config::reload::ConfigValues;
 
@@ -69,6 +70,8 @@ pub struct Config {
     pub audit: AuditConfig,
     #[serde(default)]
     pub events: EventsConfig,
+    #[serde(default)]
+    pub scanning: ScanningConfig,
     #[serde(default)]
     pub log: LogConfig,
 }
@@ -268,6 +271,7 @@ impl Config {
             access: AccessConfig::default(),
             audit: AuditConfig::default(),
             events: EventsConfig::default(),
+            scanning: ScanningConfig::default(),
             log: LogConfig::default(),
         }
     }
@@ -301,16 +305,7 @@ impl Config {
 }
 
 fn optional_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ByteLen>, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Size {
-        Bytes(u64),
-        Text(String),
-    }
-    match Size::deserialize(deserializer)? {
-        Size::Bytes(bytes) => Ok(Some(ByteLen(bytes))),
-        Size::Text(text) => text.parse().map(Some).map_err(de::Error::custom),
-    }
+    readable_size(deserializer).map(Some)
 }
 
 #[cfg(test)]

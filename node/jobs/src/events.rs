@@ -20,7 +20,7 @@ mod window;
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_registry::event::EventRule;
+use flotilla_registry::event::Subscription;
 use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
 pub use post::{DeliveryError, Post};
@@ -39,7 +39,7 @@ pub trait Deliver: Send + Sync + 'static {
     /// Makes one delivery attempt. `id` is the event's id, and `event` the request body.
     fn deliver<'a>(
         &'a self,
-        rule: &'a EventRule,
+        subscription: &'a Subscription,
         id: &'a str,
         event: Bytes,
     ) -> BoxFuture<'a, Result<(), DeliveryError>>;
@@ -66,8 +66,8 @@ pub struct Events {
     metrics: EventMetrics,
 }
 
-/// The running delivery tasks by rule name, each with the revision of its rule.
-type Receivers = BTreeMap<String, (u64, AbortHandle)>;
+/// The running delivery tasks by the name of their subscription.
+type Receivers = BTreeMap<String, (Subscription, AbortHandle)>;
 
 impl Events {
     /// Starts the job, which runs until the node stops.
@@ -104,24 +104,22 @@ impl Events {
         while tasks.join_next().await.is_some() {}
     }
 
-    /// Makes sure that the leader runs exactly one delivery task for each enabled rule, and that other nodes run none.
-    /// A task is restarted when its rule changes.
+    /// Makes sure that the leader runs exactly one delivery task for each enabled subscription, and that other nodes
+    /// run none. A task is restarted when its subscription changes.
     fn reconcile(self: &Arc<Self>, is_leader: bool, receivers: &mut Receivers, tasks: &mut JoinSet<()>) {
-        let view = self.view.load();
-        let rules = view.documents.all::<EventRule>().filter(|(_, rule)| is_leader && rule.enabled);
-        let wanted: BTreeMap<&str, _> =
-            rules.map(|(record, rule)| (rule.name.as_str(), (record.revision, rule))).collect();
-        receivers.retain(|name, (revision, task)| {
-            let stays = wanted.get(name.as_str()).is_some_and(|(wanted, _)| wanted == revision) && !task.is_finished();
+        let mut wanted = if is_leader { self.view.load().documents.subscriptions() } else { Vec::new() };
+        wanted.retain(|subscription| subscription.enabled);
+        receivers.retain(|_, (subscription, task)| {
+            let stays = wanted.contains(subscription) && !task.is_finished();
             if !stays {
                 task.abort();
             }
             stays
         });
-        for (name, (revision, rule)) in wanted {
-            if !receivers.contains_key(name) {
-                let task = tasks.spawn(Receiver::run(self.clone(), rule.clone()));
-                receivers.insert(name.to_owned(), (revision, task));
+        for subscription in wanted {
+            if !receivers.contains_key(&subscription.name) {
+                let task = tasks.spawn(Receiver::run(self.clone(), subscription.clone()));
+                receivers.insert(subscription.name.clone(), (subscription, task));
             }
         }
     }

@@ -1,5 +1,5 @@
 //! A node's background jobs: replica repair, scrubbing, cross-region replication, eviction, garbage collection,
-//! lifecycle policies, cache warming and event delivery. Start reading at [`Replicas`], the repair job.
+//! lifecycle policies, cache warming, scanning and event delivery. Start reading at [`Replicas`], the repair job.
 //!
 //! Most jobs read a page of records, plan with pure functions and then execute the plan. A job can be interrupted
 //! anywhere, because the next run finds the remaining work.
@@ -9,7 +9,7 @@
 //! - Before a node leaves, the nodes that take over its blobs verify their copies (invariant 7).
 //! - A copy comes from a node that has the blob, and is verified like any other download (invariant 2).
 //! - Nothing that is still referenced is deleted (invariant 8).
-//! - Only cache warming contacts an upstream.
+//! - Only cache warming and scanning contact an upstream.
 //! - Work is throttled so that pulls come first. A job keeps only one page of records in memory (invariant 12).
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
@@ -27,6 +27,7 @@ mod repair;
 mod replication;
 mod retention;
 mod run_error;
+mod scanning;
 #[cfg(test)]
 mod tests;
 mod warming;
@@ -45,4 +46,5 @@ pub use repair::{
 };
 pub use replication::{Replication, ReplicationParts};
 pub use retention::spawn_retention_job;
+pub use scanning::{ScanningParts, spawn_scanning_jobs};
 pub use warming::spawn_warming_job;

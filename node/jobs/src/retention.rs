@@ -13,6 +13,7 @@ use flotilla_consensus::ProposeError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Repository,
+    document::ScanGate,
     image::{ImageId, ImageRecord, Provenance},
     template::Scenario,
 };
@@ -145,6 +146,7 @@ fn is_disposable(view: &View, repository: &Repository, retention: Duration) -> R
     if view.meta.time.since(repository.created_at) < retention
         || !view.tables().images(name, None, 1)?.is_empty()
         || !view.tables().deleted_images(name, None, 1)?.is_empty()
+        || view.documents.get::<ScanGate>(name.as_str()).is_some()
     {
         return Ok(false);
     }

@@ -11,6 +11,7 @@ mod matching;
 mod prefetch;
 mod recovery;
 mod registry_wide;
+mod scan_gate;
 mod secret_policy;
 mod stack;
 mod warming;
@@ -31,13 +32,14 @@ pub use self::{
         Destination, PullTimeExclusion, RegistryPolicy, Replication, ReplicationRule, ScanFrequency, ScanRule,
         ScanType, Scanning, Signing, SigningRule,
     },
+    scan_gate::ScanGate,
     secret_policy::SecretPolicy,
     stack::{Stack, StackResource},
     warming::{FailedImage, Warming, WarmingEnd, WarmingImage, WarmingRequester},
 };
 use crate::{
     Encrypted,
-    event::{EventRule, WEBHOOK_PURPOSE},
+    event::{ApiDestination, BusRule, CONNECTION_PURPOSE, Connection, EventRule, WEBHOOK_PURPOSE},
 };
 
 /// Maximum size of a document. It must fit into one log entry, together with the requesting principal.
@@ -66,6 +68,10 @@ pub enum Document {
     Recovery(Recovery),
     HttpAuthority(HttpAuthority),
     CacheRulePrefetch(CacheRulePrefetch),
+    ScanGate(ScanGate),
+    BusRule(BusRule),
+    ApiDestination(ApiDestination),
+    Connection(Connection),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -91,6 +97,10 @@ pub enum Family {
     Recovery,
     HttpAuthority,
     CacheRulePrefetch,
+    ScanGate,
+    BusRule,
+    ApiDestination,
+    Connection,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -162,6 +172,10 @@ filed! {
     Recovery => |_| "",
     HttpAuthority => |_| "",
     CacheRulePrefetch => |prefetch| prefetch.prefix.as_str(),
+    ScanGate => |gate| gate.repository.as_str(),
+    BusRule => |rule| &rule.name,
+    ApiDestination => |destination| &destination.name,
+    Connection => |connection| &connection.name,
 }
 
 impl Document {
@@ -189,6 +203,10 @@ impl Document {
             Self::Recovery(held) => id(held),
             Self::HttpAuthority(held) => id(held),
             Self::CacheRulePrefetch(held) => id(held),
+            Self::ScanGate(held) => id(held),
+            Self::BusRule(held) => id(held),
+            Self::ApiDestination(held) => id(held),
+            Self::Connection(held) => id(held),
         }
     }
 
@@ -197,6 +215,7 @@ impl Document {
         match self {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
             Self::HttpAuthority(authority) => Some((HTTP_AUTHORITY_PURPOSE, &mut authority.key)),
+            Self::Connection(connection) => Some((CONNECTION_PURPOSE, &mut connection.header_value)),
             _ => None,
         }
     }
@@ -216,7 +235,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 23] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -236,6 +255,10 @@ impl Family {
         Self::Recovery,
         Self::HttpAuthority,
         Self::CacheRulePrefetch,
+        Self::ScanGate,
+        Self::BusRule,
+        Self::ApiDestination,
+        Self::Connection,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -260,6 +283,10 @@ impl Family {
             Self::Recovery => "disaster recovery configuration",
             Self::HttpAuthority => "authority for clients",
             Self::CacheRulePrefetch => "prefetch options of cache rule",
+            Self::ScanGate => "scan gate",
+            Self::BusRule => "rule",
+            Self::ApiDestination => "API destination",
+            Self::Connection => "connection",
         }
     }
 
@@ -275,14 +302,20 @@ impl Family {
             | Self::Quotas
             | Self::Recovery
             | Self::HttpAuthority => 1,
-            Self::PullTimeExclusion | Self::EventRule | Self::Warming => 100,
+            Self::PullTimeExclusion
+            | Self::EventRule
+            | Self::Warming
+            | Self::BusRule
+            | Self::ApiDestination
+            | Self::Connection => 100,
             Self::User
             | Self::Role
             | Self::ManagedPolicy
             | Self::Stack
             | Self::LifecyclePreview
             | Self::SecretPolicy
-            | Self::Block => 1000,
+            | Self::Block
+            | Self::ScanGate => 1000,
             // Each cache rule can have one document of each of these kinds, so the limit is high.
             Self::CacheRuleContent | Self::CacheRulePrefetch => 10_000,
         }

@@ -1,14 +1,24 @@
 //! Events about images, modelled on ECR's EventBridge events, and the rules that deliver them to webhooks.
 
+mod bus;
 mod envelope;
 mod filter;
+mod pattern;
+mod scans;
+mod subscription;
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, MediaType, Name, Tag};
 use serde::{Deserialize, Serialize};
 
-pub use self::envelope::{Detail, Envelope, RegistryIdentity, read_id};
-use crate::{Encrypted, Prefix, ReplicationFailure};
+pub use self::{
+    bus::{ApiDestination, BusRule, BusTarget, CONNECTION_PURPOSE, Connection, ConnectionAuth, name_in_arn},
+    envelope::{Detail, Envelope, RegistryIdentity, read_id},
+    pattern::EventPattern,
+    scans::{FindingEvent, ScanEvent},
+    subscription::{Credential, Subscription},
+};
+use crate::{Encrypted, Prefix, ReplicationFailure, document::ScanType};
 
 /// The label with which the signing secrets of event rules are encrypted. The same label is needed to decrypt them.
 pub const WEBHOOK_PURPOSE: &str = "webhook";
@@ -51,7 +61,11 @@ pub enum EventKind {
         artifact_type: Option<MediaType>,
     },
     /// `Flotilla Image Block`: an image was blocked or unblocked.
-    Block { what: String, reason: String, lifted: bool },
+    Block {
+        what: String,
+        reason: String,
+        lifted: bool,
+    },
     /// `ECR Replication Action`: an image was replicated to a region, or an attempt failed.
     Replication {
         repository: Name,
@@ -73,6 +87,9 @@ pub enum EventKind {
         /// Some images of that repository that contain the blob, as `name:tag` or `name@digest`.
         images: Vec<String>,
     },
+    /// Recorded from cluster version 8 on, like [`EventKind::Finding`].
+    Scan(Box<ScanEvent>),
+    Finding(Box<FindingEvent>),
 }
 
 /// The fate of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
@@ -136,6 +153,8 @@ impl EventKind {
             | Self::StorageClass { repository, .. }
             | Self::Replication { repository, .. } => Some(repository),
             Self::BlobIntegrity { repository, .. } => repository.as_ref(),
+            Self::Scan(scan) => Some(&scan.repository),
+            Self::Finding(finding) => Some(&finding.repository),
             Self::Block { .. } => None,
         }
     }
@@ -148,6 +167,9 @@ impl EventKind {
             Self::Block { .. } => "Flotilla Image Block",
             Self::Replication { .. } => "ECR Replication Action",
             Self::BlobIntegrity { .. } => "Flotilla Blob Integrity",
+            Self::Scan(scan) if scan.scan_type == ScanType::Basic => "ECR Image Scan",
+            Self::Scan(_) => "Inspector2 Scan",
+            Self::Finding(_) => "Inspector2 Finding",
         }
     }
 }

@@ -17,6 +17,7 @@ mod quota;
 mod refusal;
 mod replication;
 pub mod repository;
+pub mod scan;
 pub mod secret;
 mod settings;
 pub mod template;

@@ -132,6 +132,8 @@ pub enum Refusal {
     NoBackfill,
     #[error("the replication backfill has already finished")]
     BackfillOver,
+    #[error("the image was already scanned within the last 24 hours")]
+    ScanQuota,
 }
 
 fn listed(digests: &[Digest]) -> String {

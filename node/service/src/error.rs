@@ -55,6 +55,9 @@ pub enum ServiceError {
     /// An operator has blocked the content.
     #[error("'{what}' is blocked: {reason}")]
     Blocked { what: String, reason: String },
+    /// The repository's scan gate refuses the image. The text is shown to the caller.
+    #[error("{0}")]
+    Vulnerable(String),
     #[error(transparent)]
     Unmapped(#[from] MappingError),
     /// The secret has no such version. The text names the requested version.
@@ -106,6 +109,7 @@ impl From<ProposeError> for ServiceError {
         match error {
             ProposeError::Refused(refusal) => Self::Refused(refusal),
             ProposeError::Unavailable(unavailable) => Self::Unavailable { retry_after: unavailable.retry_after },
+            ProposeError::Level { .. } => Self::Refused(Refusal::TooEarly),
             ProposeError::DisasterRecovery(apart) => Self::Apart(apart),
             // A retry cannot help, so report a client error rather than an outage.
             ProposeError::TooLarge { limit, .. } => {

@@ -5,16 +5,16 @@ use std::sync::Arc;
 use bytes::Bytes;
 use flotilla_base::{Secret, causes};
 use flotilla_registry::{
-    Refusal,
+    Encrypted, Refusal,
     document::{DocumentId, DocumentRecord, DocumentType},
-    event::{Envelope, EventRule, WEBHOOK_PURPOSE},
+    event::{CONNECTION_PURPOSE, Envelope, EventKind, EventRule, WEBHOOK_PURPOSE},
 };
 use flotilla_runtime::{Clock, Entropy, Published};
 use flotilla_state::{Op, View};
 use flotilla_storage::Keyring;
-use flotilla_upstream::{WebhookError, Webhooks};
+use flotilla_upstream::{WebhookAuth, Webhooks};
 
-use crate::{Parts, Permit, ServiceError, proposer::Proposer};
+use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer, scans::READ_FINDINGS};
 
 /// Maximum attempts to change a rule that is being changed concurrently.
 const MAX_ATTEMPTS: u32 = 8;
@@ -25,6 +25,7 @@ pub struct Events {
     view: Published<View>,
     keyring: Arc<Keyring>,
     webhooks: Webhooks,
+    policy: Arc<PolicyEngine>,
     proposer: Proposer,
 }
 
@@ -61,13 +62,14 @@ pub struct EventPage {
 }
 
 impl Events {
-    pub(crate) fn new(parts: &Parts, proposer: Proposer) -> Self {
+    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, proposer: Proposer) -> Self {
         Self {
             clock: parts.host.clock.clone(),
             entropy: parts.host.entropy.clone(),
             view: parts.view.clone(),
             keyring: parts.keyring.clone(),
             webhooks: parts.upstreams.webhooks(),
+            policy,
             proposer,
         }
     }
@@ -83,8 +85,7 @@ impl Events {
         permit: Permit<'_>,
         options: EventRuleOptions,
     ) -> Result<(EventRuleView, Option<Secret>), ServiceError> {
-        let unusable = |error: WebhookError| ServiceError::Invalid { member: "url", why: causes(&error) };
-        self.webhooks.check(&options.url).map_err(unusable)?;
+        self.check_url("url", &options.url)?;
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.record(&options.name);
             let stored_secret = stored.as_ref().and_then(|(_, rule)| rule.secret.clone());
@@ -116,6 +117,19 @@ impl Events {
             }
         }
         Err(Refusal::Moved.into())
+    }
+
+    /// Checks that events may be sent to `url`, which the caller gave as `member`.
+    ///
+    /// # Errors
+    /// `Invalid` if they may not.
+    pub fn check_url(&self, member: &'static str, url: &str) -> Result<(), ServiceError> {
+        self.webhooks.check(url).map_err(|error| ServiceError::Invalid { member, why: causes(&error) })
+    }
+
+    /// Encrypts the value of the header with which an EventBridge connection authenticates its deliveries.
+    pub fn encrypt_header(&self, _: Permit<'_>, value: &Secret) -> Encrypted {
+        self.keyring.encrypt(CONNECTION_PURPOSE, value.expose())
     }
 
     /// Deletes an event rule, which stops the deliveries to its webhook.
@@ -157,15 +171,17 @@ impl Events {
         let secret = secret.map_err(|error| ServiceError::Decrypt(error.to_string()))?;
         let envelope = Envelope::test(&self.view.load().registrar(), name, self.clock.now());
         let body = serde_json::to_vec(&envelope).map_err(|_| ServiceError::Unexpected("serializing an event"))?;
-        let sent = self.webhooks.post(&rule.url, secret.as_ref(), &envelope.id, Bytes::from(body)).await;
+        let auth = secret.map_or(WebhookAuth::None, WebhookAuth::Signature);
+        let sent = self.webhooks.post(&rule.url, &auth, &envelope.id, Bytes::from(body)).await;
         Ok(sent.map_err(|error| causes(&error)))
     }
 
-    /// Lists at most `limit` events starting at number `from`, or the latest events if `from` is `None`.
+    /// Lists at most `limit` events starting at number `from`, or the latest events if `from` is `None`. Leaves
+    /// out the findings that the caller may not read.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn list_events(&self, _: Permit<'_>, from: Option<u64>, limit: usize) -> Result<EventPage, ServiceError> {
+    pub fn list_events(&self, permit: Permit<'_>, from: Option<u64>, limit: usize) -> Result<EventPage, ServiceError> {
         let view = self.view.load();
         let range = view.events;
         // `from` may lie beyond the last event, because restoring a backup resets the numbering to an earlier point.
@@ -173,11 +189,19 @@ impl Events {
             from.map_or_else(|| range.next.saturating_sub(limit as u64).max(range.first), |from| from.min(range.next));
         let first = wanted.max(range.first);
         let registrar = view.registrar();
-        let events = view.tables().events(first, limit)?;
-        let events: Vec<_> =
-            events.into_iter().map(|(number, event)| (number, Envelope::of(&registrar, number, &event))).collect();
-        let begin = events.first().map_or(first, |(number, _)| *number);
-        let next = events.last().map_or(first, |(number, _)| number.saturating_add(1));
+        let stored = view.tables().events(first, limit)?;
+        let begin = stored.first().map_or(first, |(number, _)| *number);
+        let next = stored.last().map_or(first, |(number, _)| number.saturating_add(1));
+        let (authorizer, mut events) = (self.policy.authorizer(permit.caller())?, Vec::new());
+        for (number, event) in stored {
+            if let EventKind::Finding(finding) = &event.what {
+                let repository = view.tables().repository(&finding.repository)?;
+                if !repository.map_or(Ok(false), |repository| authorizer.is_allowed(READ_FINDINGS, &repository))? {
+                    continue;
+                }
+            }
+            events.push((number, Envelope::of(&registrar, number, &event)));
+        }
         Ok(EventPage { events, next, missed: begin.saturating_sub(wanted) })
     }
 

@@ -126,7 +126,16 @@ impl Explain {
         };
         let mut steps = vec![mapping_step(request, &target)];
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
-        let decision = self.decision(request, &target)?;
+        let mut decision = self.decision(request, &target)?;
+        if let Some(digest) = examined.digest.filter(|_| decision.finding == StepResult::Ok) {
+            match self.pull.check_gates(&target, &digest).await {
+                Err(ServiceError::Vulnerable(why)) => {
+                    let hint = "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them";
+                    decision = ExplainedStep::failed(Step::Decision, why, hint);
+                }
+                checked => checked?,
+            }
+        }
         // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
         // tag step.
         let after = examined.steps.iter().position(|step| step.step == Step::Tag).unwrap_or(examined.steps.len());

@@ -25,6 +25,7 @@ mod prefetch;
 mod proposer;
 mod pull;
 mod push;
+mod scans;
 mod services;
 mod settings;
 #[cfg(any(test, feature = "test-support"))]
@@ -66,6 +67,14 @@ pub use pull::{
     Source, Validation,
 };
 pub use push::{NewManifest, Push, PushError, Pushed};
+pub use scans::{
+    ImageFindings, NotStarted, ScannedImage, Scans,
+    blobs::ScanBlobs,
+    inputs::{DATABASE_PREFIX, ScanInputs},
+    overview::ScanningOverview,
+    search::{AffectedByVulnerability, SearchPage},
+    status::{ScanState, ScanStatus},
+};
 pub use services::{Services, ServicesConfig};
 pub use settings::{
     configuration::Configuration,

@@ -72,7 +72,11 @@ pub(crate) use self::{
     manifest::{PullEvent, PullEventKind},
 };
 use crate::{
-    Parts, Permit, RequestedContent, ServiceError, content::blocks::Blocks, limits::Limits, proposer::Proposer,
+    Parts, Permit, RequestedContent, ServiceError,
+    content::blocks::Blocks,
+    limits::Limits,
+    proposer::Proposer,
+    scans::{blobs::ScanBlobs, gate::ScanGates},
 };
 
 /// Capacity of each in-memory cache of upstream answers, such as "not found" or a blob's length. An evicted entry costs
@@ -92,6 +96,8 @@ pub struct Pull {
     blobs: Arc<BlobProver>,
     lists: Arc<ListFetcher>,
     mismapped: TtlCache<String, ()>,
+    scan_blobs: Arc<ScanBlobs>,
+    gates: ScanGates,
 }
 
 impl Pull {
@@ -112,7 +118,9 @@ impl Pull {
             let listener = context.clone();
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
-        Arc::new(Self { context, manifests, blobs, lists, mismapped: TtlCache::new(MAX_MISMAPPED_HOSTS) })
+        let (mismapped, scan_blobs) = (TtlCache::new(MAX_MISMAPPED_HOSTS), Arc::new(ScanBlobs::new(parts)));
+        let gates = ScanGates::new(scan_blobs.clone());
+        Arc::new(Self { context, manifests, blobs, lists, mismapped, scan_blobs, gates })
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -168,6 +176,25 @@ impl Pull {
 
     pub(crate) fn blocks(&self) -> &Arc<Blocks> {
         &self.context.blocks
+    }
+
+    pub(crate) fn scan_blobs(&self) -> &Arc<ScanBlobs> {
+        &self.scan_blobs
+    }
+
+    /// Checks an image against the scan gates of the repository, and of the alias that it may be served from.
+    ///
+    /// # Errors
+    /// `Vulnerable` if a gate refuses the image.
+    pub(crate) async fn check_gates(&self, target: &Target, digest: &Digest) -> Result<(), ServiceError> {
+        let view = self.context.view.load();
+        self.gates.check(&view, &target.repository, digest).await?;
+        match self.context.alias(target) {
+            Some(alias) if view.tables().image(&target.repository, digest)?.is_none() => {
+                self.gates.check(&view, alias, digest).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Counts a pull whose name maps to no repository. `kind` is `manifest` or `blob`.
@@ -266,6 +293,12 @@ impl Pull {
                 };
                 Box::pin(self.own_or_alias(target, own, of_alias)).await
             }
+        };
+        let served = match served {
+            Ok(manifest) if ScanGates::exist(&self.context.view.load()) => {
+                Box::pin(self.check_gates(target, &manifest.digest)).await.map(|()| manifest)
+            }
+            served => served,
         };
         if let Ok(ServedManifest { digest, freshness: Freshness::Miss, .. }) = &served {
             self.lists.record_cached_referrers(target, digest);

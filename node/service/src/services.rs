@@ -6,7 +6,7 @@ use prometheus_client::registry::Registry;
 use crate::{
     Access, AccessConfig, Audit, AuditConfig, Configuration, Events, Explain, Images, KeyUses, Lifecycle, LimitsConfig,
     Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, Push, Replications, Repositories, Rules, RulesConfig,
-    Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
+    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -18,7 +18,7 @@ pub struct Services {
     pub pull: Arc<Pull>,
     pub prefetch: Arc<Prefetch>,
     pub push: Push,
-    pub rules: Rules,
+    pub rules: Arc<Rules>,
     pub secrets: Secrets,
     pub templates: Templates,
     pub repositories: Repositories,
@@ -31,6 +31,8 @@ pub struct Services {
     pub explain: Explain,
     pub warm: Arc<Warm>,
     pub warmings: Arc<Warmings>,
+    pub scans: Scans,
+    pub scan_inputs: Arc<ScanInputs>,
     pub events: Events,
     pub audit: Arc<Audit>,
 }
@@ -59,11 +61,14 @@ impl Services {
         let access = Arc::new(Access::new(parts, config.access, proposer.clone(), key_uses.clone(), registry));
         let configuration = Configuration::new(parts, proposer.clone());
         let warm = Arc::new(Warm::new(parts, access.clone(), pull.clone()));
+        let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
         Arc::new(Self {
             principals: Principals::new(parts, proposer.clone()),
             key_uses,
             sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
-            rules: Rules::new(parts, config.rules, access.clone(), proposer.clone()),
+            scans: Scans::new(parts, access.policy_engine(), pull.scan_blobs().clone(), proposer.clone()),
+            scan_inputs: Arc::new(ScanInputs::new(parts, pull.clone(), rules.clone(), proposer.clone())),
+            rules,
             explain: Explain::new(access.clone(), pull.clone(), prefetch.clone()),
             prefetch,
             warm: warm.clone(),
@@ -78,7 +83,7 @@ impl Services {
             replications: Replications::new(parts, proposer.clone()),
             stacks: Stacks::new(parts, proposer.clone()),
             policies: PolicyTexts::new(parts, access.clone(), proposer.clone()),
-            events: Events::new(parts, proposer),
+            events: Events::new(parts, access.policy_engine(), proposer),
             audit,
             pull,
             access,

@@ -18,6 +18,7 @@ mod push;
 mod referrers;
 mod replication;
 mod repositories;
+mod scans;
 mod time;
 mod undelete;
 mod unproven_links;
@@ -239,6 +240,12 @@ impl Applier<'_, '_> {
             Op::RestoreImage { repository, digest, tag } => self.restore_image(repository, digest, tag),
             Op::ReplicateListed(listed) => self.replicate_listed(*listed),
             Op::RecordReferrers(record) => self.record_referrers(*record),
+            Op::StartScan { repository, digest } => self.start_scan(repository, digest),
+            Op::RescanImages(images) => self.rescan_images(images),
+            Op::ClaimScan { digest, node, attempts } => self.claim_scan(&digest, node, attempts),
+            Op::FinishScan(finish) => self.finish_scan(*finish),
+            Op::PutScanner { node, scanner } => self.put_scanner(node, scanner),
+            Op::PutTemplateScanOnPush { prefix, scan_on_push } => self.put_template_scan_on_push(prefix, scan_on_push),
         }
     }
 

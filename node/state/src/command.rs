@@ -28,9 +28,9 @@ use flotilla_registry::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Authority, Backfill, BackfillPage, ClusterNode, ImageDeletion, ImportImage, Join, JoinRequest, JoinToken, KeyUse,
-    LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers, ReplicationReport,
-    UsageReport,
+    Authority, Backfill, BackfillPage, ClusterNode, FinishScan, ImageDeletion, ImportImage, Join, JoinRequest,
+    JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers,
+    ReplicationReport, ScannerRecord, UsageReport,
 };
 
 /// Maximum size of an encoded log entry. A larger entry would delay heartbeats on a slow link, and the other nodes
@@ -381,6 +381,31 @@ pub enum Op {
         tag: Tag,
     },
     RecordReferrers(Box<RecordReferrers>),
+
+    // The following operations need cluster version 8.
+    /// Requests the scan of an image, or of the children of an index.
+    StartScan {
+        repository: Name,
+        digest: Digest,
+    },
+    /// Queues up to [`crate::MAX_SCANNED_IMAGES`] images because the vulnerability database or the rules have changed.
+    RescanImages(Vec<(Name, Digest)>),
+    /// Gives a queued scan to `node`, provided that it has been claimed exactly `attempts` times.
+    ClaimScan {
+        digest: Digest,
+        node: NodeId,
+        attempts: u32,
+    },
+    FinishScan(Box<FinishScan>),
+    /// Records the state of a node's scanner, or with `None` that it has none.
+    PutScanner {
+        node: NodeId,
+        scanner: Option<ScannerRecord>,
+    },
+    PutTemplateScanOnPush {
+        prefix: Prefix,
+        scan_on_push: bool,
+    },
 }
 
 /// The initial values of a new cluster.

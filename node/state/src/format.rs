@@ -16,7 +16,7 @@ use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::document::DocumentId;
 use serde::{Serialize, de::DeserializeOwned};
 
-use crate::WaitingImage;
+use crate::{ScanPriority, WaitingImage};
 
 /// Rows that are local to this node:
 /// - the index of the last applied log entry;
@@ -25,7 +25,7 @@ use crate::WaitingImage;
 ///
 /// This table is left out of the state hash, because it can differ between nodes.
 pub const BOOKKEEPING: Table = Table(0);
-/// Single rows under fixed keys: `meta`, `counters`, `promotion` and `events`.
+/// Single rows under fixed keys: `meta`, `counters`, `promotion`, `events`, `event-counts` and `queued-scans`.
 pub(crate) const META: Table = Table(1);
 /// A single row under the key `settings`.
 pub(crate) const SETTINGS: Table = Table(2);
@@ -131,9 +131,19 @@ pub(crate) const DELETED_BY_TIME: Table = Table(47);
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);
+/// manifest's digest → `ScanRecord`
+pub(crate) const SCANS: Table = Table(50);
+/// digest, name → `ImageScan`
+pub(crate) const IMAGE_SCANS: Table = Table(51);
+/// priority, digest → digest. Indexes the rows of [`SCANS`] that have a task.
+pub(crate) const SCAN_QUEUE: Table = Table(52);
+/// node → `ScannerRecord`
+pub(crate) const SCANNERS: Table = Table(53);
+/// number → nothing. Indexes the rows of [`EVENTS`] that report a single finding.
+pub(crate) const FINDING_EVENTS: Table = Table(54);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 50] = [
+pub const TABLES: [Table; 55] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -184,6 +194,11 @@ pub const TABLES: [Table; 50] = [
     DELETED_BY_TIME,
     BLOB_HOSTS,
     REFERRER_LISTS,
+    SCANS,
+    IMAGE_SCANS,
+    SCAN_QUEUE,
+    SCANNERS,
+    FINDING_EVENTS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
@@ -195,6 +210,8 @@ pub(crate) const KEY_PROMOTION: &[u8] = b"promotion";
 pub(crate) const KEY_SETTINGS: &[u8] = b"settings";
 pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";
+pub(crate) const KEY_EVENT_COUNTS: &[u8] = b"event-counts";
+pub(crate) const KEY_QUEUED_SCANS: &[u8] = b"queued-scans";
 
 /// The format version of rows.
 const ROW_VERSION: u8 = 1;
@@ -294,6 +311,27 @@ pub(crate) fn waiting_key(region: &str, image: &WaitingImage) -> Vec<u8> {
 /// Returns a deleted image's key in [`DELETED_BY_TIME`]. Keys sort oldest first.
 pub(crate) fn deletion_key(at: Timestamp, name: &Name, digest: &Digest) -> Vec<u8> {
     [at.0.to_be_bytes().as_slice(), &digest_key(name, digest)].concat()
+}
+
+pub(crate) fn image_scan_key(digest: &Digest, name: &Name) -> Vec<u8> {
+    [digest.key().as_slice(), &[0], name.as_str().as_bytes()].concat()
+}
+
+/// The inverse of [`image_scan_key`].
+pub(crate) fn read_image_scan_key(key: &[u8]) -> Result<(Digest, Name), StoreError> {
+    // A digest's key may contain NUL, but a name cannot.
+    let (digest, name) = key.split_at(key.iter().rposition(|byte| *byte == 0).unwrap_or_default());
+    let name = str::from_utf8(name.get(1..).unwrap_or_default()).map_err(|error| corrupt(IMAGE_SCANS, error))?;
+    Ok((read_digest(IMAGE_SCANS, digest)?, name.parse().map_err(|error| corrupt(IMAGE_SCANS, error))?))
+}
+
+/// Returns a manifest's key in [`SCAN_QUEUE`]. Keys sort as their priorities do.
+pub(crate) fn scan_queue_key(priority: ScanPriority, digest: &Digest) -> Vec<u8> {
+    let (class, order) = match priority {
+        ScanPriority::Requested(at) => (0, at.0),
+        ScanPriority::Background(order) => (1, order),
+    };
+    [[class].as_slice(), &order.to_be_bytes(), &digest.key()].concat()
 }
 
 pub(crate) fn part_key(digest: &Digest, index: u16) -> Vec<u8> {

@@ -55,6 +55,10 @@ pub use payloads::{
         Backfill, BackfillPage, BackfillStatus, ListedImages, MAX_REPLICATIONS, ReplicationOutcome, ReplicationRecord,
         ReplicationReport, ReplicationState, WaitingImage,
     },
+    scans::{
+        FinishScan, ImageScan, MAX_SCANNED_IMAGES, PendingScan, ScanBlob, ScanFailure, ScanPriority, ScanRecord,
+        ScanResult, ScanTask, ScannerRecord,
+    },
 };
 pub use recent_blobs::RecentBlobs;
 pub use records::{

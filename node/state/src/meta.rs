@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 7;
+pub const CLUSTER_VERSION: u16 = 8;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -89,6 +89,11 @@ impl Meta {
     /// that nodes below cluster version 6 cannot read.
     pub fn binds_uploads(&self) -> bool {
         self.cluster_version >= 6
+    }
+
+    /// Whether images are scanned for vulnerabilities. Older programs do not keep the records of scans.
+    pub fn scans_images(&self) -> bool {
+        self.cluster_version >= 8
     }
 
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always

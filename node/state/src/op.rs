@@ -34,11 +34,19 @@ impl Op {
 
     pub fn properties(&self) -> OpProperties {
         let of_document = |family: Family| {
-            let level = if family == Family::CacheRulePrefetch { 6 } else { 5 };
+            let level = match family {
+                Family::CacheRulePrefetch => 6,
+                Family::ScanGate | Family::BusRule | Family::ApiDestination | Family::Connection => 8,
+                _ => 5,
+            };
             let is_user_data = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
             (level, family.is_watched(), is_user_data)
         };
-        let is_integrity_event = |event: &EventKind| matches!(event, EventKind::BlobIntegrity { .. });
+        let of_event = |event: &EventKind| match event {
+            EventKind::Scan(_) | EventKind::Finding(_) => 8,
+            EventKind::BlobIntegrity { .. } => 7,
+            _ => 5,
+        };
         let (level, waits_for_all_nodes, must_survive_region_loss) = match self {
             Self::Found(_) => (1, false, false),
             Self::Tick => (1, false, false),
@@ -105,8 +113,7 @@ impl Op {
             // A push that moves an existing tag must wait until all nodes have applied it, so that none still serves
             // the old image. This function cannot see whether the tag exists, so every push with a tag waits.
             Self::PushImage(push) => (5, push.tag.is_some(), true),
-            Self::RecordEvents(events) if events.iter().any(is_integrity_event) => (7, false, false),
-            Self::RecordEvents(_) => (5, false, false),
+            Self::RecordEvents(events) => (events.iter().map(of_event).max().unwrap_or(5), false, false),
             Self::DeliverEvents { .. } => (5, false, false),
             Self::RecordKeyUses(_) => (5, false, false),
             Self::UnlinkBlobs { .. } => (5, true, true),
@@ -119,6 +126,13 @@ impl Op {
             Self::ReplicateListed(_) => (5, false, false),
             Self::DeleteTag { .. } => (6, true, true),
             Self::RecordReferrers(_) => (6, false, false),
+            // A waiter may ask any node next, and must not be given the result of an earlier scan.
+            Self::StartScan { .. } => (8, true, false),
+            Self::RescanImages(_) => (8, false, false),
+            Self::ClaimScan { .. } => (8, false, false),
+            Self::FinishScan(_) => (8, false, false),
+            Self::PutScanner { .. } => (8, false, false),
+            Self::PutTemplateScanOnPush { .. } => (8, true, true),
         };
         OpProperties { level, waits_for_all_nodes, must_survive_region_loss }
     }

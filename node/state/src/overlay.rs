@@ -13,7 +13,8 @@ use crate::{
     StateHash, Tables,
     format::{
         self, AUTHORITIES, BACKFILLS, BOOKKEEPING, CACHE_RULES, DOCUMENTS, EVENTS, KEY_APPLIED, KEY_CONSENSUS,
-        KEY_HASH, MEMBERS, NODES, REPLICATION_QUEUE, REPOSITORIES, RINGS, RULE_OPTIONS, SETTINGS, TEMPLATES, VOTERS,
+        KEY_HASH, MEMBERS, NODES, REPLICATION_QUEUE, REPOSITORIES, RINGS, RULE_OPTIONS, SCAN_QUEUE, SCANNERS, SETTINGS,
+        TEMPLATES, VOTERS,
     },
 };
 
@@ -42,6 +43,8 @@ pub struct Changes {
     pub events: bool,
     /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
+    /// Whether the queue of scans or the state of a scanner changed.
+    pub scans: bool,
     /// Blobs that may have to be copied to more nodes. A blob is listed when it is pushed, when it is first added to a
     /// repository, or when one more region must keep it.
     pub blobs: Vec<Digest>,
@@ -107,6 +110,7 @@ impl<'a> Overlay<'a> {
                 self.changes.replication |= key.first() == Some(&(Family::Replication as u8));
             }
             REPLICATION_QUEUE | BACKFILLS => self.changes.replication = true,
+            SCAN_QUEUE | SCANNERS => self.changes.scans = true,
             REPOSITORIES => self.changes.repositories = true,
             EVENTS => self.changes.events = true,
             NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES => self.changes.cluster = true,

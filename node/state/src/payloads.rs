@@ -6,3 +6,4 @@ pub(crate) mod membership;
 pub(crate) mod promotion;
 pub(crate) mod referrers;
 pub(crate) mod replication;
+pub(crate) mod scans;

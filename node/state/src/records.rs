@@ -42,7 +42,7 @@ pub struct BlobRecord {
     /// because it is unverified.
     pub size: Option<ByteLen>,
     /// Number of repositories that have the blob. Each deleted image that uses the blob also counts as one, as long as
-    /// it can be restored.
+    /// it can be restored, and so does each scan whose SBOM or report it is.
     pub links: u64,
     /// Number of cached images that refer to the blob. Pushed images are counted separately, in `pushed_references`.
     pub cached_references: u64,
@@ -97,6 +97,14 @@ pub struct EventRange {
     pub next: u64,
 }
 
+/// The number of retained events of each class. The row exists once a finding has been reported; until then, all
+/// retained events are of the class `others`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct EventCounts {
+    pub(crate) findings: u64,
+    pub(crate) others: u64,
+}
+
 /// One part of a manifest that is too large for one log entry. It is stored until a later operation assembles the
 /// manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -137,6 +145,13 @@ impl BlobRecord {
             unreferenced_since: None,
             condemned: false,
             placement: Placement::Cached,
+        }
+    }
+
+    /// Records that `region` must keep the blob. The first entry of `homes` remains the region that first accepted it.
+    pub(crate) fn add_home(&mut self, region: &str) {
+        if !self.homes.iter().any(|home| home == region) {
+            self.homes.push(region.to_owned());
         }
     }
 

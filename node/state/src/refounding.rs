@@ -41,7 +41,7 @@ impl Refounding {
         let keys_are_lost = self.root_key.is_some();
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
-            | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS => None,
+            | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS | SCANNERS => None,
             ACCESS_KEYS | KEY_USES if keys_are_lost => None,
             // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. A new
             // authority is created when a node first needs one.

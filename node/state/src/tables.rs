@@ -4,6 +4,7 @@ mod deleted;
 mod documents;
 mod events;
 mod replication;
+mod scans;
 
 use bytes::Bytes;
 use flotilla_base::{

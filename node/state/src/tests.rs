@@ -20,6 +20,7 @@ mod refusals;
 mod replication;
 mod retagging;
 mod rings;
+mod scans;
 mod secrets;
 mod support;
 mod time;

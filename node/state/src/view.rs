@@ -38,6 +38,8 @@ pub struct View {
     pub repositories_since: LogIndex,
     /// The log index at which a replication queue, a backfill or the replication rules last changed.
     pub replication_since: LogIndex,
+    /// The log index at which the queue of scans or the state of a scanner last changed.
+    pub scans_since: LogIndex,
     /// The range of retained events.
     pub events: EventRange,
     pub recent_blobs: Arc<RecentBlobs>,
@@ -56,6 +58,7 @@ impl View {
             applied: tables.applied()?.unwrap_or_default(),
             repositories_since: tables.applied()?.unwrap_or_default(),
             replication_since: tables.applied()?.unwrap_or_default(),
+            scans_since: tables.applied()?.unwrap_or_default(),
             meta: tables.meta()?,
             rules: Arc::new(tables.rules()?),
             templates: Arc::new(tables.templates()?),
@@ -98,6 +101,9 @@ impl View {
         }
         if changes.replication {
             next.replication_since = applied;
+        }
+        if changes.scans {
+            next.scans_since = applied;
         }
         if changes.events {
             next.events = tables.event_range()?;

@@ -43,4 +43,4 @@ pub use net::{
 };
 pub use upstream::{BlobHead, Download, FetchedManifest, ManifestHead, Probe, Upstream};
 pub use upstreams::Upstreams;
-pub use webhook::{WebhookError, Webhooks};
+pub use webhook::{WebhookAuth, WebhookError, Webhooks};

@@ -1,4 +1,4 @@
-//! Delivers an event to a webhook as a signed POST. The URL comes from an API caller, who may not be the node's
+//! Delivers an event to a webhook as an authenticated POST. The URL comes from an API caller, who may not be the node's
 //! operator. Private addresses are therefore refused unless the operator has allowed them, and redirects are not
 //! followed.
 
@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use aws_lc_rs::hmac;
 use bytes::Bytes;
 use flotilla_base::Secret;
-use http::{HeaderMap, HeaderValue, Method, header};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use url::Url;
 
 use crate::{
@@ -36,6 +36,15 @@ pub struct Webhooks {
     profile: ClientProfile,
 }
 
+/// How a delivery proves its origin to the receiver.
+pub enum WebhookAuth {
+    None,
+    /// The delivery is signed with this key.
+    Signature(Secret),
+    /// The delivery has a header with this name and value.
+    Header(String, Secret),
+}
+
 /// A failed webhook delivery. Errors show only the host of the receiver's URL, because the rest may be secret.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum WebhookError {
@@ -43,6 +52,8 @@ pub enum WebhookError {
     Url,
     #[error("http:// is only allowed for hosts listed in upstream.allow_hosts")]
     Plain,
+    #[error("the credential cannot be sent as a header")]
+    Header,
     #[error("the receiver was not reached")]
     Http(#[source] HttpError),
     #[error("the receiver did not answer within {} s", .0.as_secs())]
@@ -70,16 +81,24 @@ impl Webhooks {
     ///
     /// # Errors
     /// Fails if the receiver is not reached in time or answers any other status, including a redirect.
-    pub async fn post(&self, url: &str, secret: Option<&Secret>, id: &str, event: Bytes) -> Result<(), WebhookError> {
+    pub async fn post(&self, url: &str, auth: &WebhookAuth, id: &str, event: Bytes) -> Result<(), WebhookError> {
         let (url, origin) = self.receiver(url)?;
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
         if let Ok(id) = HeaderValue::from_str(id) {
             headers.insert(EVENT_ID, id);
         }
-        if let Some(secret) = secret {
-            let signature = signature(secret, self.shared.clock.now().0 / 1000, &event);
-            headers.insert(SIGNATURE, HeaderValue::try_from(signature).map_err(|_| WebhookError::Url)?);
+        match auth {
+            WebhookAuth::None => {}
+            WebhookAuth::Signature(secret) => {
+                let signature = signature(secret, self.shared.clock.now().0 / 1000, &event);
+                headers.insert(SIGNATURE, HeaderValue::try_from(signature).map_err(|_| WebhookError::Header)?);
+            }
+            WebhookAuth::Header(name, value) => {
+                let mut value = HeaderValue::from_bytes(value.expose()).map_err(|_| WebhookError::Header)?;
+                value.set_sensitive(true);
+                headers.insert(HeaderName::try_from(name).map_err(|_| WebhookError::Header)?, value);
+            }
         }
         let outgoing =
             OutgoingRequest { method: Method::POST, url: &url, origin: &origin, named_by: NamedBy::Caller, headers };

@@ -1,81 +1,15 @@
 //! Tests event delivery to a webhook, to files and to `events tail`, and the audit log, on a cluster of two nodes.
 
-use std::{
-    fs,
-    io::{BufRead, BufReader, Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
-    sync::{Arc, Mutex},
-};
+use std::fs;
 
-use aws_lc_rs::hmac;
 use cluster_tests::{Image, wait_for, wait_for_some};
 use serde_json::{Value, json};
 
 use crate::support::{
     cluster::{cluster_with_hub, start_with_image},
     common::{APP, WAIT_TIMEOUT, manifest_path},
+    webhook::{SECRET, WebhookReceiver},
 };
-
-/// A webhook server that records every event with a valid signature.
-struct WebhookReceiver {
-    address: SocketAddr,
-    events: Arc<Mutex<Vec<Value>>>,
-}
-
-const SECRET: &str = "a secret of some length";
-
-impl WebhookReceiver {
-    fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = listener.local_addr().unwrap();
-        let events: Arc<Mutex<Vec<Value>>> = Arc::default();
-        let received = events.clone();
-        // The thread is never joined. It holds only a port and ends with the test process.
-        std::thread::spawn(move || {
-            for stream in listener.incoming().flatten() {
-                let received = received.clone();
-                std::thread::spawn(move || serve(stream, &received));
-            }
-        });
-        Self { address, events }
-    }
-
-    fn details(&self) -> Vec<Value> {
-        self.events.lock().unwrap().iter().map(|event| event["detail"].clone()).collect()
-    }
-}
-
-fn serve(stream: TcpStream, received: &Mutex<Vec<Value>>) -> Option<()> {
-    let mut writer = stream.try_clone().ok()?;
-    let mut reader = BufReader::new(stream);
-    loop {
-        let (mut len, mut signature) = (0, String::new());
-        loop {
-            let mut line = String::new();
-            if reader.read_line(&mut line).ok()? == 0 {
-                return None;
-            }
-            let line = line.trim();
-            match line.split_once(':').map(|(name, value)| (name.to_lowercase(), value.trim())) {
-                Some((name, value)) if name == "content-length" => len = value.parse().ok()?,
-                Some((name, value)) if name == "flotilla-signature" => signature = value.to_owned(),
-                None if line.is_empty() => break,
-                _ => {}
-            }
-        }
-        let mut body = vec![0; len];
-        reader.read_exact(&mut body).ok()?;
-        let (time, code) = signature.strip_prefix("t=")?.split_once(",v1=")?;
-        let key = hmac::Key::new(hmac::HMAC_SHA256, SECRET.as_bytes());
-        let signed = [time.as_bytes(), b".", &body].concat();
-        let is_ours = hmac::verify(&key, &signed, &hex::decode(code).ok()?).is_ok();
-        let status = if is_ours { "204 No Content" } else { "401 Unauthorized" };
-        if is_ours {
-            received.lock().unwrap().push(serde_json::from_slice(&body).ok()?);
-        }
-        write!(writer, "HTTP/1.1 {status}\r\nContent-Length: 0\r\n\r\n").ok()?;
-    }
-}
 
 #[test]
 fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
@@ -91,7 +25,7 @@ fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
         assert!(output.status.success(), "{line:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    let url = format!("http://{}/hook", receiver.address);
+    let url = receiver.url();
     second(&["events", "rule", "add", "ops", "--url", &url, "--secret-file", secret.to_str().unwrap()]);
     assert!(second(&["events", "rule", "test", "ops"]).contains("accepted the event"));
 
@@ -109,7 +43,7 @@ fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
     assert_eq!(details[2]["action-type"], "DELETE");
 
     let id = |event: &Value| event["id"].as_str().unwrap().to_owned();
-    let event_ids: Vec<String> = receiver.events.lock().unwrap()[1..3].iter().map(id).collect();
+    let event_ids: Vec<String> = receiver.events()[1..3].iter().map(id).collect();
     let ids = |text: &str| text.lines().map(|line| id(&serde_json::from_str(line).unwrap())).collect::<Vec<_>>();
     for node in 0..2 {
         let file = cluster.node(node).folder().join("told.jsonl");

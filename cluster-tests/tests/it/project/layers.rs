@@ -17,6 +17,7 @@ const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-storage", 4, false),
     ("flotilla-peer", 4, false),
     ("flotilla-upstream", 4, false),
+    ("flotilla-scanner", 4, false),
     ("flotilla-consensus", 5, false),
     ("flotilla-transfer", 5, false),
     ("flotilla-service", 6, false),

@@ -15,7 +15,7 @@ use flotilla_registry::{
     Refusal,
     access::AccessKey,
     document::{DocumentId, HttpAuthority},
-    event::EventRule,
+    event::{Connection, EventRule},
     secret,
 };
 use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, ServiceError};
@@ -202,7 +202,9 @@ impl Cluster {
     async fn reencrypt_documents(&self, permit: Permit<'_>, id: u32) -> Result<u64, ServiceError> {
         let view = self.view.load();
         let rules = view.documents.all::<EventRule>().map(|(_, rule)| DocumentId::of::<EventRule>(rule.name.clone()));
-        let encrypted: Vec<DocumentId> = rules.chain([DocumentId::of::<HttpAuthority>("")]).collect();
+        let connections = view.documents.all::<Connection>().map(|(record, _)| record.document.id());
+        let encrypted: Vec<DocumentId> =
+            rules.chain(connections).chain([DocumentId::of::<HttpAuthority>("")]).collect();
         let mut reencrypted = 0;
         for document in encrypted {
             reencrypted += u64::from(self.reencrypt_document(permit, &document, id).await?);

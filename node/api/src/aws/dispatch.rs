@@ -11,7 +11,7 @@ use flotilla_registry::{
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, Permit, ServiceError};
 
-use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, secrets};
+use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, events, secrets};
 use crate::{
     AppState,
     http::{ListenerKind, RequestContext},
@@ -58,13 +58,18 @@ impl Row {
         caller: &'a Caller,
         payload: Payload,
     ) -> Reply<'a> {
-        (self.run)(Invocation { row: self, app, context, caller }, payload)
+        let reply = (self.run)(Invocation { row: self, app, context, caller }, payload);
+        if self.service == Service::Events {
+            Box::pin(async { reply.await.map_err(events::rename_error) })
+        } else {
+            reply
+        }
     }
 
     fn malformed(&self, error: &dyn ToString) -> AwsError {
         match self.service {
             // The decoder's message quotes the offending value, which may be a secret for these services.
-            Service::SecretsManager | Service::Sts => {
+            Service::Events | Service::SecretsManager | Service::Sts => {
                 AwsError::new(ErrorCode::SERIALIZATION, "a member of the body has the wrong type")
             }
             _ => AwsError::new(ErrorCode::SERIALIZATION, error.to_string()),

@@ -110,7 +110,7 @@ impl AwsError {
                 ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
                 format!("The content is not stored in '{repository}', and its cache rule is offline"),
             ),
-            E::Blocked { .. } => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
+            E::Blocked { .. } | E::Vulnerable(_) => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
             E::Unmapped(unmapped) => InvalidParameter::new("ns", unmapped.to_string()).into(),
             E::UnsupportedUpstream(url) => Self::new(
                 ErrorCode::UNSUPPORTED_UPSTREAM_REGISTRY,
@@ -350,6 +350,9 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> AwsError {
         Refusal::TooEarly => (C("ConflictException"), refusal.to_string()),
         Refusal::BackfillRuns(_) => (C("ReplicationBackfillInProgressException"), refusal.to_string()),
         Refusal::NoBackfill => (C("ReplicationBackfillNotFoundException"), refusal.to_string()),
+        Refusal::ScanQuota => {
+            (C::LIMIT_EXCEEDED, "The scan quota per image has been exceeded. Wait and try again.".to_owned())
+        }
         Refusal::BackfillOver => (C("ReplicationBackfillInvalidStatusException"), refusal.to_string()),
         Refusal::AlreadyFounded | Refusal::TimeStep | Refusal::RootDiffers(_) => {
             (C::SERVER, "internal error".to_owned())
@@ -378,6 +381,10 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::SecretPolicy
         | Family::Warming
         | Family::Recovery
+        | Family::ScanGate
+        | Family::BusRule
+        | Family::ApiDestination
+        | Family::Connection
         | Family::HttpAuthority => "ResourceNotFoundException",
     })
 }

@@ -10,6 +10,7 @@ pub(super) mod quotas;
 mod replication;
 mod repositories;
 pub(super) mod rule_options;
+mod scans;
 mod stacks;
 
 use flotilla_aws::{

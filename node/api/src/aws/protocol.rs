@@ -16,8 +16,8 @@ pub(super) enum Protocol {
     Query,
 }
 
-const CLOUDWATCH_HINT: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at /metrics, as \
-     flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
+const CLOUDWATCH_HINT: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at \
+     /metrics, as flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
      flotilla_pulls_total";
 
 /// Error messages for calls to AWS services that are unsupported or only partly supported. Each key identifies a
@@ -30,7 +30,7 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
     ("TrentService", "KMS is not served here: encryption settings are stored and returned"),
     ("AmazonSSM", "Systems Manager is not served here"),
-    ("AWSEvents", "EventBridge is not served here; see flotilla events rule"),
+    ("AWSEvents", "Only EventBridge's rules, API destinations and connections are served here"),
     ("SpencerFrontendService", "ECR Public is not served here: this is a private registry's API"),
     ("2016-11-15", "EC2 is not served here"),
 ];

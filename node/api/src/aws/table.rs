@@ -1,25 +1,26 @@
 use flotilla_aws::{
     Service,
     ecr::*,
+    events,
     flotilla::{
         AbortPromotion, AdoptLayer, ApproveJoinRequest, BlockImage, CancelWarming, CheckImageReference, CheckImages,
         CreateAccessKey, CreateBackup, CreateCacheRule, CreateJoinToken, CreateRobot, DeleteAccessKey, DeleteEventRule,
-        DeleteRobot, DeleteStack, DescribeCache, DescribeCacheRuleOptions, DescribeQuotas, DescribeReplication,
-        DescribeRepositorySettings, DescribeWarmings, DrainNode, EvictCache, ExplainImage, ExportHttpAuthority,
-        FinalizeUpgrade, FindLayers, GetRecoveryStatus, GetStack, GetStatus, GetUpgradeStatus, ListAccessKeys,
-        ListAuditRecords, ListBlockedImages, ListDeletedImages, ListEventRules, ListEvents, ListJoinRequests,
-        ListJoinTokens, ListNodes, ListRobots, ListStacks, PromoteNode, PutCacheBudget, PutCacheRuleOptions,
-        PutEventRule, PutQuota, PutRecoverySettings, PutStack, ReadBackup, ReadBackupBlob, RefreshImage,
-        RefuseJoinRequest, RemoveNode, RestoreImage, RevokeJoinToken, ReweightNode, RotateAuthority, RotateClusterKey,
-        RunLifecycle, SetMaintenance, SimulatePolicy, StartScrub, StartWarming, TestEventRule, UnblockImage,
-        UpdateAccessKey, WarmImage,
+        DeleteRobot, DeleteScanGate, DeleteStack, DescribeCache, DescribeCacheRuleOptions, DescribeQuotas,
+        DescribeReplication, DescribeRepositorySettings, DescribeWarmings, DrainNode, EvictCache, ExplainImage,
+        ExportHttpAuthority, FinalizeUpgrade, FindLayers, FindVulnerableImages, GetImageSbom, GetRecoveryStatus,
+        GetScanGate, GetStack, GetStatus, GetUpgradeStatus, ListAccessKeys, ListAuditRecords, ListBlockedImages,
+        ListDeletedImages, ListEventRules, ListEvents, ListJoinRequests, ListJoinTokens, ListNodes, ListRobots,
+        ListStacks, PromoteNode, PutCacheBudget, PutCacheRuleOptions, PutEventRule, PutQuota, PutRecoverySettings,
+        PutScanGate, PutStack, ReadBackup, ReadBackupBlob, RefreshImage, RefuseJoinRequest, RemoveNode, RestoreImage,
+        RevokeJoinToken, ReweightNode, RotateAuthority, RotateClusterKey, RunLifecycle, SetMaintenance, SimulatePolicy,
+        StartScrub, StartWarming, TestEventRule, UnblockImage, UpdateAccessKey, WarmImage,
     },
     iam, secretsmanager, sts,
 };
 
 use super::dispatch::{Row, row};
 
-/// All operations that are served. Their handlers are in the `ecr`, `flotilla`, `iam`, `secrets` and `sts` modules.
+/// All operations that are served. Their handlers are in the modules of their services.
 ///
 /// To keep the binary small, this must stay a `const` that only [`crate::AppState::new`] uses. The handlers are then
 /// compiled in the crate that calls that function, the binary's crate. That crate is optimised for size, whereas this
@@ -167,6 +168,29 @@ pub(crate) const TABLE: &[Row] = &[
     row::<secretsmanager::PutResourcePolicy>(),
     row::<secretsmanager::DeleteResourcePolicy>(),
     row::<secretsmanager::ValidateResourcePolicy>(),
+    row::<events::PutRule>(),
+    row::<events::DescribeRule>(),
+    row::<events::ListRules>(),
+    row::<events::EnableRule>(),
+    row::<events::DisableRule>(),
+    row::<events::DeleteRule>(),
+    row::<events::PutTargets>(),
+    row::<events::RemoveTargets>(),
+    row::<events::ListTargetsByRule>(),
+    row::<events::TagResource>(),
+    row::<events::UntagResource>(),
+    row::<events::ListTagsForResource>(),
+    row::<events::TestEventPattern>(),
+    row::<events::CreateConnection>(),
+    row::<events::UpdateConnection>(),
+    row::<events::DescribeConnection>(),
+    row::<events::DeleteConnection>(),
+    row::<events::ListConnections>(),
+    row::<events::CreateApiDestination>(),
+    row::<events::UpdateApiDestination>(),
+    row::<events::DescribeApiDestination>(),
+    row::<events::DeleteApiDestination>(),
+    row::<events::ListApiDestinations>(),
     row::<GetStatus>(),
     row::<RefreshImage>(),
     row::<CheckImageReference>(),
@@ -236,6 +260,11 @@ pub(crate) const TABLE: &[Row] = &[
     row::<RestoreImage>(),
     row::<ListDeletedImages>(),
     row::<CheckImages>(),
+    row::<GetImageSbom>(),
+    row::<FindVulnerableImages>(),
+    row::<PutScanGate>(),
+    row::<GetScanGate>(),
+    row::<DeleteScanGate>(),
 ];
 
 impl Row {
@@ -302,6 +331,8 @@ mod tests {
             "StartWarming",
             "RestoreImage",
             "CheckImages",
+            "GetImageSbom",
+            "FindVulnerableImages",
         ];
         assert_eq!(open, known);
     }

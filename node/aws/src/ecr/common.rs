@@ -89,7 +89,7 @@ pub(super) fn check_one_image(
     }
 }
 
-pub(super) fn check_image(input: &ImageInput) -> Checked {
+pub(crate) fn check_image(input: &ImageInput) -> Checked {
     check_one_image(input.registry_id.as_ref(), &input.repository_name, input.image_id.as_ref())
 }
 

@@ -14,7 +14,10 @@ fn model() -> Model {
 }
 
 fn assert_shape<T: DeserializeOwned>(model: &Model, shape: &str) {
-    assert_eq!(members::<T>(), model.shapes[shape].members, "{shape}");
+    let mut members = members::<T>();
+    // Templates have one member that AWS's do not.
+    members.retain(|member| !(shape.contains("CreationTemplate") && *member == "imageScanningConfiguration"));
+    assert_eq!(members, model.shapes[shape].members, "{shape}");
 }
 
 /// Checks that the operation's shapes match the model, and that a request without its required members is rejected for

@@ -1,7 +1,8 @@
 use serde::{Deserialize, Serialize};
 
 use super::common::{
-    EncryptionConfiguration, ImageTagMutabilityExclusionFilter, Tag, check_encryption, check_mutability,
+    EncryptionConfiguration, ImageScanningConfiguration, ImageTagMutabilityExclusionFilter, Tag, check_encryption,
+    check_mutability,
 };
 use crate::{
     operation::operation,
@@ -29,6 +30,9 @@ pub struct RepositoryCreationTemplate {
     pub applied_for: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
+    /// Flotilla's addition: whether the created repositories scan their images on push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
     pub created_at: f64,
     pub updated_at: f64,
 }
@@ -62,6 +66,9 @@ pub struct CreateRepositoryCreationTemplateInput {
     pub applied_for: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
+    /// Flotilla's addition: whether the created repositories scan their images on push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -130,6 +137,9 @@ pub struct UpdateRepositoryCreationTemplateInput {
     pub applied_for: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,
+    /// Flotilla's addition: whether the created repositories scan their images on push.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

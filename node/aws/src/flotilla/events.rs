@@ -13,8 +13,7 @@ const RULE_NAME_PATTERN: &str = "[A-Za-z0-9._-]{1,64}";
 const FILTERS_MAX: usize = 100;
 const PAGE_MAX: i64 = 1000;
 
-/// The event types that a rule may name: those of ECR, and Flotilla's own. The scan types are accepted, but no scan
-/// events are emitted yet.
+/// The event types that a rule may name: those of ECR and Amazon Inspector, and Flotilla's own.
 const DETAIL_TYPES: &[&str] = &[
     "ECR Image Action",
     "ECR Referrer Action",
@@ -23,10 +22,12 @@ const DETAIL_TYPES: &[&str] = &[
     "ECR Image Scan",
     "ECR Replication Action",
     "ECR Scan Resource Change",
+    "Inspector2 Scan",
+    "Inspector2 Finding",
     "Flotilla Image Block",
     "Flotilla Blob Integrity",
 ];
-const SEVERITIES: &[&str] = &["CRITICAL", "HIGH", "MEDIUM", "LOW", "INFORMATIONAL", "UNDEFINED"];
+const SEVERITIES: &[&str] = &["CRITICAL", "HIGH", "MEDIUM", "LOW", "INFORMATIONAL", "UNDEFINED", "UNTRIAGED"];
 
 operation!(
     /// Creates or updates an event rule, which sends matching new events to a webhook.

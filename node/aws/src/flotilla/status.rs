@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterNode, NodeIntegrity};
+use super::{ClusterNode, NodeIntegrity, ScanningStatus};
 use crate::operation::operation;
 
 operation!(
@@ -42,6 +42,9 @@ pub struct GetStatusOutput {
     pub nodes: Vec<ClusterNode>,
     /// The scrub progress and the detected damage of each node.
     pub integrity: Vec<NodeIntegrity>,
+    /// Absent if the node runs a release that does not scan.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub scanning: Option<ScanningStatus>,
     /// Warnings for the operator, one sentence each.
     pub warnings: Vec<String>,
     /// The repositories with the most content, largest first; empty unless `largest` was set.

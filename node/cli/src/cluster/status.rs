@@ -5,15 +5,15 @@ use std::{
 
 use clap::Args;
 use flotilla_aws::flotilla::{
-    ClusterStatus, ContentSize, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, UpstreamContact,
-    UpstreamStatus,
+    ClusterStatus, ContentSize, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, ScanningStatus,
+    UpstreamContact, UpstreamStatus,
 };
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
     cluster::{node::nodes_table, scrub},
     error::CliError,
-    output::{duration, facts, plain, table, yes_no},
+    output::{age, duration, facts, plain, table, yes_no},
     session::{Report, Session},
 };
 
@@ -162,6 +162,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ),
         ("scrub", scrub::scrub_fact(&status.integrity, session.now)),
         ("damage", scrub::damage_fact(&status.integrity)),
+        ("scanning", status.scanning.as_ref().map(|scanning| scanning_fact(scanning, session.now))),
         ("quarantined", (storage.quarantined > 0).then(|| format!("{} corrupt blobs", storage.quarantined))),
         (
             "holds",
@@ -196,6 +197,19 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         text.push('\n');
     }
     text
+}
+
+/// Says which nodes scan images, how old their database is, and how many images are waiting.
+pub(super) fn scanning_fact(scanning: &ScanningStatus, now: Timestamp) -> String {
+    if let Some(missing) = &scanning.missing {
+        return format!("off. {missing}");
+    }
+    let nodes = match scanning.scanners.as_slice() {
+        [scanner] => scanner.node_name.clone(),
+        scanners => format!("{} nodes", scanners.len()),
+    };
+    let database = scanning.database_updated_at.map(|built_at| format!("database {} old", age(built_at, now)));
+    format!("Trivy on {nodes}, {}, {} images queued", database.as_deref().unwrap_or("no database yet"), scanning.queued)
 }
 
 fn sizes(largest: &[ContentSize]) -> Option<String> {

@@ -4,6 +4,7 @@ use flotilla_aws::ecr::{
 };
 use flotilla_base::Timestamp;
 
+use super::gate::{self, GateOptions};
 use crate::{
     error::CliError,
     output::{age, plain, table},
@@ -23,6 +24,8 @@ pub enum RepositoryCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Refuse pulls of images with severe vulnerabilities, or show that setting
+    Gate(GateOptions),
 }
 
 paged!(DescribeRepositories, repositories);
@@ -33,6 +36,7 @@ pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result
             let output = session.call_all::<DescribeRepositories>(DescribeRepositoriesInput::default()).await?;
             Ok(session.report(&output, || list(&output.repositories, session.now)))
         }
+        RepositoryCommand::Gate(options) => gate::run(options, session).await,
         RepositoryCommand::Delete { name, force } => {
             let input = DeleteRepositoryInput { repository_name: name, registry_id: None, force };
             let output = session.call::<DeleteRepository>(&input).await?;

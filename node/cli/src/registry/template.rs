@@ -4,8 +4,9 @@ use clap::{Args, Subcommand, ValueEnum};
 use flotilla_aws::ecr::{
     CreateRepositoryCreationTemplate, CreateRepositoryCreationTemplateInput, DeleteRepositoryCreationTemplate,
     DeleteRepositoryCreationTemplateInput, DescribeRepositoryCreationTemplates,
-    DescribeRepositoryCreationTemplatesInput, EncryptionConfiguration, ImageTagMutabilityExclusionFilter,
-    RepositoryCreationTemplate, Tag, UpdateRepositoryCreationTemplate, UpdateRepositoryCreationTemplateInput,
+    DescribeRepositoryCreationTemplatesInput, EncryptionConfiguration, ImageScanningConfiguration,
+    ImageTagMutabilityExclusionFilter, RepositoryCreationTemplate, Tag, UpdateRepositoryCreationTemplate,
+    UpdateRepositoryCreationTemplateInput,
 };
 use flotilla_base::Timestamp;
 
@@ -63,6 +64,9 @@ pub struct TemplateFields {
     /// Resource tag to put on each created repository; not an image tag (repeatable)
     #[arg(long, value_name = "KEY=VALUE")]
     pub tag: Vec<String>,
+    /// Scan each image for vulnerabilities when it is pushed or first pulled
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub scan_on_push: Option<bool>,
     /// AES256, KMS or KMS_DSSE
     #[arg(long, value_name = "TYPE")]
     pub encryption: Option<String>,
@@ -123,6 +127,7 @@ pub(crate) async fn run(
                 lifecycle_policy: fields.lifecycle_policy,
                 applied_for,
                 custom_role_arn: None,
+                image_scanning_configuration: fields.scanning,
             };
             let output = session.call::<CreateRepositoryCreationTemplate>(&input).await?;
             Ok(session.report(&output, || confirmation("added", &output.repository_creation_template)))
@@ -150,6 +155,7 @@ pub(crate) async fn run(
                 lifecycle_policy: fields.lifecycle_policy,
                 applied_for: fields.applied_for,
                 custom_role_arn: None,
+                image_scanning_configuration: fields.scanning,
             };
             let output = session.call::<UpdateRepositoryCreationTemplate>(&input).await?;
             Ok(session.report(&output, || confirmation("updated", &output.repository_creation_template)))
@@ -167,6 +173,7 @@ struct Fields {
     encryption_configuration: Option<EncryptionConfiguration>,
     repository_policy: Option<String>,
     lifecycle_policy: Option<String>,
+    scanning: Option<ImageScanningConfiguration>,
 }
 
 impl Fields {
@@ -201,6 +208,7 @@ impl Fields {
                 .map(|encryption_type| EncryptionConfiguration { encryption_type, kms_key: fields.kms_key }),
             repository_policy: read(fields.repository_policy)?,
             lifecycle_policy: read(fields.lifecycle_policy)?,
+            scanning: fields.scan_on_push.map(|scan_on_push| ImageScanningConfiguration { scan_on_push }),
         })
     }
 }
@@ -233,6 +241,9 @@ fn list(templates: &[RepositoryCreationTemplate], now: Timestamp) -> String {
             }
             if template.lifecycle_policy.as_deref().is_some_and(|text| !text.is_empty()) {
                 policies.push("lifecycle");
+            }
+            if template.image_scanning_configuration.as_ref().is_some_and(|scanning| scanning.scan_on_push) {
+                policies.push("scan-on-push");
             }
             let encryption = template.encryption_configuration.as_ref().map_or("", |e| e.encryption_type.as_str());
             [

@@ -106,6 +106,9 @@ impl Config {
         if self.events.file_bytes.0 == 0 || self.events.all_files_bytes < self.events.file_bytes {
             return value("events.all_files_bytes", "must be at least events.file_bytes, and neither may be 0");
         }
+        if let Err(reason) = self.scanning.validate() {
+            return value("scanning", &reason);
+        }
         let account = &self.cluster.account_id;
         if account.len() != 12 || !account.bytes().all(|c| c.is_ascii_digit()) {
             return value("cluster.account_id", "must be 12 digits");

@@ -6,6 +6,7 @@ use std::{env, error::Error, fs, io, path::Path};
 use flotilla_api::TlsConfig;
 use flotilla_base::causes;
 use flotilla_runtime::Host;
+use flotilla_scanner::ScanningConfig;
 use flotilla_storage::data_folder;
 use flotilla_upstream::Upstreams;
 use prometheus_client::registry::Registry;
@@ -47,6 +48,9 @@ impl Config {
         }
         if let Some(file) = &self.events.file {
             note("events.file", writable_file(&data_dir.join(file)));
+        }
+        if self.scanning.enabled && self.scanning.trivy != ScanningConfig::default().trivy {
+            note("scanning.trivy", executable(&self.scanning.trivy.to_string_lossy()));
         }
         problems
     }

@@ -31,6 +31,7 @@ fn config(data: &Path, region: &str) -> Config {
     config.http.listen = vec![SocketAddr::from((Ipv4Addr::LOCALHOST, 0))];
     config.http.drain_delay_seconds = 0;
     config.upstream.is_drill = true;
+    config.scanning.enabled = false;
     // Disable background eviction, which could delete the blobs that the backup test is about to pull.
     let Watermarks { high_percent, low_percent } = Watermarks::NONE;
     (config.storage.high_watermark, config.storage.low_watermark) = (high_percent, low_percent);

@@ -9,7 +9,7 @@ use flotilla_base::causes;
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
     Refusal,
-    event::{Envelope, Event, EventRule},
+    event::{Envelope, Event, Subscription},
 };
 use flotilla_state::{Op, View};
 use serde::Serialize;
@@ -46,7 +46,7 @@ struct FinishedDelivery {
 
 pub(super) struct Receiver {
     events: Arc<Events>,
-    rule: Arc<EventRule>,
+    rule: Arc<Subscription>,
     window: Window,
     /// The number of the first undelivered event, as last recorded in the replicated state.
     recorded_position: u64,
@@ -56,7 +56,7 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Delivers the rule's events until the rule is deleted or the node stops.
-    pub(super) async fn run(events: Arc<Events>, rule: EventRule) {
+    pub(super) async fn run(events: Arc<Events>, rule: Subscription) {
         let name = rule.name.clone();
         if let Err(error) = Self::serve(events, rule).await {
             tracing::warn!(rule = name, error = causes(&error), "event delivery failed; retrying later");
@@ -64,7 +64,7 @@ impl Receiver {
         }
     }
 
-    async fn serve(events: Arc<Events>, rule: EventRule) -> Result<(), RunError> {
+    async fn serve(events: Arc<Events>, rule: Subscription) -> Result<(), RunError> {
         let Some(recorded_position) = events.view.load().tables().event_position(&rule.name)? else { return Ok(()) };
         let lag = events.metrics.lag(&rule.name);
         let (window, rule) = (Window::new(recorded_position), Arc::new(rule));
@@ -127,7 +127,7 @@ impl Receiver {
                 tracing::warn!(rule = self.rule.name, missed, "events were discarded before they were delivered");
             }
             for (number, event) in page {
-                if self.rule.wants(&event.what) {
+                if self.rule.wants(&view.registrar(), number, &event) {
                     self.window.push(number, event, Instant::now());
                 } else {
                     self.window.skip_to(number.saturating_add(1));
@@ -142,7 +142,13 @@ impl Receiver {
         let envelope = Envelope::of(&view.registrar(), number, &event);
         async move {
             let body = Bytes::from(super::json(&envelope));
+            let started = Instant::now();
             let outcome = events.deliver.deliver(&rule, &envelope.id, body).await;
+            if let Some(per_second) = rule.rate_limit {
+                // Each of the concurrent deliveries keeps to its share of the limit.
+                let interval = Duration::from_secs(MAX_CONCURRENT_DELIVERIES as u64) / per_second.max(1);
+                tokio::time::sleep_until(started + interval).await;
+            }
             FinishedDelivery { number, event, envelope, outcome }
         }
     }

@@ -16,7 +16,7 @@ use flotilla_base::ByteLen;
 use flotilla_consensus::ProposeError;
 use flotilla_registry::{
     document::{DocumentId, DocumentType},
-    event::{EventKind, EventRule, read_id},
+    event::{EventKind, EventRule, Subscription, read_id},
 };
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Disk, Host, MemoryDisk, Tasks, read_file};
 use flotilla_state::Op;
@@ -78,7 +78,12 @@ impl MockWebhook {
 }
 
 impl Deliver for MockWebhook {
-    fn deliver<'a>(&'a self, _: &'a EventRule, id: &'a str, event: Bytes) -> BoxFuture<'a, Result<(), DeliveryError>> {
+    fn deliver<'a>(
+        &'a self,
+        _: &'a Subscription,
+        id: &'a str,
+        event: Bytes,
+    ) -> BoxFuture<'a, Result<(), DeliveryError>> {
         Box::pin(async move {
             let (_, number) = read_id(id).unwrap();
             let event: Value = serde_json::from_slice(&event).unwrap();

@@ -46,6 +46,10 @@ pub enum ScanType {
     Enhanced,
 }
 
+impl ScanType {
+    pub const ALL: [Self; 2] = [Self::Basic, Self::Enhanced];
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanRule {
     pub frequency: ScanFrequency,

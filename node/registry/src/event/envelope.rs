@@ -42,6 +42,7 @@ pub enum Detail {
     Test(TestDetail),
     Replication(ReplicationDetail),
     BlobIntegrity(BlobIntegrityDetail),
+    Scan(serde_json::Value),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -131,16 +132,15 @@ impl Envelope {
             EventKind::Replication { region, .. } => region,
             _ => &registry.region,
         };
-        let arn = |repository: &dyn std::fmt::Display| {
+        let repository_arn = event.what.repository().map_or_else(String::new, |repository| {
             format!("arn:aws:ecr:{region}:{}:repository/{repository}", registry.account_id)
-        };
+        });
+        let detail = detail(registry, &event.what, event.at, &repository_arn);
         let resources = match &event.what {
-            EventKind::PullThrough { repository, .. } | EventKind::Replication { repository, .. } => {
-                vec![arn(repository)]
-            }
+            EventKind::PullThrough { .. } | EventKind::Replication { .. } | EventKind::Scan(_) => vec![repository_arn],
+            EventKind::Finding(finding) => vec![format!("{repository_arn}/{}", finding.digest)],
             _ => Vec::new(),
         };
-        let detail = detail(registry, &event.what, event.at);
         let envelope = Self::new(registry, number, event.at, event.what.detail_type(), resources, detail);
         Self { region: region.clone(), ..envelope }
     }
@@ -162,7 +162,11 @@ impl Envelope {
         resources: Vec<String>,
         detail: Detail,
     ) -> Self {
-        let source = if detail_type.starts_with("ECR ") { "aws.ecr" } else { "flotilla" };
+        let source = match detail_type.split(' ').next() {
+            Some("ECR") => "aws.ecr",
+            Some("Inspector2") => "aws.inspector2",
+            _ => "flotilla",
+        };
         Self {
             version: "0",
             id: id(registry.cluster, number),
@@ -177,7 +181,7 @@ impl Envelope {
     }
 }
 
-fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp) -> Detail {
+fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp, repository_arn: &str) -> Detail {
     let text = |value: &dyn std::fmt::Display| value.to_string();
     match what {
         EventKind::Image { action, repository, digest, tag, media_type, artifact_type, .. } => {
@@ -247,6 +251,8 @@ fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp) -> Detai
                 images: images.clone(),
             })
         }
+        EventKind::Scan(scan) => Detail::Scan(scan.detail(repository_arn)),
+        EventKind::Finding(finding) => Detail::Scan(finding.detail(registry, at)),
     }
 }
 

@@ -1,19 +1,29 @@
 use super::{EventKind, EventRule};
+use crate::scan::Severity;
 
 impl EventRule {
     /// Returns whether the rule delivers this event. Each non-empty filter must match it.
     pub fn wants(&self, what: &EventKind) -> bool {
         let is_type = |name: &String| name == what.detail_type();
         let is_below = |prefix: &String| what.ordering_key().starts_with(prefix.as_str());
+        let has_severity = |name: &String| Severity::from_name(name).is_some_and(|severity| what.reports(severity));
         let passes = |list: &[String], is: &dyn Fn(&String) -> bool| list.is_empty() || list.iter().any(is);
         passes(&self.detail_types, &is_type)
             && passes(&self.repository_prefixes, &is_below)
-            // A severity filter never matches. Only scan findings have a severity, and no such events are produced yet.
-            && self.severities.is_empty()
+            && passes(&self.severities, &has_severity)
     }
 }
 
 impl EventKind {
+    /// Returns whether the event is about at least one finding with this severity.
+    fn reports(&self, severity: Severity) -> bool {
+        match self {
+            Self::Scan(scan) => scan.counts.get(severity) > 0,
+            Self::Finding(event) => event.finding.severity == severity,
+            _ => false,
+        }
+    }
+
     /// Returns the key that orders deliveries: events with the same key are delivered in order. The key is the event's
     /// repository. For an event about blocking, it is the name of what was blocked.
     pub fn ordering_key(&self) -> &str {

@@ -99,7 +99,7 @@ impl Authorizer<'_> {
 
     /// Returns whether `action` is allowed on `repository`. The record is used as passed, so it may contain a new
     /// policy that is not stored yet.
-    pub(super) fn is_allowed(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
+    pub(crate) fn is_allowed(&self, action: Action, repository: &Repository) -> Result<bool, StoreError> {
         let on = Resource::Repository(repository.name.clone());
         let about = self.repository_facts(&repository.name, Some(repository));
         let policy_result = self.evaluate(action.0, &about, &NO_TAGS).decision;

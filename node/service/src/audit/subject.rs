@@ -27,7 +27,9 @@ pub fn of(op: &Op) -> String {
             _ => tagged(repository, None),
         },
         Op::DeleteTag { repository, tag } => tagged(repository, Some(tag)),
-        Op::ArchiveImage { repository, digest, .. } | Op::RestoreImage { repository, digest, .. } => {
+        Op::ArchiveImage { repository, digest, .. }
+        | Op::RestoreImage { repository, digest, .. }
+        | Op::StartScan { repository, digest } => {
             format!("repository/{repository}@{digest}")
         }
         Op::PushBlob(push) => tagged(&push.repository, None),
@@ -42,7 +44,7 @@ pub fn of(op: &Op) -> String {
         Op::DeleteCacheRule { prefix } | Op::PutCacheRuleOptions { prefix, .. } => format!("cache-rule/{prefix}"),
         Op::CreateTemplate(template) => format!("template/{}", template.prefix),
         Op::UpdateTemplate(update) => format!("template/{}", update.prefix),
-        Op::DeleteTemplate { prefix } => format!("template/{prefix}"),
+        Op::DeleteTemplate { prefix } | Op::PutTemplateScanOnPush { prefix, .. } => format!("template/{prefix}"),
         Op::PutSecret { secret, .. } => format!("secret/{}", secret.name),
         Op::DeleteSecret { name, .. } => format!("secret/{name}"),
         Op::CreateRobot { robot, .. } => format!("robot/{}", robot.name),

@@ -95,7 +95,12 @@ impl Metrics {
                 | ServiceError::Offline { .. }
                 | ServiceError::Refused(Refusal::NoRepository(_) | Refusal::NoTemplate(_)),
             ) => "notfound",
-            Err(ServiceError::Denied { .. } | ServiceError::Filtered { .. } | ServiceError::Blocked { .. }) => "denied",
+            Err(
+                ServiceError::Denied { .. }
+                | ServiceError::Filtered { .. }
+                | ServiceError::Blocked { .. }
+                | ServiceError::Vulnerable(_),
+            ) => "denied",
             Err(_) => "error",
         };
         let kind = match kind {

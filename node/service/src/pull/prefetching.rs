@@ -1,14 +1,14 @@
-//! The methods of [`Pull`] for the prefetcher. They tell it about imports and pulls, and let it fetch manifests and
+//! The methods of [`Pull`] for the prefetcher and the scanner. They report imports and pulls, and fetch manifests and
 //! blobs.
 
 use flotilla_base::RequestId;
-use flotilla_oci::{Digest, Reference};
+use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_registry::{access::PrincipalArn, cache_rule::Target};
 use flotilla_transfer::Blob;
 use flotilla_upstream::Priority;
 use tokio::sync::mpsc;
 
-use super::{Pull, PullEvent};
+use super::{Pull, PullEvent, ServedManifest};
 use crate::{Caller, ServiceError, limits::Limits};
 
 impl Pull {
@@ -48,6 +48,16 @@ impl Pull {
         self.context.check_blocked(&target.repository, &reference)?;
         let imported = self.manifests.by_digest(caller, target, digest).await;
         imported.map(drop).map_err(|failure| failure.into_manifest_error(&target.repository, &reference))
+    }
+
+    /// Resolves a tag as a pull does, without counting it as one.
+    pub(crate) async fn resolve_tag(
+        &self,
+        caller: &Caller,
+        repository: &Name,
+        tag: &Tag,
+    ) -> Result<ServedManifest, ServiceError> {
+        self.manifests.serve_manifest(caller, &self.target(repository), &Reference::Tag(tag.clone())).await
     }
 
     /// Opens a blob in order to prefetch it, at the lowest priority. The download counts against the caller's rate

@@ -8,7 +8,7 @@ use flotilla_registry::{
 use flotilla_state::{Op, Outcome, View};
 
 use super::{Push, PushError};
-use crate::{Permit, ServiceError, settings::rules::content::allows_push};
+use crate::{DATABASE_PREFIX, Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
     /// Makes sure that the repository exists. A missing one is created if the caller may create it and a creation
@@ -16,6 +16,10 @@ impl Push {
     ///
     /// Returns the repository's incarnation, a number that tells it apart from earlier repositories of the same name.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
+        // The vulnerability database decides the result of every scan, so a permission to push anywhere is not enough.
+        if name.as_str().split_once('/').is_some_and(|(prefix, _)| prefix == DATABASE_PREFIX) {
+            self.access.allow(permit.caller(), Action("flotilla:PushScanDatabase"), &Resource::Cluster).await?;
+        }
         let find = || -> Result<Option<u64>, ServiceError> {
             let view = self.view.load();
             check_rule(&view, name)?;

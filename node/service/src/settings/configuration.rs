@@ -47,17 +47,10 @@ impl Configuration {
     /// As [`Configuration::find`].
     pub async fn find_dated<T: DocumentType + Clone>(
         &self,
-        _: Permit<'_>,
+        permit: Permit<'_>,
         name: &str,
     ) -> Result<(Timestamp, T), ServiceError> {
-        let id = DocumentId::of::<T>(name);
-        let mut stored = self.view.load().tables().document(&id)?;
-        if stored.is_none() {
-            self.proposer.barrier().await?;
-            stored = self.view.load().tables().document(&id)?;
-        }
-        let stored = stored.and_then(|stored| Some((stored.created_at, T::of(&stored.document)?.clone())));
-        Ok(stored.ok_or(Refusal::NoDocument(id))?)
+        self.find_record(permit, name).await.map(|(record, stored)| (record.created_at, stored))
     }
 
     /// Lists at most `limit` documents of type `T` in name order, starting after `after`.
@@ -126,6 +119,55 @@ impl Configuration {
             }
         }
         Err(Refusal::Moved.into())
+    }
+
+    /// Stores the document that `change` returns, and returns its record. `change` gets the current document, if any,
+    /// and is called again if a concurrent change came first. The call has no idempotency key, so it may carry a secret.
+    ///
+    /// # Errors
+    /// The error of `change`, or as [`Configuration::put`].
+    pub async fn update<T: DocumentType + Clone + Into<Document>, E: From<ServiceError>>(
+        &self,
+        permit: Permit<'_>,
+        name: &str,
+        change: &(dyn Fn(Option<T>) -> Result<T, E> + Sync),
+    ) -> Result<DocumentRecord, E> {
+        for _ in 0..MAX_ATTEMPTS {
+            // `change` may refuse because of what it is given, so that must be current.
+            self.proposer.barrier().await?;
+            let stored = self.view.load().documents.record(&DocumentId::of::<T>(name)).cloned();
+            let expect_revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let document = Box::new(change(stored.and_then(|stored| T::of(&stored.document).cloned()))?.into());
+            match self.proposer.propose_without_key(permit, Op::PutDocument { expect_revision, document }).await {
+                Err(ServiceError::Refused(Refusal::Moved | Refusal::NoDocument(_) | Refusal::DocumentExists(_))) => {}
+                outcome => return Ok(record(outcome?)?),
+            }
+        }
+        Err(ServiceError::from(Refusal::Moved).into())
+    }
+
+    /// Returns the record of the document of type `T` with this name, and that document.
+    ///
+    /// # Errors
+    /// As [`Configuration::find`].
+    pub async fn find_record<T: DocumentType + Clone>(
+        &self,
+        _: Permit<'_>,
+        name: &str,
+    ) -> Result<(DocumentRecord, T), ServiceError> {
+        let id = DocumentId::of::<T>(name);
+        let mut stored = self.view.load().tables().document(&id)?;
+        if stored.is_none() {
+            self.proposer.barrier().await?;
+            stored = self.view.load().tables().document(&id)?;
+        }
+        let stored = stored.and_then(|stored| T::of(&stored.document).cloned().map(|document| (stored, document)));
+        Ok(stored.ok_or(Refusal::NoDocument(id))?)
+    }
+
+    /// Returns the records of all documents of type `T`, in name order, each with its document.
+    pub fn records<T: DocumentType + Clone>(&self, _: Permit<'_>) -> Vec<(DocumentRecord, T)> {
+        self.view.load().documents.all::<T>().map(|(record, stored)| (record.clone(), stored.clone())).collect()
     }
 
     /// Deletes a document and returns it.

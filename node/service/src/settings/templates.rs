@@ -59,6 +59,15 @@ impl Templates {
         self.change(permit, Op::UpdateTemplate(Box::new(update))).await
     }
 
+    /// Sets whether the repositories that a template creates scan their images on push.
+    ///
+    /// # Errors
+    /// `Refused(TemplateMissing)` if no template has this prefix.
+    pub async fn put_scan_on_push(&self, permit: Permit<'_>, prefix: &Prefix, is_on: bool) -> Result<(), ServiceError> {
+        let op = Op::PutTemplateScanOnPush { prefix: prefix.clone(), scan_on_push: is_on };
+        self.proposer.propose_without_key(permit, op).await.map(drop)
+    }
+
     /// Deletes a template and returns it. Repositories that were created from it are not changed.
     ///
     /// # Errors

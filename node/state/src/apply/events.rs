@@ -1,17 +1,21 @@
 //! The event log. The latest 10,000 events are kept, whether or not they were delivered. A receiver that falls further
 //! behind misses the oldest, and can detect that from the event numbers.
+//!
+//! Events about single findings have a separate allowance of the same size, so that they never displace other events.
+//! Deleting the oldest finding can therefore leave a gap in the numbers.
 
 use flotilla_base::store::StoreError;
 use flotilla_registry::{
     Refusal,
     document::{DocumentId, DocumentType},
-    event::{Event, EventKind, EventRule},
+    event::{BusRule, Event, EventKind, EventRule},
 };
 
 use super::{Applier, OpError};
 use crate::{
     EventRange, MAX_EVENTS, Outcome,
-    format::{EVENT_POSITIONS, EVENTS, KEY_EVENTS, META, number_key},
+    format::{EVENT_POSITIONS, EVENTS, FINDING_EVENTS, KEY_EVENT_COUNTS, KEY_EVENTS, META, empty_row, number_key},
+    records::EventCounts,
 };
 
 const MAX_RETAINED_EVENTS: u64 = 10_000;
@@ -22,11 +26,31 @@ impl Applier<'_, '_> {
         if !self.meta.records_events() {
             return Ok(());
         }
-        let EventRange { mut first, next } = self.tables().event_range()?;
+        let EventRange { first, next } = self.tables().event_range()?;
+        let is_finding = matches!(what, EventKind::Finding(_));
+        let stored: Option<EventCounts> = self.tables().row(META, KEY_EVENT_COUNTS)?;
+        let mut counts = stored.unwrap_or(EventCounts { findings: 0, others: next - first });
         self.put(EVENTS, number_key(next), &Event { at: self.meta.time, what })?;
-        if next - first >= MAX_RETAINED_EVENTS {
-            self.remove(EVENTS, number_key(first))?;
-            first += 1;
+        if is_finding {
+            self.overlay.write(FINDING_EVENTS, number_key(next), Some(empty_row()))?;
+            counts.findings += 1;
+        } else {
+            counts.others += 1;
+        }
+        let mut first = first;
+        // An event of another kind also displaces the findings that are older than the one it replaces.
+        while counts.findings > MAX_RETAINED_EVENTS || counts.others > MAX_RETAINED_EVENTS {
+            let table = if is_finding { FINDING_EVENTS } else { EVENTS };
+            let Some(oldest) = self.tables().first_number(table, first)? else { break };
+            let was_finding =
+                counts.findings > 0 && self.tables().row::<()>(FINDING_EVENTS, &number_key(oldest))?.is_some();
+            *(if was_finding { &mut counts.findings } else { &mut counts.others }) -= 1;
+            self.remove(FINDING_EVENTS, number_key(oldest))?;
+            self.remove(EVENTS, number_key(oldest))?;
+            first = self.tables().first_number(EVENTS, first)?.unwrap_or(next);
+        }
+        if is_finding || stored.is_some() {
+            self.put(META, KEY_EVENT_COUNTS.to_vec(), &counts)?;
         }
         self.put(META, KEY_EVENTS.to_vec(), &EventRange { first, next: next + 1 })
     }
@@ -42,9 +66,24 @@ impl Applier<'_, '_> {
     }
 
     /// Makes a new event rule start at the end of the event log, so that it receives only future events.
-    pub(super) fn init_event_position(&mut self, rule: &EventRule) -> Result<(), StoreError> {
+    pub(super) fn init_event_position(&mut self, name: &str) -> Result<(), StoreError> {
         let next = self.tables().event_range()?.next;
-        self.put(EVENT_POSITIONS, rule.name.clone().into_bytes(), &next)
+        self.put(EVENT_POSITIONS, name.as_bytes().to_vec(), &next)
+    }
+
+    /// Keeps a delivery position for each target of an EventBridge rule. As in AWS, a target does not receive the events
+    /// from before it was added, nor those from while its rule was disabled.
+    pub(super) fn track_targets(&mut self, before: Option<&BusRule>, rule: &BusRule) -> Result<(), StoreError> {
+        for id in before.iter().flat_map(|before| before.targets.keys()).filter(|id| !rule.targets.contains_key(*id)) {
+            self.remove(EVENT_POSITIONS, rule.subscription_name(id).into_bytes())?;
+        }
+        for (id, target) in &rule.targets {
+            let old_target = before.filter(|before| before.enabled).and_then(|before| before.targets.get(id));
+            if old_target.is_none_or(|old| old.destination_arn != target.destination_arn) {
+                self.init_event_position(&rule.subscription_name(id))?;
+            }
+        }
+        Ok(())
     }
 
     pub(super) fn deliver_events(&mut self, rule: String, below: u64) -> Result<Outcome, OpError> {

@@ -87,6 +87,7 @@ impl Applier<'_, '_> {
         let Some(image) = self.tables().image(name, digest)? else { return Ok(()) };
         let manifest = self.stored_manifest(&image)?;
         self.forget_replications(name, digest)?;
+        self.forget_scan(name, digest)?;
         for blob in distinct(&manifest.blobs) {
             self.change_blob(&blob, |blob| match image.provenance {
                 Provenance::Cached => blob.cached_references = blob.cached_references.saturating_sub(1),

@@ -100,6 +100,7 @@ impl Applier<'_, '_> {
             digest: Some(import.digest),
             failure: None,
         })?;
+        self.scan_on_push(name, &import.digest)?;
         Ok(Outcome::Imported { created_repository, incarnation: repository.incarnation, tag_version, moved: true })
     }
 

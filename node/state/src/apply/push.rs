@@ -59,11 +59,7 @@ impl Applier<'_, '_> {
             }
             blob.size = Some(size);
             blob.links = blob.links.saturating_add(u64::from(is_new));
-            // Add the region at the end. The first entry of `homes` must remain the region that first accepted the
-            // blob.
-            if !blob.homes.contains(&home) {
-                blob.homes.push(home);
-            }
+            blob.add_home(&home);
             add_copies(&mut blob.placement, copies);
         })?;
         // Tell the repair job about the blob even if its record is unchanged. The client may be pushing a blob whose
@@ -119,13 +115,14 @@ impl Applier<'_, '_> {
         if !known {
             self.emit(EventKind::Image {
                 action: ImageAction::Push,
-                repository: name,
+                repository: name.clone(),
                 digest,
                 tag,
                 media_type: Some(manifest.media_type),
                 artifact_type: manifest.artifact_type,
                 is_referrer: manifest.subject.is_some(),
             })?;
+            self.scan_on_push(&name, &digest)?;
         }
         Ok(Outcome::Pushed { tag_version, known })
     }
@@ -156,6 +153,7 @@ impl Applier<'_, '_> {
                 media_type: image.media_type,
                 artifact_type: image.artifact_type,
             })?;
+            self.scan_on_push(name, digest)?;
         }
         Ok(Outcome::Done)
     }

@@ -172,6 +172,9 @@ impl Applier<'_, '_> {
         if region.has_nodes && !is_cached {
             self.add_home_region(manifest, &region.name)?;
         }
+        if region.has_nodes {
+            self.add_scan_home(&image.digest, &region.name)?;
+        }
         let stored = self.tables().replication(name, &image.digest, &region.name)?;
         let record = ReplicationRecord {
             state: ReplicationState::Waiting,
@@ -188,11 +191,7 @@ impl Applier<'_, '_> {
     /// removed.
     fn add_home_region(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
         for blob in distinct(&manifest.blobs) {
-            self.change_blob(&blob, |blob| {
-                if !blob.homes.iter().any(|home| home == region) {
-                    blob.homes.push(region.to_owned());
-                }
-            })?;
+            self.change_blob(&blob, |blob| blob.add_home(region))?;
         }
         Ok(())
     }

@@ -168,7 +168,7 @@ impl Applier<'_, '_> {
                 is_referrer: manifest.subject.is_some(),
             })?;
         }
-        Ok(())
+        self.scan_on_push(name, digest)
     }
 
     /// Adds a restored image's blobs to the repository again, so that they can be pulled. Deleting the image may have

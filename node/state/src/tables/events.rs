@@ -1,4 +1,4 @@
-use flotilla_base::store::StoreError;
+use flotilla_base::store::{StoreError, Table};
 use flotilla_registry::event::Event;
 
 use super::Tables;
@@ -12,8 +12,8 @@ impl Tables<'_> {
         Ok(self.row(META, KEY_EVENTS)?.unwrap_or_default())
     }
 
-    /// Returns events with their numbers, starting at `from`. Numbers have no gaps, but the oldest events may have been
-    /// deleted.
+    /// Returns events with their numbers, starting at `from`. The oldest events, and the oldest findings among
+    /// the others, may have been deleted.
     pub fn events(&self, from: u64, limit: usize) -> Result<Vec<(u64, Event)>, StoreError> {
         let Some(before) = from.checked_sub(1) else { return self.events_after(None, limit) };
         self.events_after(Some(&number_key(before)), limit)
@@ -26,6 +26,13 @@ impl Tables<'_> {
             Ok((u64::from_be_bytes(number), decode_row(EVENTS, row)?))
         };
         rows.iter().map(read).collect()
+    }
+
+    /// Returns the lowest number, from `from` on, that is a key of `table`.
+    pub(crate) fn first_number(&self, table: Table, from: u64) -> Result<Option<u64>, StoreError> {
+        let rows = self.0.page(table, &number_key(from), 1)?;
+        let key = rows.first().map(|(key, _)| <[u8; 8]>::try_from(&key[..]).map_err(|error| corrupt(table, error)));
+        Ok(key.transpose()?.map(u64::from_be_bytes))
     }
 
     /// Returns the number of the next event to deliver for an event rule.

@@ -4,7 +4,7 @@ use flotilla_base::Timestamp;
 use flotilla_registry::{
     Refusal,
     document::DocumentId,
-    event::{EventKind, EventRule, ImageAction},
+    event::{BusRule, BusTarget, EventKind, EventRule, FindingEvent, ImageAction},
     image::ImageId,
 };
 
@@ -77,4 +77,56 @@ fn the_oldest_events_are_dropped_at_the_limit() {
     assert_eq!((number, event.at, event.what), (100, Timestamp(START.0), block(100)));
     assert_eq!(world.tables().events(10_099, 5).unwrap().len(), 1);
     assert!(world.run(Op::RecordEvents(vec![block(0); 101])).is_err());
+}
+
+#[test]
+fn a_flood_of_findings_displaces_only_findings() {
+    let mut world = World::new();
+    let block = EventKind::Block { what: "a".into(), reason: String::new(), lifted: false };
+    let finding = EventKind::Finding(Box::new(FindingEvent {
+        repository: name("a"),
+        digest: blob(1),
+        tags: Vec::new(),
+        os: None,
+        pushed_at: START,
+        finding: Default::default(),
+        is_closed: false,
+    }));
+    let record = |world: &mut World, event: &EventKind, hundreds| {
+        (0..hundreds).for_each(|_| drop(world.ok(Op::RecordEvents(vec![event.clone(); 100]))));
+    };
+    let first_numbers =
+        |world: &World, from| world.tables().events(from, 2).unwrap().iter().map(|it| it.0).collect::<Vec<_>>();
+    record(&mut world, &block, 1);
+    record(&mut world, &finding, 102);
+    assert_eq!(world.tables().event_range().unwrap(), EventRange { first: 0, next: 10_300 });
+    assert_eq!(first_numbers(&world, 99), [99, 300]);
+    record(&mut world, &block, 100);
+    assert_eq!(world.tables().event_range().unwrap().first, 300, "only the first hundred were too many");
+    record(&mut world, &block, 1);
+    assert_eq!(world.tables().event_range().unwrap(), EventRange { first: 10_400, next: 20_400 });
+    assert!(world.replica.rows(crate::format::FINDING_EVENTS).is_empty());
+}
+
+#[test]
+fn the_target_of_an_eventbridge_rule_gets_no_events_from_while_the_rule_was_disabled() {
+    let mut world = World::new();
+    let target = BusTarget { destination_arn: "arn".into(), role_arn: None };
+    let mut step = |enabled: bool, target_id: &str| {
+        world.ok(Op::RecordEvents(vec![EventKind::Block { what: "a".into(), reason: String::new(), lifted: false }]));
+        let rule = BusRule {
+            name: "r".into(),
+            enabled,
+            targets: [(target_id.into(), target.clone())].into(),
+            ..BusRule::default()
+        };
+        let stored = world.tables().document(&DocumentId::of::<BusRule>("r")).unwrap();
+        world.ok(Op::PutDocument {
+            expect_revision: stored.map_or(0, |it| it.revision),
+            document: Box::new(rule.into()),
+        });
+        world.tables().event_position("r/a").unwrap()
+    };
+    let positions = [step(true, "a"), step(true, "a"), step(false, "a"), step(true, "a"), step(true, "b")];
+    assert_eq!(positions, [Some(1), Some(1), Some(1), Some(4), None]);
 }

@@ -4,6 +4,7 @@
 //! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
 mod samples;
+mod scans;
 
 use std::{collections::BTreeMap, fmt::Debug, time::Duration};
 
@@ -20,7 +21,10 @@ use flotilla_registry::{
 };
 use serde::{Serialize, de::DeserializeOwned};
 
-use self::samples::*;
+use self::{
+    samples::*,
+    scans::{scan_ops, scan_records},
+};
 use crate::{
     ArchiveRecord, BlobRecord, ClusterNode, CommandBatch, DesiredVoters, EventRange, JoinRequest, JoinToken,
     LinkRecord, ManifestRecord, Meta, Op, Outcome, Placement, ReplicationRecord, ReplicationState, Reply, StateHash,
@@ -254,6 +258,7 @@ fn record_encodings_match_the_stored_fixtures() {
     for op in replication_ops().iter().chain(&[restore_image(), replicate_listed(), delete_tag(), record_referrers()]) {
         fixtures.operation(op);
     }
+    scan_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "what is written now:\n{text}");
 }
@@ -286,7 +291,7 @@ fn replication_records(fixtures: &mut Fixtures) {
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
-    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last].concat();
+    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, scan_ops()].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -295,7 +300,8 @@ fn operations_keep_their_numbers() {
             30..49 => 3,
             49 => 4,
             50..70 => 5,
-            _ => 6,
+            70..72 => 6,
+            _ => 8,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -316,6 +322,8 @@ fn key_encodings_are_unchanged() {
             format!("666172000000000000000001612f6200{digest}"),
         ),
         (deletion_key(Timestamp(1), &repo, &d), format!("0000000000000001612f6200{digest}")),
+        (image_scan_key(&d, &repo), format!("{digest}00612f62")),
+        (scan_queue_key(crate::ScanPriority::Background(2), &d), format!("010000000000000002{digest}")),
         (blob_host_key(&d, "a.b"), format!("{digest}612e62")),
         (part_key(&d, 258), format!("{digest}0102")),
         (deletions_key(&repo, &tag("v1")), "e64c".to_owned()),
@@ -336,7 +344,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..50).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..55).collect::<Vec<u8>>());
 }
 
 #[test]

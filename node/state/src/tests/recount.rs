@@ -7,7 +7,7 @@ use flotilla_oci::Digest;
 use flotilla_registry::image::{ImageRecord, Provenance};
 
 use crate::{
-    Cluster, DeletedImage, LinkRecord, ReplicationRecord, StateHash, TagRecord, WaitingImage, format::*,
+    Cluster, DeletedImage, LinkRecord, ReplicationRecord, ScanRecord, StateHash, TagRecord, WaitingImage, format::*,
     meta::Counters, tests::support::Replica,
 };
 
@@ -52,6 +52,7 @@ pub(crate) fn check(replica: &Replica) {
         }
     }
     let deleted = deleted(replica, &mut blobs);
+    check_scans(replica, &mut blobs);
     for (key, row) in replica.rows(LINKS) {
         let record: LinkRecord = decode_row(LINKS, &row).unwrap();
         let at = key.iter().position(|byte| *byte == 0).unwrap();
@@ -150,6 +151,27 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
     });
     assert_eq!(counted.collect::<BTreeMap<_, _>>(), manifests);
     manifests.into_keys().collect()
+}
+
+/// Checks the queue of scans against the repositories that wait. Each result counts as one link of its blobs in `blobs`.
+fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) {
+    let (tables, mut queue) = (replica.tables(), BTreeSet::new());
+    for (digest, name, scan) in tables.image_scans(None, 1_000).unwrap() {
+        assert!(tables.image(&name, &digest).unwrap().is_some(), "{digest} has a scan, and no image");
+        assert!(scan.pending.is_none() || tables.scan(&digest).unwrap().unwrap().task.is_some());
+    }
+    for (key, row) in replica.rows(SCANS) {
+        let (digest, record) = (read_digest(SCANS, &key).unwrap(), decode_row::<ScanRecord>(SCANS, &row).unwrap());
+        let scans = tables.scans_of_manifest(&digest).unwrap();
+        assert!(!scans.is_empty(), "no repository has asked for the scan of {digest}");
+        assert_eq!(record.task.is_some(), scans.iter().any(|(_, scan)| scan.pending.is_some()));
+        queue.extend(record.task.map(|task| scan_queue_key(task.priority, &digest)));
+        for blob in record.result.iter().flat_map(|result| [result.sbom, result.report]) {
+            blobs.entry(blob.digest).or_default().2 += 1;
+        }
+    }
+    assert_eq!(tables.queued_scans().unwrap(), queue.len() as u64);
+    assert_eq!(replica.rows(SCAN_QUEUE).into_iter().map(|(key, _)| key.to_vec()).collect::<BTreeSet<_>>(), queue);
 }
 
 /// Checks that every replication record belongs to an image, and that exactly the waiting records are in their region's

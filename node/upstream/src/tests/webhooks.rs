@@ -11,7 +11,7 @@ use crate::{HttpError, WebhookError, Webhooks};
 
 async fn post(webhooks: &Webhooks, url: &str) -> Result<(), WebhookError> {
     let secret = Secret::from("hush".to_owned());
-    webhooks.post(url, Some(&secret), "1-2-3", Bytes::from_static(b"{}")).await
+    webhooks.post(url, &crate::WebhookAuth::Signature(secret), "1-2-3", Bytes::from_static(b"{}")).await
 }
 
 #[tokio::test]

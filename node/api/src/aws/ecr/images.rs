@@ -10,10 +10,12 @@ use flotilla_registry::{
     Refusal,
     access::{Action, Resource},
     image::ImageId,
+    scan::SeverityCounts,
 };
-use flotilla_service::{ImageFilter, ImageView, ServiceError};
+use flotilla_service::{ImageFilter, ImageView, ScanStatus, ServiceError};
 use flotilla_state::ArchiveRecord;
 
+use super::findings::{status_shape, summary_shape};
 use crate::aws::{
     Call, Failure, Handle,
     error::image_not_found,
@@ -158,9 +160,17 @@ impl Handle for DescribeImages {
         if matches_nothing {
             return Ok(DescribeImagesOutput::default());
         }
-        let shape = |image| detail(image, &registry_id, &input.repository_name);
+        let shape = |image: ImageView| {
+            let scan = call.services().scans.status(call.permit, &name, &image.record)?;
+            let has_findings = |scan: &&ScanStatus| scan.is_complete() || scan.counts() != SeverityCounts::default();
+            Ok(ImageDetail {
+                image_scan_status: scan.as_ref().map(status_shape),
+                image_scan_findings_summary: scan.as_ref().filter(has_findings).and_then(summary_shape),
+                ..detail(image, &registry_id, &input.repository_name)
+            })
+        };
         Ok(DescribeImagesOutput {
-            image_details: found.into_iter().map(shape).collect(),
+            image_details: found.into_iter().map(shape).collect::<Result<_, ServiceError>>()?,
             next_token: next.map(|digest| token::<Self>(call, &digest.to_string())).transpose()?,
         })
     }

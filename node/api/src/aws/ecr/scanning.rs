@@ -1,9 +1,6 @@
-//! Image scanning operations. The configuration is stored, but no scanner exists.
-//!
-//! A scan is never reported as pending, because clients would wait for it forever. If the configuration asks for an
-//! image to be scanned, its scan is reported as failed. For other images, the reply is that no scan exists.
+//! The registry's scanning configuration.
 
-use flotilla_aws::{ErrorCode, arn::RepositoryArn, ecr::*};
+use flotilla_aws::{arn::RepositoryArn, ecr::*};
 use flotilla_registry::{
     Refusal,
     access::{Action, Resource},
@@ -11,20 +8,19 @@ use flotilla_registry::{
 };
 use flotilla_service::ServiceError;
 
-use crate::aws::{AwsError, Call, Failure, Handle, calls, repository};
+use crate::aws::{Call, Failure, Handle, calls, repository};
 
 calls! {
     "ecr" registry {
         PutRegistryScanningConfiguration: put,
         GetRegistryScanningConfiguration: get,
         BatchGetRepositoryScanningConfiguration: batch_get,
-    } repository {
-        StartImageScan: start,
-        DescribeImageScanFindings: findings,
-    }
+    } repository {}
 }
 
-const NO_SCANNER: &str = "This registry has no scanner: the image was not scanned.";
+/// The filter of the rule that stands for an omitted list of rules. It matches every name, and no caller can send it. The
+/// rule is not returned, so that Terraform reads back what it wrote.
+const IMPLIED_FILTER: &str = "";
 
 fn frequency_name(frequency: ScanFrequency) -> &'static str {
     match frequency {
@@ -35,6 +31,7 @@ fn frequency_name(frequency: ScanFrequency) -> &'static str {
 }
 
 fn filter(filter: &str) -> ScanningRepositoryFilter {
+    let filter = if filter == IMPLIED_FILTER { "*" } else { filter };
     ScanningRepositoryFilter { filter: filter.to_owned(), filter_type: "WILDCARD".to_owned() }
 }
 
@@ -47,7 +44,8 @@ fn configuration_shape(scanning: &Scanning) -> RegistryScanningConfiguration {
         ScanType::Basic => "BASIC",
         ScanType::Enhanced => "ENHANCED",
     };
-    RegistryScanningConfiguration { scan_type: scan_type.to_owned(), rules: scanning.rules.iter().map(rule).collect() }
+    let sent = scanning.rules.iter().filter(|rule| rule.filters != [IMPLIED_FILTER]);
+    RegistryScanningConfiguration { scan_type: scan_type.to_owned(), rules: sent.map(rule).collect() }
 }
 
 async fn put(
@@ -62,10 +60,15 @@ async fn put(
         },
         filters: rule.repository_filters.into_iter().map(|filter| filter.filter).collect(),
     };
-    let scanning = Scanning {
-        scan_type: if input.scan_type.as_deref() == Some("ENHANCED") { ScanType::Enhanced } else { ScanType::Basic },
-        rules: input.rules.unwrap_or_default().into_iter().map(rule).collect(),
+    let scan_type = if input.scan_type.as_deref() == Some("ENHANCED") { ScanType::Enhanced } else { ScanType::Basic };
+    let rules = match (input.rules, scan_type) {
+        // As in ECR, enhanced scanning without a list of rules covers every repository.
+        (None, ScanType::Enhanced) => {
+            vec![ScanRule { frequency: ScanFrequency::Continuous, filters: vec![IMPLIED_FILTER.to_owned()] }]
+        }
+        (rules, _) => rules.unwrap_or_default().into_iter().map(rule).collect(),
     };
+    let scanning = Scanning { scan_type, rules };
     call.services().configuration.put(call.permit, scanning.clone()).await?;
     Ok(PutRegistryScanningConfigurationOutput { registry_scanning_configuration: configuration_shape(&scanning) })
 }
@@ -112,45 +115,4 @@ async fn batch_get(
         });
     }
     Ok(output)
-}
-
-async fn start(call: Call<'_>, input: ImageInput) -> Result<StartImageScanOutput, Failure> {
-    let image = call.image(input).await?;
-    if image.is_archived {
-        let text = format!("The image is archived in the repository with name '{}'", image.repository);
-        return Err(AwsError::new(ErrorCode("ImageArchivedException"), text).into());
-    }
-    Err(AwsError::new(ErrorCode::VALIDATION, "This feature is disabled: this registry has no scanner").into())
-}
-
-async fn findings(
-    call: Call<'_>,
-    input: DescribeImageScanFindingsInput,
-) -> Result<DescribeImageScanFindingsOutput, Failure> {
-    let DescribeImageScanFindingsInput { repository_name, image_id, registry_id, .. } = input;
-    let image = call.image(ImageInput { repository_name, image_id, registry_id }).await?;
-    let repository = call.services().repositories.get(call.permit, &image.repository).await?;
-    let scanning: Scanning = call.services().configuration.get(call.permit);
-    if scanning.frequency_for(&image.repository, repository.settings.scan_on_push).0 == ScanFrequency::Manual {
-        let quoted = |text: &Option<String>| text.as_ref().map_or("'null'".to_owned(), |text| format!("'{text}'"));
-        let text = format!(
-            "Image scan does not exist for the image with '{{imageDigest:{}, imageTag:{}}}' in the repository with name \
-             '{}' in the registry with id '{}'",
-            quoted(&image.id.image_digest),
-            quoted(&image.id.image_tag),
-            image.repository,
-            image.registry_id
-        );
-        return Err(AwsError::new(ErrorCode("ScanNotFoundException"), text).into());
-    }
-    Ok(DescribeImageScanFindingsOutput {
-        registry_id: image.registry_id,
-        repository_name: image.repository.to_string(),
-        image_id: image.id,
-        image_scan_status: ImageScanStatus {
-            status: Some("FAILED".to_owned()),
-            description: Some(NO_SCANNER.to_owned()),
-        },
-        ..Default::default()
-    })
 }

@@ -5,8 +5,9 @@ use flotilla_aws::{
         CreateRepositoryCreationTemplateOutput, DeleteRepositoryCreationTemplate,
         DeleteRepositoryCreationTemplateInput, DeleteRepositoryCreationTemplateOutput,
         DescribeRepositoryCreationTemplates, DescribeRepositoryCreationTemplatesInput,
-        DescribeRepositoryCreationTemplatesOutput, RepositoryCreationTemplate, UpdateRepositoryCreationTemplate,
-        UpdateRepositoryCreationTemplateInput, UpdateRepositoryCreationTemplateOutput,
+        DescribeRepositoryCreationTemplatesOutput, ImageScanningConfiguration, RepositoryCreationTemplate,
+        UpdateRepositoryCreationTemplate, UpdateRepositoryCreationTemplateInput,
+        UpdateRepositoryCreationTemplateOutput,
     },
     validate::{self, InvalidParameter},
 };
@@ -48,7 +49,7 @@ impl Handle for CreateRepositoryCreationTemplate {
             description: non_empty(input.description),
             settings: RepositorySettings {
                 mutability: mutability(mode, input.image_tag_mutability_exclusion_filters),
-                scan_on_push: false,
+                scan_on_push: input.image_scanning_configuration.is_some_and(|scanning| scanning.scan_on_push),
                 encryption: encryption(input.encryption_configuration),
                 resource_tags: shapes::resource_tags(input.resource_tags.unwrap_or_default())?,
                 policy,
@@ -137,6 +138,9 @@ impl Handle for UpdateRepositoryCreationTemplate {
             custom_role_arn: input.custom_role_arn.map(|arn| non_empty(Some(arn))),
             prefix,
         };
+        if let Some(scanning) = input.image_scanning_configuration {
+            call.services().templates.put_scan_on_push(call.permit, &update.prefix, scanning.scan_on_push).await?;
+        }
         let template = call.services().templates.update(call.permit, update).await?;
         Ok(UpdateRepositoryCreationTemplateOutput {
             registry_id: call.app.account_id(),
@@ -229,6 +233,9 @@ fn shape(template: Template) -> RepositoryCreationTemplate {
         lifecycle_policy: settings.lifecycle,
         applied_for: applied_for.map(str::to_owned).collect(),
         custom_role_arn: template.custom_role_arn,
+        image_scanning_configuration: settings
+            .scan_on_push
+            .then_some(ImageScanningConfiguration { scan_on_push: true }),
         created_at: template.created_at.seconds(),
         updated_at: template.updated_at.seconds(),
     }

@@ -53,6 +53,9 @@ impl OciError {
                     .reason("blocked")
                     .hint("flotilla image blocks shows who blocked it; flotilla image unblock lifts it")
             }
+            E::Vulnerable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
+                .reason("vulnerable")
+                .hint("flotilla image scan lists the findings; flotilla repository gate can accept them"),
             E::Unmapped(unmapped) => from_unmapped(unmapped),
             E::Busy { retry_after } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, "too many requests, retry later")
@@ -164,6 +167,7 @@ fn from_refusal(refusal: &Refusal, account_id: &str) -> OciError {
         | Refusal::BackfillRuns(_)
         | Refusal::NoBackfill
         | Refusal::BackfillOver
+        | Refusal::ScanQuota
         | Refusal::RootDiffers(_) => internal(),
     }
 }

@@ -71,6 +71,7 @@ impl ResourceHandler for Templates {
                 lifecycle_policy: Some(document(wanted, "LifecyclePolicy").unwrap_or_default()),
                 applied_for: Some(verbatim(wanted, "AppliedFor").unwrap_or_default()),
                 custom_role_arn: text(wanted, "CustomRoleArn"),
+                image_scanning_configuration: None,
             };
             session.call::<UpdateRepositoryCreationTemplate>(&input).await?;
             Ok(())
@@ -98,6 +99,7 @@ fn input(id: &str, wanted: &Properties) -> CreateRepositoryCreationTemplateInput
         lifecycle_policy: document(wanted, "LifecyclePolicy"),
         applied_for: verbatim(wanted, "AppliedFor"),
         custom_role_arn: text(wanted, "CustomRoleArn"),
+        image_scanning_configuration: None,
     }
 }
 

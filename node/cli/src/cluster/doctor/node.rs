@@ -1,9 +1,9 @@
 //! Checks based on the status that a node reports for itself and its cluster.
 
-use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput};
+use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput, ScanningStatus};
 
 use super::{Check, CheckStatus};
-use crate::{error::CliError, output::duration, session::Session};
+use crate::{cluster::status::scanning_fact, error::CliError, output::duration, session::Session};
 
 /// Remaining certificate lifetime, in seconds, below which the check warns. Nodes renew about a month before expiry, so
 /// less than this means that renewal has failed.
@@ -27,9 +27,24 @@ pub(super) async fn examine(session: &Session) -> Vec<Check> {
     let mut checks = vec![readiness(&status)];
     checks.extend(status.nodes.iter().filter_map(|node| certificate(node, now)));
     checks.extend(status.nodes.iter().filter_map(clock));
+    checks.extend(status.scanning.iter().map(|status| scanning(status, session)));
     let warnings = status.warnings.iter();
     checks.extend(warnings.map(|warning| Check::new("cluster", CheckStatus::Warning, warning.clone())));
     checks
+}
+
+/// Checks the cluster's scanners. Scanning is optional, so having none is no problem in itself.
+fn scanning(status: &ScanningStatus, session: &Session) -> Check {
+    let found = scanning_fact(status, session.now);
+    let problem = status.scanners.iter().find_map(|scanner| scanner.problem.clone());
+    match (&status.missing, problem) {
+        (Some(missing), _) => Check::new("scanning", CheckStatus::Skipped, "images are not scanned").fix(missing),
+        (None, Some(problem)) => Check::new("scanning", CheckStatus::Warning, found).fix(problem),
+        (None, None) if status.scanners.iter().all(|scanner| scanner.landlock) => Check::ok("scanning", found),
+        (None, None) => Check::new("scanning", CheckStatus::Warning, found).fix(
+            "a kernel lacks Landlock, so Trivy can read that node's keys: use Linux 5.13 or later, with Landlock on",
+        ),
+    }
 }
 
 fn refused(error: &CliError) -> Check {

@@ -93,9 +93,17 @@ fn line(event: &Value) -> String {
     let what = match event["detail-type"].as_str().unwrap_or_default() {
         "ECR Pull Through Cache Action" if detail("sync-status") == "SUCCESS" => "IMPORT",
         "ECR Pull Through Cache Action" => "IMPORT FAILED",
+        "ECR Image Scan" | "Inspector2 Scan" if detail("scan-status") == "FAILED" => "SCAN FAILED",
+        "ECR Image Scan" | "Inspector2 Scan" => "SCAN",
+        "Inspector2 Finding" => return finding_line(event),
         _ => detail("action-type"),
     };
     let mut image = [detail("repository-name"), detail("image")].concat();
+    if let Some((_, name)) = image.split_once(":repository/") {
+        image = name.to_owned();
+    }
+    let counts = event["detail"]["finding-severity-counts"].as_object().into_iter().flatten();
+    let counts: Vec<String> = counts.map(|(severity, count)| format!("{count} {severity}")).collect();
     if !detail("image-tag").is_empty() {
         image = format!("{image}:{}", detail("image-tag"));
     }
@@ -114,8 +122,19 @@ fn line(event: &Value) -> String {
         &image,
         &short_digest(&[detail("image-digest"), detail("blob-digest")].concat()),
         &reason,
+        &counts.join(", "),
     ];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("  ")
+}
+
+fn finding_line(event: &Value) -> String {
+    let (detail, text) = (&event["detail"], |value: &Value| value.as_str().unwrap_or_default().to_owned());
+    let image = &detail["resources"][0]["details"]["awsEcrContainerImage"];
+    let what = if detail["status"] == "CLOSED" { "FINDING CLOSED" } else { "FINDING" }.to_owned();
+    let [time, repository, digest, severity, title] =
+        [&event["time"], &image["repositoryName"], &image["imageHash"], &detail["severity"], &detail["title"]]
+            .map(text);
+    [time, what, repository, short_digest(&digest), severity, title].join("  ")
 }
 
 #[cfg(test)]

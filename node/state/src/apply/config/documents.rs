@@ -8,10 +8,10 @@ use flotilla_registry::{
     Refusal,
     access::PrincipalArn,
     document::{
-        CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, Family, IdentityPolicies,
-        ManagedPolicy,
+        CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, DocumentType, Family,
+        IdentityPolicies, ManagedPolicy,
     },
-    event::EventKind,
+    event::{BusRule, EventKind},
 };
 
 use crate::{
@@ -42,7 +42,10 @@ impl Applier<'_, '_> {
         }
         self.check_document(&document)?;
         if let (None, Document::EventRule(rule)) = (&stored, &document) {
-            self.init_event_position(rule)?;
+            self.init_event_position(&rule.name)?;
+        }
+        if let Document::BusRule(rule) = &document {
+            self.track_targets(stored.as_ref().and_then(|stored| BusRule::of(&stored.document)), rule)?;
         }
         self.emit_block_event(&document, false)?;
         // Revisions come from a global counter, so a number is never reused, even after a document is deleted.
@@ -101,6 +104,9 @@ impl Applier<'_, '_> {
             Document::SecretPolicy(policy) if self.tables().secret(&policy.secret)?.is_none() => {
                 Err(Refusal::NoSecret(policy.secret.clone()).into())
             }
+            Document::ScanGate(gate) if self.tables().repository(&gate.repository)?.is_none() => {
+                Err(Refusal::NoRepository(gate.repository.clone()).into())
+            }
             _ => Ok(()),
         }
     }
@@ -136,6 +142,7 @@ impl Applier<'_, '_> {
                 }
                 Ok(())
             }
+            Document::BusRule(rule) if !rule.targets.is_empty() => Err(in_use("it has targets".to_owned())),
             Document::User(user) => {
                 let account_id = self.tables().settings()?.account_id;
                 match self.keys_of(&PrincipalArn(user.arn(&account_id)))?.first() {

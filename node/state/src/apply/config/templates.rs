@@ -39,6 +39,16 @@ impl Applier<'_, '_> {
         self.put_template(template)
     }
 
+    pub(in crate::apply) fn put_template_scan_on_push(
+        &mut self,
+        prefix: Prefix,
+        scan_on_push: bool,
+    ) -> Result<Outcome, OpError> {
+        let mut template = self.template(&prefix)?.ok_or(Refusal::TemplateMissing(prefix))?;
+        template.settings.scan_on_push = scan_on_push;
+        self.put_template(template)
+    }
+
     pub(in crate::apply) fn delete_template(&mut self, prefix: Prefix) -> Result<Outcome, OpError> {
         let Some(template) = self.template(&prefix)? else { return Err(Refusal::TemplateMissing(prefix).into()) };
         self.remove(TEMPLATES, key(&prefix))?;

@@ -194,6 +194,8 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
     const OFFLINE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The cache rule of this image is offline");
     const BLOCKED: FailureReason =
         (failure::IMAGE_INACCESSIBLE, "The image is blocked by an operator of this registry");
+    const VULNERABLE: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because of its vulnerabilities");
     const THROTTLED: FailureReason =
         (failure::UPSTREAM_TOO_MANY_REQUESTS, "The upstream registry limits the rate of requests");
     const UNAVAILABLE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The upstream registry is not available");
@@ -223,6 +225,7 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
         ServiceError::Filtered { .. } => Ok(FILTERED),
         ServiceError::Offline { .. } => Ok(OFFLINE),
         ServiceError::Blocked { .. } => Ok(BLOCKED),
+        ServiceError::Vulnerable(_) => Ok(VULNERABLE),
         _ => Err(error),
     }
 }

@@ -14,7 +14,7 @@ use flotilla_service::Largest;
 use flotilla_upstream::Reachability;
 
 use super::{nodes::node_shape, scrub::integrity_shape};
-use crate::aws::{Call, Failure, Handle};
+use crate::aws::{Call, Failure, Handle, flotilla::scans};
 
 impl Handle for GetStatus {
     const ACTION: Action = Action("flotilla:GetStatus");
@@ -50,6 +50,8 @@ impl Handle for GetStatus {
             true => call.services().repositories.largest(call.permit).await?,
             false => Largest::default(),
         };
+        let mut scanning = call.services().scans.overview(call.permit)?;
+        let warnings = [overview.warnings, std::mem::take(&mut scanning.warnings)].concat();
         Ok(GetStatusOutput {
             version: status.node.version.to_owned(),
             node_id: status.node.node.to_string(),
@@ -99,7 +101,8 @@ impl Handle for GetStatus {
             },
             nodes: overview.nodes.into_iter().map(node_shape).collect(),
             integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
-            warnings: overview.warnings,
+            scanning: Some(scans::status_shape(scanning)),
+            warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
         })

@@ -1,0 +1,163 @@
+//! Starts the scan of an image, and returns its findings.
+
+use std::cmp::Reverse;
+
+use flotilla_aws::{ErrorCode, ecr::*};
+use flotilla_registry::{
+    document::ScanType,
+    scan::{Finding, FindingContext, Severity},
+};
+use flotilla_service::{NotStarted, ScanStatus, ScannedImage};
+
+use super::usage::FoundImage;
+use crate::aws::{
+    AwsError, Call, Failure, calls,
+    page::{Page, invalid_token},
+};
+
+/// Maximum length of an attribute's value in AWS's model.
+const MAX_ATTRIBUTE_CHARS: usize = 256;
+
+calls! {
+    "ecr" registry {} repository {
+        StartImageScan: start,
+        DescribeImageScanFindings: findings,
+    }
+}
+
+pub(super) fn status_shape(status: &ScanStatus) -> ImageScanStatus {
+    ImageScanStatus { status: Some(status.name().to_owned()), description: Some(status.description.clone()) }
+}
+
+/// Returns the summary of `DescribeImages`, or `None` if there is no result yet.
+pub(super) fn summary_shape(status: &ScanStatus) -> Option<ImageScanFindingsSummary> {
+    let results = || status.results.iter().map(|(_, result)| result);
+    Some(ImageScanFindingsSummary {
+        image_scan_completed_at: Some(results().map(|result| result.completed_at).max()?.seconds()),
+        vulnerability_source_updated_at: Some(results().map(|result| result.database).min()?.seconds()),
+        finding_severity_counts: Some(status.counts().by_name(status.scan_type)),
+    })
+}
+
+async fn start(call: Call<'_>, input: ImageInput) -> Result<StartImageScanOutput, Failure> {
+    let image = call.image(input).await?;
+    if image.is_archived {
+        let text = format!("The image is archived in the repository with name '{}'", image.repository);
+        return Err(AwsError::new(ErrorCode("ImageArchivedException"), text).into());
+    }
+    let (code, text) = match call.services().scans.start(call.permit, &image.repository, &image.digest).await? {
+        Ok(status) => {
+            return Ok(StartImageScanOutput {
+                registry_id: image.registry_id,
+                repository_name: image.repository.to_string(),
+                image_id: image.id,
+                image_scan_status: status_shape(&status),
+            });
+        }
+        Err(NotStarted::Unscannable(media_type)) => (
+            ErrorCode("UnsupportedImageTypeException"),
+            format!("An artifact with media type '{media_type}' cannot be scanned."),
+        ),
+        Err(NotStarted::Enhanced) => (ErrorCode::VALIDATION, "This feature is disabled".to_owned()),
+        Err(NotStarted::NoScanner(why)) => (ErrorCode::VALIDATION, format!("This feature is disabled: {why}")),
+    };
+    Err(AwsError::new(code, text).into())
+}
+
+async fn findings(
+    call: Call<'_>,
+    input: DescribeImageScanFindingsInput,
+) -> Result<DescribeImageScanFindingsOutput, Failure> {
+    let DescribeImageScanFindingsInput { repository_name, image_id, registry_id, next_token, max_results } = input;
+    let page = Page::read::<DescribeImageScanFindings>(call, next_token.as_deref(), max_results)?;
+    let asked = image_id.clone().unwrap_or_default();
+    let image = call.image(ImageInput { repository_name, image_id, registry_id }).await?;
+    let found = call.services().scans.findings(call.permit, &image.repository, &image.digest).await?;
+    let found = found.ok_or_else(|| scan_not_found(&image, &asked))?;
+    let (scan_type, mut listed) = (found.status.scan_type, found.list());
+    // A token holds a finding's sort key, so that paging stays correct when a new database adds findings meanwhile.
+    if let Some(after) = &page.after {
+        let (severity, (id, name, version, path)): (Severity, (String, String, String, Option<String>)) =
+            serde_json::from_str(after).map_err(|_| invalid_token())?;
+        listed.retain(|(finding, _)| finding.key() > (Reverse(severity), (&id, &name, &version, path.as_deref())));
+    }
+    let key = |(finding, _): &(&Finding, _)| serde_json::json!([finding.severity, finding.identity()]).to_string();
+    let next_token = page.truncate::<DescribeImageScanFindings, _>(call, &mut listed, key)?;
+    let results = || found.images.iter().map(|image| &image.result);
+    let mut findings = ImageScanFindings {
+        finding_severity_counts: found.counts().by_name(scan_type),
+        image_scan_completed_at: results().map(|result| result.completed_at).max().map(|at| at.seconds()),
+        vulnerability_source_updated_at: results().map(|result| result.database).min().map(|at| at.seconds()),
+        ..ImageScanFindings::default()
+    };
+    match scan_type {
+        ScanType::Basic => findings.findings = listed.iter().map(|(finding, _)| basic_shape(finding)).collect(),
+        ScanType::Enhanced => {
+            let region = call.region();
+            let shapes = listed.iter().map(|(finding, scanned)| enhanced_shape(&image, &region, scanned, finding));
+            findings.enhanced_findings = Some(shapes.collect());
+        }
+    }
+    Ok(DescribeImageScanFindingsOutput {
+        registry_id: image.registry_id,
+        repository_name: image.repository.to_string(),
+        image_id: image.id,
+        image_scan_status: status_shape(&found.status),
+        // A script that checks only for an empty list must not take a failed scan for a clean one.
+        image_scan_findings: (found.status.is_complete() || !findings.finding_severity_counts.is_empty())
+            .then_some(findings),
+        next_token,
+    })
+}
+
+fn scan_not_found(image: &FoundImage, asked: &ImageIdentifier) -> AwsError {
+    let text = format!(
+        "Image scan does not exist for the image with '{{imageDigest:'{}', imageTag:'{}'}}' in the repository with \
+         name '{}' in the registry with id '{}'",
+        asked.image_digest.as_deref().unwrap_or("null"),
+        asked.image_tag.as_deref().unwrap_or("null"),
+        image.repository,
+        image.registry_id
+    );
+    AwsError::new(ErrorCode("ScanNotFoundException"), text)
+}
+
+fn basic_shape(finding: &Finding) -> ImageScanFinding {
+    let package = &finding.package;
+    let mut attributes = Vec::new();
+    let mut add = |key: String, value: &str| {
+        let value: String = value.chars().take(MAX_ATTRIBUTE_CHARS).collect();
+        attributes.extend((!value.is_empty()).then_some(ScanAttribute { key, value: Some(value) }));
+    };
+    for major in ['3', '4', '2'] {
+        if let Some(cvss) = finding.cvss.iter().find(|cvss| cvss.version.starts_with(major)) {
+            add(format!("CVSS{major}_SCORE"), &cvss.score().to_string());
+            add(format!("CVSS{major}_VECTOR"), &cvss.vector);
+        }
+    }
+    add("package_name".to_owned(), package.source_name.as_deref().unwrap_or(&package.name));
+    add("package_version".to_owned(), &package.version);
+    add("installed_package_name".to_owned(), &package.name);
+    add("fixed_version".to_owned(), package.fixed_version.as_deref().unwrap_or_default());
+    ImageScanFinding {
+        name: finding.id.clone(),
+        severity: finding.severity.name(ScanType::Basic).to_owned(),
+        attributes,
+        description: Some(finding.description.clone()),
+        uri: finding.url.clone(),
+    }
+}
+
+fn enhanced_shape(image: &FoundImage, region: &str, scanned: &ScannedImage, finding: &Finding) -> serde_json::Value {
+    let context = FindingContext {
+        account_id: &image.registry_id,
+        region,
+        repository: &image.repository,
+        digest: &scanned.record.digest,
+        tags: &scanned.tags,
+        os: scanned.report.os.as_deref(),
+        pushed_at: scanned.record.pushed_at,
+        scanned_at: scanned.result.completed_at,
+    };
+    context.to_json(finding, |at| at.seconds().into())
+}

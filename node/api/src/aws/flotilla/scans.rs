@@ -1,0 +1,128 @@
+//! SBOMs, the search for a vulnerability, scan gates, and the state of scanning.
+
+use base64::{Engine, engine::general_purpose::STANDARD};
+use flotilla_aws::{ecr::ImageInput, flotilla::*, validate::InvalidParameter};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{
+    access::{Action, Resource},
+    document::{self, ScanType},
+    scan::Severity,
+};
+use flotilla_service::{AffectedByVulnerability, ScanningOverview};
+
+use crate::aws::{
+    Call, Failure, Handle, OpenTo, calls,
+    page::{Page, invalid_token, token},
+    repository, repository_resource,
+};
+
+calls! {
+    "flotilla" registry {} repository {
+        PutScanGate: put_gate,
+        GetScanGate: get_gate,
+        DeleteScanGate: delete_gate,
+    }
+}
+
+impl Handle for GetImageSbom {
+    const ACTION: Action = Action("flotilla:GetImageSbom");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(input: &ImageInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    /// Handles the call if the caller may read the image's findings, instead of checking `ACTION`.
+    async fn handle(call: Call<'_>, input: ImageInput) -> Result<GetImageSbomOutput, Failure> {
+        let (action, on) = (Action("ecr:DescribeImageScanFindings"), Self::resource(&input)?);
+        let call = Call { permit: call.services().access.allow(call.permit.caller(), action, &on).await?, ..call };
+        let image = call.image(input).await?;
+        let (digest, sbom) = call.services().scans.sbom(call.permit, &image.repository, &image.digest).await?;
+        Ok(GetImageSbomOutput { image_digest: digest.to_string(), sbom_gzip: STANDARD.encode(sbom) })
+    }
+}
+
+impl Handle for FindVulnerableImages {
+    const ACTION: Action = Action("flotilla:FindVulnerableImages");
+    /// The search checks the caller's permission on each repository.
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(_: &FindVulnerableImagesInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Registry)
+    }
+
+    async fn handle(call: Call<'_>, input: FindVulnerableImagesInput) -> Result<FindVulnerableImagesOutput, Failure> {
+        let position = |key: String| -> Option<(Digest, Name)> {
+            let (digest, name) = key.split_once(' ')?;
+            digest.parse().ok().zip(name.parse().ok())
+        };
+        let after = Page::read::<Self>(call, input.next_token.as_deref(), None)?.after;
+        let after = after.map(|key| position(key).ok_or_else(invalid_token)).transpose()?;
+        let page = call.services().scans.search(call.permit, &input.vulnerability_id, after).await?;
+        Ok(FindVulnerableImagesOutput {
+            images: page.images.into_iter().map(image_shape).collect(),
+            searched: page.searched,
+            unknown: page.unknown,
+            next_token: page.next.map(|(digest, name)| token::<Self>(call, &format!("{digest} {name}"))).transpose()?,
+        })
+    }
+}
+
+fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {
+    let severity = image.findings.iter().map(|finding| finding.severity).max().unwrap_or_default();
+    let packages = image.findings.into_iter().map(|finding| VulnerablePackage {
+        name: finding.package.name,
+        version: finding.package.version,
+        fixed_in_version: finding.package.fixed_version,
+    });
+    VulnerableImage {
+        repository_name: image.repository.to_string(),
+        image_digest: image.digest.to_string(),
+        image_tags: image.tags.iter().map(ToString::to_string).collect(),
+        severity: severity.name(ScanType::Basic).to_owned(),
+        packages: packages.collect(),
+        last_recorded_pull_time: image.last_pulled_at.map(|at| at.seconds()),
+    }
+}
+
+fn gate_shape(gate: document::ScanGate) -> ScanGate {
+    ScanGate {
+        repository_name: gate.repository.to_string(),
+        severity: gate.severity.name(ScanType::Basic).to_owned(),
+        accepted_vulnerabilities: gate.accepted.into_iter().collect(),
+    }
+}
+
+async fn put_gate(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
+    let gate = document::ScanGate {
+        repository: repository("repositoryName", &input.repository_name)?,
+        severity: Severity::from_name(&input.severity).unwrap_or_default(),
+        accepted: input.accepted_vulnerabilities.iter().map(|id| id.to_uppercase()).collect(),
+    };
+    call.services().configuration.put(call.permit, gate.clone()).await?;
+    Ok(gate_shape(gate))
+}
+
+async fn get_gate(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
+    call.services().repositories.get(call.permit, &repository("repositoryName", &input.repository_name)?).await?;
+    Ok(gate_shape(call.services().configuration.find(call.permit, &input.repository_name).await?))
+}
+
+async fn delete_gate(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
+    Ok(gate_shape(call.services().configuration.delete(call.permit, &input.repository_name).await?))
+}
+
+pub(super) fn status_shape(overview: ScanningOverview) -> ScanningStatus {
+    let scanners = overview.scanners.into_iter().map(|(node_name, scanner)| ScannerStatus {
+        node_name,
+        landlock: scanner.has_landlock,
+        database_updated_at: scanner.database.map(|at| at.seconds()),
+        problem: scanner.problem,
+    });
+    ScanningStatus {
+        scanners: scanners.collect(),
+        queued: overview.queued,
+        missing: overview.missing,
+        database_updated_at: overview.database.map(|at| at.seconds()),
+    }
+}

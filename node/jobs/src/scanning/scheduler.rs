@@ -1,0 +1,149 @@
+//! The leader's part of scanning: it queues the images that are due, and ends the scans that no node can run.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{Timestamp, causes};
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::{
+    document::{DocumentId, ScanFrequency, Scanning},
+    image::ImageRecord,
+    scan::{INSTALL_HINT, unscannable_type},
+};
+use flotilla_state::{MAX_SCANNED_IMAGES, Op, ScanFailure, View};
+use tokio::time::Instant;
+
+use super::{ScanningParts, newest_database, task};
+use crate::{leader_ticker::LeaderTicker, run_error::RunError};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Due images are also looked for this often without a new database or rule. That finds the scans that were still
+/// running with the old database during the last pass, and repeats those that have failed.
+const PASS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+
+/// The queued scans fail when no node that has Trivy has been reachable for this long.
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+const PAGE_SIZE: usize = 256;
+
+pub(super) async fn run(parts: Arc<ScanningParts>) {
+    let ticker = LeaderTicker::new(&parts.host, parts.group.clone(), CHECK_INTERVAL);
+    let mut progress = Progress::default();
+    while ticker.next().await {
+        if let Err(error) = check(&parts, &mut progress).await {
+            tracing::warn!(error = causes(&error), "failed to schedule scans");
+        }
+    }
+}
+
+#[derive(Default)]
+struct Progress {
+    /// The newest database and the revision of the scanning configuration at the last pass, and the time of that pass.
+    last_pass: Option<((Option<Timestamp>, u64), Instant)>,
+    /// The first and the latest of the consecutive checks that found no reachable scanner.
+    unreachable: Option<(Instant, Instant)>,
+}
+
+async fn check(parts: &ScanningParts, Progress { last_pass, unreachable }: &mut Progress) -> Result<(), RunError> {
+    let (view, now) = (parts.view.load(), Instant::now());
+    let scanners = parts.reachable_scanners(&view)?;
+    // A long pause between two checks means that another node was the leader meanwhile.
+    let since = unreachable.filter(|(_, latest)| now - *latest < PASS_INTERVAL / 10).map_or(now, |(since, _)| since);
+    *unreachable = scanners.is_empty().then_some((since, now));
+    let has_scanners = !view.tables().scanners()?.is_empty();
+    if scanners.is_empty() && (!has_scanners || now - since >= UNREACHABLE_TIMEOUT) {
+        fail_queued(parts, &view).await?;
+    }
+    if !has_scanners {
+        return Ok(());
+    }
+    let revision = view.documents.record(&DocumentId::of::<Scanning>("")).map_or(0, |record| record.revision);
+    let inputs = (newest_database(&scanners), revision);
+    if last_pass.is_none_or(|(last, at)| last != inputs || at.elapsed() >= PASS_INTERVAL) {
+        queue_due(parts, &view, inputs.0).await?;
+        *last_pass = Some((inputs, Instant::now()));
+    }
+    Ok(())
+}
+
+/// Queues the images of continuously scanned repositories that were not matched against the `newest` database, and the
+/// images whose scan failed for a reason that may be gone.
+async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>) -> Result<(), RunError> {
+    let (tables, mut due, mut after) = (view.tables(), Vec::new(), None);
+    loop {
+        let page = tables.image_scans(after.as_ref(), PAGE_SIZE)?;
+        let Some((digest, name, _)) = page.last() else { break };
+        after = Some((*digest, name.clone()));
+        for (digest, name, _) in page.into_iter().filter(|(_, _, scan)| scan.is_due(false, newest)) {
+            due.extend(tables.image(&name, &digest)?.map(|image| entry(view, name, &image)).transpose()?.flatten());
+        }
+        tokio::task::yield_now().await;
+    }
+    let scanning = view.documents.only::<Scanning>();
+    let scanning = scanning.filter(|it| it.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous));
+    let mut after = None;
+    while let Some(scanning) = scanning {
+        let page = tables.repositories(after.as_ref(), PAGE_SIZE)?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.name.clone());
+        for name in page.into_iter().map(|repository| repository.name) {
+            if scanning.frequency_for(&name, false).0 == ScanFrequency::Continuous {
+                add_due_images(view, &name, newest, &mut due).await?;
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+    // Workers begin with the first batch, so the order matters although the queue is sorted too.
+    due.sort_unstable_by(|a, b| b.cmp(a));
+    due.dedup();
+    for batch in due.chunks(MAX_SCANNED_IMAGES) {
+        let images = batch.iter().map(|(_, name, digest)| (name.clone(), *digest)).collect();
+        parts.group.propose(Op::RescanImages(images)).await?;
+    }
+    Ok(())
+}
+
+/// An image that is due, with the time of its last use.
+type DueImage = (Timestamp, Name, Digest);
+
+async fn add_due_images(
+    view: &View,
+    name: &Name,
+    newest: Option<Timestamp>,
+    due: &mut Vec<DueImage>,
+) -> Result<(), RunError> {
+    let mut after = None;
+    loop {
+        let page = view.tables().images(name, after.as_ref(), PAGE_SIZE)?;
+        let Some(last) = page.last() else { return Ok(()) };
+        after = Some(last.digest);
+        for image in page.iter().filter(|image| !image.media_type.is_index()) {
+            if view.tables().image_scan(name, &image.digest)?.unwrap_or_default().is_due(true, newest) {
+                due.extend(entry(view, name.clone(), image)?);
+            }
+        }
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Returns the image's entry in the list of due images, unless it is archived or not a container image.
+fn entry(view: &View, name: Name, image: &ImageRecord) -> Result<Option<DueImage>, RunError> {
+    let tables = view.tables();
+    let is_archived = tables.archive(&name, &image.digest)?.is_some_and(|record| record.archived);
+    if is_archived || tables.parsed_manifest(image)?.is_none_or(|manifest| unscannable_type(&manifest).is_some()) {
+        return Ok(None);
+    }
+    let used_at = tables.last_pull(&name, image)?.unwrap_or_default().max(image.pushed_at);
+    Ok(Some((used_at, name, image.digest)))
+}
+
+/// Ends the first scans in the queue, so that their callers get a reason. They are repeated when a scanner returns.
+async fn fail_queued(parts: &ScanningParts, view: &View) -> Result<(), RunError> {
+    let failure = ScanFailure::new(format!("No reachable node has Trivy. {INSTALL_HINT}"), true);
+    for digest in view.tables().scan_queue(MAX_SCANNED_IMAGES)? {
+        if let Some(task) = view.tables().scan(&digest)?.and_then(|record| record.task) {
+            task::fail(parts, digest, task.attempts, None, &failure).await?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,196 @@
+//! The loop of a node that has Trivy: it refreshes the databases, reports its state, and takes one task at a time.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::{NodeId, causes};
+use flotilla_consensus::ProposeError;
+use flotilla_oci::Digest;
+use flotilla_registry::Refusal;
+use flotilla_scanner::{DatabaseKind, Scanner};
+use flotilla_state::{Op, ScanFailure, ScanPriority, ScanTask, ScannerRecord, View};
+use tokio::time::Instant;
+
+use super::{ScanningParts, databases::DatabaseSource, metrics::Metrics, newest_database, task};
+use crate::run_error::RunError;
+
+/// How often an idle worker looks for a new database and for the tasks of failed nodes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often a node looks for Trivy, so that installing or removing it needs no restart.
+const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A task is given up after this many claims that did not end it. Its image may be what stops the nodes.
+const MAX_ATTEMPTS: u32 = 3;
+
+/// Another node takes over a claim that is older than this, even if its holder seems to be alive.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
+
+/// Number of tasks that are read to find a free one. It exceeds the number of nodes, each of which holds one.
+const QUEUE_PAGE: usize = 160;
+
+/// A node that does not store an image's blobs waits for up to this long, so that one that does can claim it first.
+const MAX_CLAIM_DELAY_MS: u64 = 400;
+
+struct Worker {
+    parts: Arc<ScanningParts>,
+    metrics: Metrics,
+    /// `None` if Trivy is not installed, and the reason if it does not run.
+    scanner: Option<Result<Scanner, String>>,
+    looked_up_at: Option<Instant>,
+    sources: [DatabaseSource; 2],
+}
+
+pub(super) async fn run(parts: Arc<ScanningParts>, metrics: Metrics) {
+    let mut view = parts.view.clone();
+    let sources = [DatabaseKind::Vulnerabilities, DatabaseKind::Java].map(DatabaseSource::new);
+    let mut worker = Worker { parts, metrics, scanner: None, looked_up_at: None, sources };
+    if view.wait_until(|view| view.meta.scans_images()).await.is_none() {
+        return;
+    }
+    loop {
+        let seen = view.load().scans_since;
+        match worker.step().await {
+            Ok(true) | Err(RunError::Propose(ProposeError::Refused(Refusal::Moved))) => tokio::task::yield_now().await,
+            Ok(false) => {
+                let pause = if worker.scanner.is_some() { IDLE_INTERVAL } else { LOOKUP_INTERVAL };
+                let has_work = view.wait_until(|view| view.scans_since != seen);
+                if let Ok(None) = tokio::time::timeout(pause, has_work).await {
+                    return;
+                }
+            }
+            Err(error) => {
+                tracing::debug!(error = causes(&error), "the scanning job failed, and will try again");
+                tokio::time::sleep(IDLE_INTERVAL).await;
+            }
+        }
+    }
+}
+
+impl Worker {
+    /// Does the next piece of work. Returns whether there was any.
+    async fn step(&mut self) -> Result<bool, RunError> {
+        self.look_up_trivy().await;
+        // Report first, because scans fail at once while the cluster knows of no scanner.
+        self.report().await?;
+        let view = self.parts.view.load();
+        if let Some(Ok(scanner)) = &mut self.scanner
+            // Nothing is downloaded until scanning is used.
+            && !view.tables().image_scans(None, 1)?.is_empty()
+        {
+            for source in &mut self.sources {
+                source.refresh(&self.parts, scanner, view.tables().queued_scans()? > 0).await;
+            }
+        }
+        self.report().await?;
+        let Some((digest, task)) = self.next_task(&view)? else { return Ok(false) };
+        drop(view);
+        if self.should_yield(&digest, &task).await? {
+            return Ok(true);
+        }
+        let parts = &self.parts;
+        let failure = match &self.scanner {
+            _ if task.attempts >= MAX_ATTEMPTS => format!("The scan was interrupted {MAX_ATTEMPTS} times."),
+            Some(Ok(scanner)) if scanner.database(DatabaseKind::Vulnerabilities).is_some() => {
+                parts.group.propose(Op::ClaimScan { digest, node: parts.node, attempts: task.attempts }).await?;
+                let outcome = task::run(parts, scanner, &self.metrics, digest, task.attempts + 1).await;
+                // If this fails, the next scan empties the workspace.
+                let _ = scanner.empty_workspace().await;
+                return outcome.map(|()| true);
+            }
+            _ => format!("There is no vulnerability database. {}", self.problem().unwrap_or_default()),
+        };
+        let database = self.record().and_then(|record| record.database);
+        task::fail(parts, digest, task.attempts, database, &ScanFailure::new(failure, true)).await?;
+        self.metrics.finished(false);
+        Ok(true)
+    }
+
+    async fn look_up_trivy(&mut self) {
+        if self.looked_up_at.is_some_and(|at| at.elapsed() < LOOKUP_INTERVAL) {
+            return;
+        }
+        let ScanningParts { host, config, dir, reserve, .. } = &*self.parts;
+        let to_search = config.clone();
+        self.scanner = match (host.blocking.run(move || to_search.find_trivy()).await, self.scanner.take()) {
+            (None, _) => None,
+            (Some(program), Some(Ok(scanner))) if scanner.runs(&program) => Some(Ok(scanner)),
+            (Some(program), _) => {
+                let opened = Box::pin(Scanner::open(host, config, program, dir, *reserve)).await;
+                Some(opened.map_err(|error| format!("Trivy does not run: {error}.")))
+            }
+        };
+        self.looked_up_at = Some(Instant::now());
+    }
+
+    fn problem(&self) -> Option<String> {
+        match self.scanner.as_ref()? {
+            Ok(scanner) if !scanner.has_room() => Some("The disk has too little free space for scans.".to_owned()),
+            Ok(_) => self.sources.iter().find_map(|source| source.problem.clone()),
+            Err(problem) => Some(problem.clone()),
+        }
+    }
+
+    fn record(&self) -> Option<ScannerRecord> {
+        let scanner = self.scanner.as_ref()?.as_ref().ok();
+        Some(ScannerRecord {
+            has_landlock: scanner.is_some_and(Scanner::has_landlock),
+            database: scanner.and_then(|it| it.database(DatabaseKind::Vulnerabilities)).map(|it| it.built_at),
+            problem: self.problem().map(|problem| ScanFailure::new(problem, true).reason),
+        })
+    }
+
+    /// Records this node's scanner in the replicated state, if it has changed.
+    async fn report(&self) -> Result<(), RunError> {
+        let (node, scanner, view) = (self.parts.node, self.record(), self.parts.view.load());
+        let recorded = view.tables().scanners()?.into_iter().find(|(of, _)| *of == node);
+        let is_member = view.cluster.present().any(|present| present.id() == node);
+        if is_member && recorded.map(|(_, recorded)| recorded) != scanner {
+            self.parts.group.propose(Op::PutScanner { node, scanner }).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the first task that this node may take.
+    fn next_task(&self, view: &View) -> Result<Option<(Digest, ScanTask)>, RunError> {
+        let Some(own) = self.record().filter(|_| view.tables().queued_scans().is_ok_and(|queued| queued > 0)) else {
+            return Ok(None);
+        };
+        let scanners = self.parts.reachable_scanners(view)?;
+        // Leave the work to nodes with a newer database. Without any, wait for those that are still fetching one.
+        let is_fetching = |scanner: &ScannerRecord| scanner.database.is_none() && scanner.problem.is_none();
+        let waits = own.database.is_none() && scanners.iter().any(|(_, scanner)| is_fetching(scanner));
+        // A node with a full disk would fail tasks faster than the others complete them.
+        let is_full = matches!(&self.scanner, Some(Ok(scanner)) if !scanner.has_room());
+        let defers = is_full && scanners.iter().any(|(_, scanner)| scanner.problem.is_none());
+        if waits || defers || own.database < newest_database(&scanners) {
+            return Ok(None);
+        }
+        // A claim of this node is left over, because the node works on one task at a time.
+        let is_working = |holder: NodeId| holder != self.parts.node && scanners.iter().any(|(node, _)| *node == holder);
+        for digest in view.tables().scan_queue(QUEUE_PAGE)? {
+            let Some(task) = view.tables().scan(&digest)?.and_then(|record| record.task) else { continue };
+            if !task.claim.is_some_and(|(holder, at)| is_working(holder) && view.meta.time.since(at) < CLAIM_TIMEOUT) {
+                return Ok(Some((digest, task)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Gives the nodes that store a newly requested image a head start. Returns whether one of them took the task.
+    async fn should_yield(&self, digest: &Digest, task: &ScanTask) -> Result<bool, RunError> {
+        let (parts, view) = (&self.parts, self.parts.view.load());
+        let is_new =
+            matches!(task.priority, ScanPriority::Requested(at) if parts.host.clock.now().since(at).as_secs() < 2);
+        let manifest = task::manifest(&view, digest)?.filter(|_| is_new && view.cluster.nodes.len() > 1);
+        let Some(largest) = manifest.and_then(|(manifest, _)| manifest.blobs.into_iter().max_by_key(|blob| blob.size))
+        else {
+            return Ok(false);
+        };
+        if parts.transfer.holds(&largest.digest).await? {
+            return Ok(false);
+        }
+        let half = MAX_CLAIM_DELAY_MS / 2;
+        tokio::time::sleep(Duration::from_millis(half + parts.host.entropy.u64() % half)).await;
+        Ok(parts.view.load().tables().scan(digest)?.and_then(|record| record.task).as_ref() != Some(task))
+    }
+}

@@ -1,0 +1,191 @@
+//! The results of vulnerability scans. See `docs/design/scanning.md`.
+//!
+//! These types are stored in events and in reports, so fields and variants may only be added in a new format version.
+
+mod inspector;
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use flotilla_base::Timestamp;
+use flotilla_oci::{Manifest, MediaType};
+use serde::{Deserialize, Serialize};
+
+pub use self::inspector::{FindingContext, inspector_date};
+use crate::document::ScanType;
+
+/// How to install the scanner. Every message about its absence ends with this.
+pub const INSTALL_HINT: &str = "Install Trivy (https://trivy.dev) on the PATH of one node, or set scanning.trivy.";
+
+const IMAGE_CONFIGS: [&str; 2] =
+    ["application/vnd.oci.image.config.v1+json", "application/vnd.docker.container.image.v1+json"];
+const LAYER_PREFIXES: [&str; 3] =
+    ["application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.", "application/octet-stream"];
+
+/// The severity of a finding, from lowest to highest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Severity {
+    /// No source has rated the vulnerability.
+    #[default]
+    Undefined,
+    Low,
+    Medium,
+    High,
+    Critical,
+}
+
+/// The number of findings of each severity, in the order of [`Severity::ALL`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeverityCounts(pub [u32; 5]);
+
+/// The findings of one image. It is stored as a blob.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The operating system's family and release, such as `debian 12.1`.
+    pub os: Option<String>,
+    /// The findings, ordered by [`Finding::key`].
+    pub findings: Vec<Finding>,
+}
+
+/// One vulnerability in one package.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// The vulnerability's id, such as `CVE-2023-4911`.
+    pub id: String,
+    pub severity: Severity,
+    /// The source that rated the severity, such as `nvd` or `debian`.
+    pub source: String,
+    pub description: String,
+    pub url: Option<String>,
+    pub references: Vec<String>,
+    pub published_at: Option<Timestamp>,
+    pub modified_at: Option<Timestamp>,
+    /// The CVSS ratings, most relevant first.
+    pub cvss: Vec<Cvss>,
+    pub package: Package,
+    /// When a scan first reported this finding for the image.
+    pub first_seen_at: Timestamp,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Cvss {
+    pub source: String,
+    /// The version of CVSS, such as `3.1`.
+    pub version: String,
+    /// Ten times the base score.
+    pub tenths: u8,
+    pub vector: String,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Package {
+    pub name: String,
+    /// The source package from which a package of the operating system was built.
+    pub source_name: Option<String>,
+    /// The complete version, with its epoch and release.
+    pub version: String,
+    pub fixed_version: Option<String>,
+    pub arch: Option<String>,
+    /// Amazon Inspector's name for the package manager, such as `OS` or `PYTHONPKG`.
+    pub manager: String,
+    pub path: Option<String>,
+    /// The digest of the layer that installed the package.
+    pub layer: Option<String>,
+}
+
+/// Which of an image's packages a scan could check. A scan without findings means "clean" only as far as this says.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Coverage {
+    Full,
+    /// All packages were checked, but the vendor no longer publishes advisories for the operating system.
+    EndOfLife,
+    /// The image has no operating system, but it has language packages.
+    LanguagesOnly,
+    /// The operating system's packages could not be checked, for the given reason.
+    Unsupported(String),
+}
+
+impl Severity {
+    pub const ALL: [Self; 5] = [Self::Undefined, Self::Low, Self::Medium, Self::High, Self::Critical];
+
+    /// Returns AWS's name for the severity. The two scan types differ only in their name for an unrated finding.
+    pub fn name(self, scan_type: ScanType) -> &'static str {
+        match (self, scan_type) {
+            (Self::Undefined, ScanType::Basic) => "UNDEFINED",
+            (Self::Undefined, ScanType::Enhanced) => "UNTRIAGED",
+            (Self::Low, _) => "LOW",
+            (Self::Medium, _) => "MEDIUM",
+            (Self::High, _) => "HIGH",
+            (Self::Critical, _) => "CRITICAL",
+        }
+    }
+
+    /// Parses a name of either scan type.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let has_name = |severity: &Self| ScanType::ALL.iter().any(|scan_type| severity.name(*scan_type) == name);
+        Self::ALL.into_iter().find(has_name)
+    }
+}
+
+impl SeverityCounts {
+    pub fn of<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Self {
+        let mut counts = Self::default();
+        for finding in findings {
+            let count = &mut counts.0[finding.severity as usize];
+            *count = count.saturating_add(1);
+        }
+        counts
+    }
+
+    pub fn get(&self, severity: Severity) -> u32 {
+        self.0[severity as usize]
+    }
+
+    /// Returns the number of findings with at least this severity.
+    pub fn at_least(&self, severity: Severity) -> u64 {
+        self.0[severity as usize..].iter().copied().map(u64::from).sum()
+    }
+
+    /// Returns the counts by AWS's names, without the severities that do not occur.
+    pub fn by_name(&self, scan_type: ScanType) -> BTreeMap<String, u64> {
+        let occurring = Severity::ALL.into_iter().filter(|severity| self.get(*severity) > 0);
+        occurring.map(|severity| (severity.name(scan_type).to_owned(), self.get(severity).into())).collect()
+    }
+}
+
+impl Report {
+    /// Returns the findings that a scan of this type shows. Basic scanning leaves out language packages.
+    pub fn findings(&self, scan_type: ScanType) -> impl Iterator<Item = &Finding> {
+        self.findings.iter().filter(move |finding| scan_type == ScanType::Enhanced || finding.package.manager == "OS")
+    }
+}
+
+impl Finding {
+    /// Returns the values that identify this finding among those of one image, in every scan of that image.
+    pub fn identity(&self) -> (&str, &str, &str, Option<&str>) {
+        (&self.id, &self.package.name, &self.package.version, self.package.path.as_deref())
+    }
+
+    /// Returns a sort key that puts the most severe findings first.
+    pub fn key(&self) -> (Reverse<Severity>, (&str, &str, &str, Option<&str>)) {
+        (Reverse(self.severity), self.identity())
+    }
+}
+
+impl Cvss {
+    pub fn score(&self) -> f64 {
+        f64::from(self.tenths) / 10.0
+    }
+}
+
+/// Returns the media type that keeps a manifest from being scanned, such as the config type of a Helm chart or the
+/// layer type of an attestation. Returns `None` for a container image and for an index.
+pub fn unscannable_type(manifest: &Manifest) -> Option<&MediaType> {
+    let (config, layers) = manifest.blobs.split_first()?;
+    if !IMAGE_CONFIGS.contains(&config.media_type.0.as_str()) {
+        return manifest.artifact_type.as_ref().or(Some(&config.media_type));
+    }
+    let is_layer = |media_type: &&MediaType| LAYER_PREFIXES.iter().any(|prefix| media_type.0.starts_with(prefix));
+    // One file system layer is enough, so that adding a layer of another type cannot exempt an image from scans.
+    let mut types = layers.iter().map(|layer| &layer.media_type);
+    if types.clone().any(|media_type| is_layer(&media_type)) { None } else { types.next() }
+}

@@ -1,0 +1,101 @@
+//! Finds the images that have a given vulnerability. There is no index, so this reads the reports.
+
+use std::time::Duration;
+
+use flotilla_base::Timestamp;
+use flotilla_oci::{Digest, Name, Tag};
+use flotilla_registry::{
+    document::ScanType,
+    scan::{Finding, Report, Severity},
+};
+use tokio::time::Instant;
+
+use super::{READ_FINDINGS, Scans};
+use crate::{Permit, ServiceError};
+
+/// Maximum number of images that one call examines.
+const PAGE_SIZE: usize = 500;
+
+/// One call returns what it has found after this time.
+const TIME_PER_CALL: Duration = Duration::from_secs(2);
+
+/// An image with the vulnerability in at least one package.
+pub struct AffectedByVulnerability {
+    pub repository: Name,
+    pub digest: Digest,
+    pub tags: Vec<Tag>,
+    pub last_pulled_at: Option<Timestamp>,
+    pub findings: Vec<Finding>,
+}
+
+#[derive(Default)]
+pub struct SearchPage {
+    pub images: Vec<AffectedByVulnerability>,
+    /// Number of images whose findings were searched.
+    pub searched: u64,
+    /// Number of images whose scan is unfinished, has failed or is not supported, or whose report cannot be read.
+    pub unknown: u64,
+    /// The position from which the search continues. It may name a repository that is hidden from the caller.
+    pub next: Option<(Digest, Name)>,
+}
+
+impl Scans {
+    /// Searches the scanned images after `after` for the vulnerability `id`, in operating system and language packages
+    /// alike. Skips the repositories whose findings the caller may not read.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub async fn search(
+        &self,
+        permit: Permit<'_>,
+        id: &str,
+        after: Option<(Digest, Name)>,
+    ) -> Result<SearchPage, ServiceError> {
+        let (view, deadline) = (self.view.load(), Instant::now() + TIME_PER_CALL);
+        let scans = view.tables().image_scans(after.as_ref(), PAGE_SIZE)?;
+        let (mut page, is_last) = (SearchPage::default(), scans.len() < PAGE_SIZE);
+        // The repositories of one manifest follow each other, and share its report.
+        let mut latest: Option<(Digest, Option<Vec<Finding>>)> = None;
+        for (digest, repository, scan) in scans {
+            if Instant::now() > deadline && page.next.is_some() {
+                return Ok(page);
+            }
+            page.next = Some((digest, repository.clone()));
+            let image = view.tables().image(&repository, &digest)?.filter(|image| !image.media_type.is_index());
+            let (Some(image), Some(stored)) = (image, view.tables().repository(&repository)?) else { continue };
+            if !self.policy.authorizer(permit.caller())?.is_allowed(READ_FINDINGS, &stored)? {
+                continue;
+            }
+            let result = view.tables().scan(&digest)?.and_then(|record| record.result).filter(|_| scan.has_result);
+            let is_checked = result.as_ref().is_some_and(|result| result.unsupported(ScanType::Enhanced).is_none());
+            let findings = match (result, &latest) {
+                (None, _) => None,
+                (Some(_), Some((known, findings))) if *known == digest => findings.clone(),
+                (Some(result), _) if result.all_counts.at_least(Severity::Undefined) == 0 => Some(Vec::new()),
+                (Some(result), _) => {
+                    let id = id.to_owned();
+                    let findings = self.blobs.decode(&result.report, move |json| findings_of(&id, json)).await.ok();
+                    latest.insert((digest, findings)).1.clone()
+                }
+            };
+            let is_known = is_checked && scan.failure.is_none() && findings.is_some();
+            *(if is_known { &mut page.searched } else { &mut page.unknown }) += 1;
+            if let Some(findings) = findings.filter(|findings| !findings.is_empty()) {
+                let tags = view.tables().known_tags(&repository, &digest)?;
+                let last_pulled_at = view.tables().last_pull(&repository, &image)?;
+                page.images.push(AffectedByVulnerability { repository, digest, tags, last_pulled_at, findings });
+            }
+        }
+        Ok(SearchPage { next: page.next.filter(|_| !is_last), ..page })
+    }
+}
+
+fn findings_of(id: &str, json: Vec<u8>) -> std::io::Result<Vec<Finding>> {
+    // Most reports do not mention the id, and searching their text is much quicker than parsing them.
+    if !String::from_utf8_lossy(&json.to_ascii_uppercase()).contains(&id.to_ascii_uppercase()) {
+        return Ok(Vec::new());
+    }
+    let mut findings = serde_json::from_slice::<Report>(&json)?.findings;
+    findings.retain(|finding| finding.id.eq_ignore_ascii_case(id));
+    Ok(findings)
+}

@@ -1,0 +1,131 @@
+//! Tests the queue of scans, and the lifetime of their results.
+
+use flotilla_base::{ByteLen, NodeId, Timestamp};
+use flotilla_oci::Digest;
+use flotilla_registry::{
+    Refusal,
+    image::ImageId,
+    repository::RepositorySettings,
+    scan::{Coverage, SeverityCounts},
+};
+
+use super::recount;
+use crate::{FinishScan, Op, Reply, ScanBlob, ScanResult, ScannerRecord, UsageReport, tests::support::*};
+
+/// Returns a result whose SBOM is blob 100 and whose report is the blob `report`.
+pub(super) fn result(report: u8) -> ScanResult {
+    ScanResult {
+        sbom: ScanBlob { digest: blob(100), len: ByteLen(1) },
+        sbom_maker: "v".into(),
+        report: ScanBlob { digest: blob(report), len: ByteLen(2) },
+        completed_at: START,
+        database: START,
+        coverage: Coverage::EndOfLife,
+        os_counts: SeverityCounts([0, 0, 0, 0, 1]),
+        all_counts: SeverityCounts([0, 0, 0, 2, 1]),
+    }
+}
+
+pub(super) fn finish(digest: Digest, attempts: u32, result: Option<ScanResult>, repositories: &[&str]) -> Op {
+    let blobs = result.iter().flat_map(|result| [result.sbom, result.report]);
+    let copies = blobs.map(|blob| (blob.digest, vec![NodeId(1)])).collect();
+    let repositories = repositories.iter().map(|text| (name(text), None)).collect();
+    let (database, home) = (Some(START), "local".into());
+    Op::FinishScan(Box::new(FinishScan { digest, attempts, database, result, home, copies, repositories }))
+}
+
+/// Returns a state with a scanner, in which cached repositories scan on push.
+fn world() -> World {
+    let mut world = World::new();
+    let settings = RepositorySettings { scan_on_push: true, ..RepositorySettings::default() };
+    world.ok(Op::CreateTemplate(Box::new(template("hub", settings))));
+    world.ok(Op::PutScanner { node: NodeId(1), scanner: Some(ScannerRecord::default()) });
+    world
+}
+
+fn run(world: &mut World, op: Op) -> Reply {
+    let reply = world.run(op);
+    recount::check(&world.replica);
+    reply
+}
+
+fn queue(world: &World) -> Vec<Digest> {
+    world.tables().scan_queue(10).unwrap()
+}
+
+#[test]
+fn one_task_serves_all_repositories_and_its_blobs_go_with_the_last_image() {
+    let (mut world, app) = (world(), image(&[1], None));
+    world.ok(replicate(0, "hub/b", &["far"]));
+    world.pull("hub/a", Some("v1"), &app);
+    world.pull("hub/b", Some("v1"), &app);
+    assert_eq!(queue(&world), [app.digest]);
+    let claim = |node| Op::ClaimScan { digest: app.digest, node: NodeId(node), attempts: 0 };
+    assert!(run(&mut world, claim(1)).is_ok());
+    assert_eq!(run(&mut world, claim(2)), Err(Refusal::Moved));
+    assert_eq!(run(&mut world, finish(app.digest, 0, None, &["hub/a"])), Err(Refusal::Moved));
+    run(&mut world, finish(app.digest, 1, Some(result(101)), &["hub/a"])).unwrap();
+    assert_eq!(queue(&world), [app.digest], "hub/b still waits");
+    run(&mut world, finish(app.digest, 0, Some(result(102)), &["hub/b"])).unwrap();
+    assert_eq!(queue(&world), []);
+
+    let record = |world: &World, byte| world.tables().blob(&blob(byte)).unwrap().unwrap();
+    let referenced = |world: &World| [100, 101, 102].map(|byte| record(world, byte).is_referenced());
+    assert_eq!(referenced(&world), [true, false, true]);
+    assert_eq!(record(&world, 102).homes, ["local", "far"]);
+    let images = vec![ImageId { digest: Some(app.digest), tag: None }];
+    run(&mut world, Op::DeleteImages { repository: name("hub/a"), images }).unwrap();
+    assert_eq!(referenced(&world), [true, false, true]);
+    run(&mut world, Op::DeleteRepository { name: name("hub/b"), force: true }).unwrap();
+    assert_eq!(referenced(&world), [false; 3]);
+}
+
+#[test]
+fn an_image_is_scanned_on_request_once_a_day() {
+    let (mut world, app) = (world(), image(&[1], None));
+    world.pull("hub/a", Some("v1"), &app);
+    world.ok(finish(app.digest, 0, Some(result(101)), &["hub/a"]));
+    for hour in 1..=24 {
+        let start = Op::StartScan { repository: name("hub/a"), digest: app.digest };
+        world.now = Timestamp(START.0 + hour * 60 * MINUTE);
+        assert_eq!(run(&mut world, start).err(), (hour < 24).then_some(Refusal::ScanQuota));
+    }
+    assert_eq!(queue(&world), [app.digest]);
+}
+
+#[test]
+fn requested_scans_come_first_and_then_the_most_recently_pulled_images() {
+    let mut world = world();
+    let [old, pulled, new, requested] = [1, 2, 3, 4].map(|layer| image(&[layer], None));
+    for image in [&old, &pulled, &new] {
+        world.now = Timestamp(world.now.0 + MINUTE);
+        world.pull("hub/a", None, image);
+        world.ok(finish(image.digest, 0, Some(result(101)), &["hub/a"]));
+    }
+    world.now = Timestamp(world.now.0 + MINUTE);
+    world.ok(Op::RecordUse(UsageReport {
+        validated: Vec::new(),
+        pulled: vec![(name("hub/a"), pulled.digest, world.now)],
+    }));
+    world.ok(Op::RescanImages([&old, &pulled, &new].map(|image| (name("hub/a"), image.digest)).into()));
+    world.pull("hub/a", None, &requested);
+    assert_eq!(queue(&world), [requested.digest, pulled.digest, new.digest, old.digest]);
+    run(&mut world, Op::DeleteRepository { name: name("hub/a"), force: true }).unwrap();
+    assert_eq!(queue(&world), []);
+}
+
+#[test]
+fn the_request_for_an_index_covers_the_images_that_are_imported_later() {
+    let mut world = world();
+    let (early, late, other) = (image(&[1], None), image(&[2], None), image(&[3], None));
+    let list = index(&[&early, &late]);
+    world.ok(Op::PutTemplateScanOnPush { prefix: prefix("hub"), scan_on_push: false });
+    world.pull("hub/a", Some("v1"), &list);
+    world.pull("hub/a", None, &early);
+    assert_eq!(queue(&world), []);
+    run(&mut world, Op::StartScan { repository: name("hub/a"), digest: list.digest }).unwrap();
+    world.now = Timestamp(world.now.0 + MINUTE);
+    world.pull("hub/a", None, &late);
+    world.pull("hub/a", None, &other);
+    assert_eq!(queue(&world), [early.digest, late.digest]);
+}
