@@ -8,6 +8,7 @@ mod nginx;
 mod python;
 mod registry;
 mod tool;
+mod trivy;
 
 pub use conda::{Cosign, Helm};
 pub use containerd::Containerd;
@@ -16,6 +17,7 @@ pub use nginx::Nginx;
 pub use python::Python;
 pub use registry::Registry;
 pub use tool::{Daemon, Tool, find, free_port, is_root, optional, required, run};
+pub use trivy::Trivy;
 
 #[cfg(test)]
 mod tests {

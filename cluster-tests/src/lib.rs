@@ -16,6 +16,7 @@ pub mod image;
 pub mod ports;
 pub mod process;
 pub mod rng;
+pub mod scanning;
 pub mod shaper;
 pub mod upstream;
 mod wait;

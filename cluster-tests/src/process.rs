@@ -292,6 +292,11 @@ impl Flotilla {
         out.into_owned()
     }
 
+    /// Sets an environment variable for the next start.
+    pub fn set_env(&mut self, name: &str, value: &str) {
+        self.builder.environment.push((name.to_owned(), value.to_owned()));
+    }
+
     /// The command that [`Flotilla::run`] runs.
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.builder.program);

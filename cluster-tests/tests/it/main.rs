@@ -9,6 +9,7 @@ mod node;
 mod project;
 mod pull;
 mod regions;
+mod scanning;
 mod support;
 mod upstream_faults;
 mod upstreams;

@@ -6,3 +6,4 @@ pub(crate) mod damage;
 pub(crate) mod private_upstream;
 pub(crate) mod push;
 pub(crate) mod runbook;
+pub(crate) mod webhook;

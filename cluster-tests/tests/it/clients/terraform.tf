@@ -94,6 +94,35 @@ resource "aws_ecr_registry_scanning_configuration" "s" {
     }
   }
 }
+resource "aws_cloudwatch_event_connection" "alerts" {
+  name               = "alerts"
+  description        = var.v2 ? "two" : "one"
+  authorization_type = "API_KEY"
+  auth_parameters {
+    api_key {
+      key   = "X-Api-Key"
+      value = var.v2 ? "k2" : "k1"
+    }
+  }
+}
+resource "aws_cloudwatch_event_api_destination" "alerts" {
+  name                = "alerts"
+  invocation_endpoint = var.v2 ? "https://alerts.invalid/two" : "https://alerts.invalid/one"
+  http_method         = "POST"
+  connection_arn      = aws_cloudwatch_event_connection.alerts.arn
+}
+resource "aws_cloudwatch_event_rule" "critical" {
+  name  = "critical"
+  state = var.v2 ? "DISABLED" : "ENABLED"
+  tags  = var.v2 ? { b = "2" } : { a = "1" }
+  event_pattern = jsonencode({ source = ["aws.ecr"], detail-type = ["ECR Image Scan"],
+  detail = { finding-severity-counts = { CRITICAL = [{ numeric = [">", var.v2 ? 1 : 0] }] } } })
+}
+resource "aws_cloudwatch_event_target" "alerts" {
+  rule     = aws_cloudwatch_event_rule.critical.name
+  arn      = aws_cloudwatch_event_api_destination.alerts.arn
+  role_arn = aws_iam_role.cache.arn
+}
 resource "aws_ecr_replication_configuration" "r" {
   replication_configuration {
     rule {

@@ -1,0 +1,8 @@
+//! Vulnerability scans with the real Trivy, and the alerts that follow from them.
+
+mod alerts;
+mod cluster;
+mod databases;
+mod failures;
+mod findings;
+mod fixture;
