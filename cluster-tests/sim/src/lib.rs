@@ -10,7 +10,8 @@
 //! many nodes instead of a world.
 //!
 //! Three things are faked. Consensus is a single shared log that each node applies at its own pace (`fake_raft`). The
-//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks (`flotilla_runtime::TaskGate`).
+//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks
+//! (`flotilla_runtime::TaskGate`).
 //!
 //! All clocks and random numbers here must derive from the seed, and every failure must report its seed.
 

@@ -96,7 +96,8 @@ impl Helm {
         run(command(&self.tool, &self.home).args(["push", "--plain-http", &package, &target]));
     }
 
-    /// Pulls the newest version of `chart` (`HOST/NAME`) within `range`, with an empty cache. Returns the file's name and bytes.
+    /// Pulls the newest version of `chart` (`HOST/NAME`) within `range`, with an empty cache. Returns the file's name
+    /// and bytes.
     ///
     /// # Panics
     /// When Helm fails.

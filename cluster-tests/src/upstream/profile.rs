@@ -127,8 +127,8 @@ pub enum Tags {
     Default100,
     /// At most 100 a page.
     AtMost100,
-    /// 100 a page unless the client sends `n`, which may be 1000 at most. Unsorted, as `text/plain`, with an absolute `Link`
-    /// whose `last` is opaque.
+    /// 100 a page unless the client sends `n`, which may be 1000 at most. Unsorted, as `text/plain`, with an absolute
+    /// `Link` whose `last` is opaque.
     Ecr,
     /// As `OnRequest`, but the `Link` lacks the first part of the repository's name.
     LinkLacksFirstPart,

@@ -1,6 +1,6 @@
 /// Declares API shapes: structs with camel-case members, where a missing member deserializes as its default. A member
-/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`. Begin with `case = "PascalCase";`
-/// for a service whose members are capitalized.
+/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`. Begin with
+/// `case = "PascalCase";` for a service whose members are capitalized.
 macro_rules! shapes {
     (case = $case:literal; $($(#[$doc:meta])* $name:ident {
         $($(#[$about:meta])* $member:ident: $type:ty,)*

@@ -220,7 +220,8 @@ impl Consensus {
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
             let view = self.view.load();
             let cluster = view.meta.cluster_version;
-            // The cluster version never decreases, so an operation that passes this check is also allowed on the leader.
+            // The cluster version never decreases, so an operation that passes this check is also allowed on the
+            // leader.
             if view.is_founded() && needed > cluster {
                 return Err(ProposeError::Level { needed, cluster });
             }
@@ -244,8 +245,8 @@ impl Consensus {
             }
             if must_survive_region_loss {
                 self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
-                // Check the disaster recovery lease again as the very last step. It may have expired since the first check,
-                // for example while the process was suspended.
+                // Check the disaster recovery lease again as the very last step. It may have expired since the first
+                // check, for example while the process was suspended.
                 self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
             }
             Ok(outcome)

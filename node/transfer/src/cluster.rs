@@ -48,9 +48,9 @@ pub const COPIES: usize = 2;
 /// ring lists for the blob.
 pub(crate) const MAX_CANDIDATES: usize = 8;
 
-/// Each node beyond [`SMALL_CLUSTER_NODES`] lengthens the wait for a silent node by this much, up to [`MAX_CROWD_NODES`]
-/// times. In a rollout, all nodes connect to one source at once. A node that gives up too early starts a second copy
-/// from that source, which slows down all others.
+/// Each node beyond [`SMALL_CLUSTER_NODES`] lengthens the wait for a silent node by this much, up to
+/// [`MAX_CROWD_NODES`] times. In a rollout, all nodes connect to one source at once. A node that gives up too early
+/// starts a second copy from that source, which slows down all others.
 const TIMEOUT_PER_NODE: Duration = Duration::from_millis(40);
 const SMALL_CLUSTER_NODES: usize = 16;
 const MAX_CROWD_NODES: usize = 64;

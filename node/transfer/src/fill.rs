@@ -237,8 +237,8 @@ impl Fill {
         self.lock().rank = rank;
     }
 
-    /// Returns this node's rank in the blob's rollout. A download that was taken over has none, even if its task has not
-    /// noticed that yet.
+    /// Returns this node's rank in the blob's rollout. A download that was taken over has none, even if its task has
+    /// not noticed that yet.
     pub(crate) fn rank(&self) -> Option<Rank> {
         self.lock().rank.filter(|_| !self.taken_over())
     }

@@ -16,8 +16,8 @@ use crate::{
 
 const DIRECT: &str = "straight";
 
-/// Compares pulling a blob through the empty caches of Flotilla, docker-registry and nginx. Each round starts new servers
-/// with empty folders, so the upstream needs only one blob, which stays in the page cache.
+/// Compares pulling a blob through the empty caches of Flotilla, docker-registry and nginx. Each round starts new
+/// servers with empty folders, so the upstream needs only one blob, which stays in the page cache.
 ///
 /// The upstream is nginx with `sendfile`, because it takes the least CPU time away from the caches.
 pub fn pulls(flotilla: &Path, effort: Effort, table: &mut Table) {

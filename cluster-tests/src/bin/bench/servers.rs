@@ -107,8 +107,8 @@ pub fn start_with_tls(program: &Path, upstream: &str, folder: &Path, certificate
     Builder::new(program).serve(&file).arg("--init").arg("--default-rules").arg("--import-by-rule").start()
 }
 
-/// Starts nginx, serving the image's blobs and manifest as static files at their registry paths. Also returns the folder
-/// of these files.
+/// Starts nginx, serving the image's blobs and manifest as static files at their registry paths. Also returns the
+/// folder of these files.
 pub fn start_nginx(tool: &Tool, image: &Image) -> (Nginx, TempDir) {
     let root = TempDir::new().expect("a temporary folder");
     let at = |path: &str| {

@@ -57,7 +57,8 @@ fn the_aws_command_line_stores_an_upstream_credential() {
     assert!(String::from_utf8_lossy(&elsewhere.stderr).contains("InvalidParameterException"));
 }
 
-/// The calls that Terraform's AWS provider makes for `aws_secretsmanager_secret` and `aws_secretsmanager_secret_version`.
+/// The calls that Terraform's AWS provider makes for `aws_secretsmanager_secret` and
+/// `aws_secretsmanager_secret_version`.
 const TERRAFORM: &str = r#"
 import boto3, uuid
 s = boto3.client("secretsmanager")

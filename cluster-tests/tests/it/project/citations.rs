@@ -62,7 +62,8 @@ fn every_cited_page_and_heading_exists() {
     let mut broken = Vec::new();
     for (file, text) in files.iter().filter(|(file, _)| !file.ends_with("project/citations.rs")) {
         for (number, line) in (1..).zip(text.lines()) {
-            // Tests have file names like `notes.md` in their data, so only comments and paths below `docs/` count in Rust.
+            // Tests have file names like `notes.md` in their data, so only comments and paths below `docs/` count in
+            // Rust.
             let is_code = file.extension().is_some_and(|extension| extension == "rs") && !line.contains("docs/");
             let prose = if is_code { line.split_once("//").map_or("", |(_, comment)| comment) } else { line };
             let line =

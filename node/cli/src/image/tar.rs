@@ -2,7 +2,8 @@
 //! never unpacked. Content is read by offset, so a name in an archive never becomes a path on disk.
 //!
 //! The `tar` crate encodes and decodes the header blocks. Its entry iterator is not used: it reads long names and PAX
-//! headers of any size into memory, does not notice a truncated file when it seeks, and trusts the size field of a link.
+//! headers of any size into memory, does not notice a truncated file when it seeks, and trusts the size field of a
+//! link.
 
 use std::{
     collections::BTreeMap,

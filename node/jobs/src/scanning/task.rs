@@ -1,5 +1,5 @@
-//! Runs one claimed task: it gets the manifest's SBOM, matches it against the database, and records the outcome for each
-//! repository that is waiting.
+//! Runs one claimed task: it gets the manifest's SBOM, matches it against the database, and records the outcome for
+//! each repository that is waiting.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

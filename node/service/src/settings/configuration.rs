@@ -122,7 +122,8 @@ impl Configuration {
     }
 
     /// Stores the document that `change` returns, and returns its record. `change` gets the current document, if any,
-    /// and is called again if a concurrent change came first. The call has no idempotency key, so it may carry a secret.
+    /// and is called again if a concurrent change came first. The call has no idempotency key, so it may carry a
+    /// secret.
     ///
     /// # Errors
     /// The error of `change`, or as [`Configuration::put`].

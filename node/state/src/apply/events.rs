@@ -71,8 +71,8 @@ impl Applier<'_, '_> {
         self.put(EVENT_POSITIONS, name.as_bytes().to_vec(), &next)
     }
 
-    /// Keeps a delivery position for each target of an EventBridge rule. As in AWS, a target does not receive the events
-    /// from before it was added, nor those from while its rule was disabled.
+    /// Keeps a delivery position for each target of an EventBridge rule. As in AWS, a target does not receive the
+    /// events from before it was added, nor those from while its rule was disabled.
     pub(super) fn track_targets(&mut self, before: Option<&BusRule>, rule: &BusRule) -> Result<(), StoreError> {
         for id in before.iter().flat_map(|before| before.targets.keys()).filter(|id| !rule.targets.contains_key(*id)) {
             self.remove(EVENT_POSITIONS, rule.subscription_name(id).into_bytes())?;

@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - A manifest has a task, and a place in the queue, exactly while a repository waits for its scan.
-//! - A manifest's scan record exists only while a repository has asked for a scan. Each of its blobs has one link for it.
+//! - A manifest's scan record exists only while a repository has asked for a scan. Each of its blobs has one link for
+//!   it.
 
 use std::{collections::BTreeSet, time::Duration};
 

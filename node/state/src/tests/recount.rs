@@ -153,7 +153,8 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
     manifests.into_keys().collect()
 }
 
-/// Checks the queue of scans against the repositories that wait. Each result counts as one link of its blobs in `blobs`.
+/// Checks the queue of scans against the repositories that wait. Each result counts as one link of its blobs in
+/// `blobs`.
 fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) {
     let (tables, mut queue) = (replica.tables(), BTreeSet::new());
     for (digest, name, scan) in tables.image_scans(None, 1_000).unwrap() {

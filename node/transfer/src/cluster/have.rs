@@ -86,8 +86,8 @@ impl Cluster {
         self.holders_among(&rest, digest).await
     }
 
-    /// Returns the region head if it answers, and has the blob or is fetching it from the upstream. Returns `None` if this
-    /// node is the head. Cancel safe.
+    /// Returns the region head if it answers, and has the blob or is fetching it from the upstream. Returns `None` if
+    /// this node is the head. Cancel safe.
     ///
     /// A node checks this before it takes over from the head. Otherwise one lost request would make the head send the
     /// blob twice, which halves the rate of the whole rollout.

@@ -6,7 +6,8 @@
 //! 2. Otherwise the node sends [`Step::Attach`] to its best parent.
 //! 3. A parent that has no room for another child keeps the children with the lowest ranks. It redirects the other one
 //!    to a child that it kept.
-//! 4. A node that skips a slow or silent parent normally takes its place. That parent joins again, at the end of the rollout.
+//! 4. A node that skips a slow or silent parent normally takes its place. That parent joins again, at the end of the
+//!    rollout.
 //!
 //! Invariant: a node forwards a growing blob only to nodes with a higher rank than its own. A node without a rank waits
 //! for no parent, and so may forward to any node.
@@ -32,8 +33,8 @@ pub(crate) const PROBE_LEAD_FACTOR: u64 = 4;
 /// Asks another node for a blob like [`Want`], but lets that node name a better sender. Release `31b2020` does not know
 /// this message.
 ///
-/// The response includes a growing blob's last piece before its digest has matched. Otherwise each node of a chain would
-/// delay the blob by one piece. The requester must verify the blob itself.
+/// The response includes a growing blob's last piece before its digest has matched. Otherwise each node of a chain
+/// would delay the blob by one piece. The requester must verify the blob itself.
 pub(crate) struct Relay;
 
 impl Protocol for Relay {
@@ -60,7 +61,8 @@ pub(crate) enum Step {
     Join { rank: Option<Rank>, is_background: bool },
     /// Makes the requester a child of the receiver. This starts no download.
     Attach(Rank),
-    /// Sends a part of the blob for a speed test, but only if the receiver is at least `lead` bytes ahead of the requester.
+    /// Sends a part of the blob for a speed test, but only if the receiver is at least `lead` bytes ahead of the
+    /// requester.
     Probe { lead: u64 },
 }
 

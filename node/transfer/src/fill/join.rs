@@ -113,8 +113,8 @@ impl Transfer {
                         return Ok(None);
                     };
                     // Apply the latest priority. A more urgent request may have started to wait for this blob while the
-                    // download was being set up. That request updated `shared_priority`, but had no download yet on which
-                    // to call `raise_priority`.
+                    // download was being set up. That request updated `shared_priority`, but had no download yet on
+                    // which to call `raise_priority`.
                     fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
                     core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                     Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -131,8 +131,9 @@ impl Transfer {
                             .as_ref()
                             .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
                     {
-                        // Do not join the running download, because it comes from an untrusted upstream that this request
-                        // does not use. Unverified bytes from such an upstream may go only to clients that pull from it.
+                        // Do not join the running download, because it comes from an untrusted upstream that this
+                        // request does not use. Unverified bytes from such an upstream may go only to clients that pull
+                        // from it.
                         if request.origins.is_empty() && core.cluster.is_alone() {
                             return Err(TransferError::Busy);
                         }

@@ -3,8 +3,8 @@
 //!
 //! Invariant: a node only waits for another node's download if that node is closer to an upstream, so waiting cannot
 //! form a cycle:
-//! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its *region head*, the node that
-//!   fetches the blob for the region.
+//! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its *region head*, the node
+//!   that fetches the blob for the region.
 //! - The head waits for the *lease holder*, the one node that may ask the upstream.
 //! - The lease holder waits only for its upstream.
 
@@ -301,8 +301,9 @@ impl<'a> FillTask<'a> {
                     self.on_complete(&reader);
                     return Ok(());
                 }
-                // The parent only passed on what it got, so it is not to blame. Start again outside the rollout. A plain
-                // `Want` request gets the last piece only if the digest matches, and otherwise the upstream's failure.
+                // The parent only passed on what it got, so it is not to blame. Start again outside the rollout. A
+                // plain `Want` request gets the last piece only if the digest matches, and otherwise the upstream's
+                // failure.
                 Err(StorageError::Mismatch { .. }) if std::mem::take(&mut self.has_unverified_parent) => {
                     self.parents.leave();
                     self.suppliers.clear();
@@ -389,8 +390,8 @@ impl<'a> FillTask<'a> {
         if self.corrupt_peers.len() > MAX_CORRUPT_PEERS { Err(FillError::Failed(error)) } else { Ok(()) }
     }
 
-    /// Pauses, and makes the download try `head` again, because that node is known to work. After [`RETURN_PERIOD`], or if
-    /// `head` has sent corrupt bytes, leaves the rollout instead, so that the head is replaced.
+    /// Pauses, and makes the download try `head` again, because that node is known to work. After [`RETURN_PERIOD`], or
+    /// if `head` has sent corrupt bytes, leaves the rollout instead, so that the head is replaced.
     async fn return_to_head(&mut self, head: NodeId) {
         let first_return = *self.first_return.get_or_insert_with(Instant::now);
         if first_return.elapsed() >= RETURN_PERIOD || self.corrupt_peers.contains(&head) {

@@ -8,7 +8,8 @@ use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
 
 /// Requests blobs from upstream repositories (origins). Tests replace it with a scripted implementation.
 pub trait Fetch: Send + Sync + 'static {
-    /// Starts downloading a blob at offset `from`. `shared_priority` determines the request's place in the upstream's queue.
+    /// Starts downloading a blob at offset `from`. `shared_priority` determines the request's place in the upstream's
+    /// queue.
     fn open<'a>(
         &'a self,
         origin: &'a Origin,

@@ -44,7 +44,8 @@ struct Pages<'a> {
 }
 
 impl Upstream {
-    /// Lists all tags of a repository and calls `on_page` after each page. Entries that are not valid tags are left out.
+    /// Lists all tags of a repository and calls `on_page` after each page. Entries that are not valid tags are left
+    /// out.
     ///
     /// # Errors
     /// [`UpstreamError`]. A list that cannot be read to its end is an error, never a shorter list.
@@ -63,8 +64,8 @@ impl Upstream {
         Ok(tags)
     }
 
-    /// Lists all referrers of `subject` as one index of at most 4 MiB, and calls `on_page` after each page. Returns `None`
-    /// if the upstream has no referrers API.
+    /// Lists all referrers of `subject` as one index of at most 4 MiB, and calls `on_page` after each page. Returns
+    /// `None` if the upstream has no referrers API.
     ///
     /// # Errors
     /// As [`Upstream::tags`].

@@ -18,8 +18,8 @@ calls! {
     } repository {}
 }
 
-/// The filter of the rule that stands for an omitted list of rules. It matches every name, and no caller can send it. The
-/// rule is not returned, so that Terraform reads back what it wrote.
+/// The filter of the rule that stands for an omitted list of rules. It matches every name, and no caller can send it.
+/// The rule is not returned, so that Terraform reads back what it wrote.
 const IMPLIED_FILTER: &str = "";
 
 fn frequency_name(frequency: ScanFrequency) -> &'static str {

@@ -141,8 +141,8 @@ impl<W: Worker> WorkQueue<W> {
             }
         });
         if matches!(blocking, Blocking::Pool) {
-            // The first poll hands the work to the pool, where it finishes on its own. A task that awaited it would cost
-            // two more wake-ups, and on a slow link the worker starts once for every chunk.
+            // The first poll hands the work to the pool, where it finishes on its own. A task that awaited it would
+            // cost two more wake-ups, and on a slow link the worker starts once for every chunk.
             let _ = pin!(work).poll(&mut Context::from_waker(Waker::noop()));
         } else {
             // A simulation does the work in a task, so that it can freeze or kill the node in between.

@@ -96,8 +96,8 @@ impl Children {
         change(&mut rollout, u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// Makes the node `rank` a child. Dismisses the children that it has skipped, or if there is no room, a child with a
-    /// higher rank.
+    /// Makes the node `rank` a child. Dismisses the children that it has skipped, or if there is no room, a child with
+    /// a higher rank.
     ///
     /// # Errors
     /// Returns the frame that tells the node where to turn instead.
@@ -114,8 +114,8 @@ impl Children {
         if children.iter().any(|child| may_replace(child) && child.skipped.contains(&rank.node)) {
             return Err(End::Requeue);
         }
-        // The candidate takes the place of the children that it has skipped. That does not hold for a child that has just
-        // skipped its own parent, because it was only as slow as that parent.
+        // The candidate takes the place of the children that it has skipped. That does not hold for a child that has
+        // just skipped its own parent, because it was only as slow as that parent.
         let stays = |child: &Child| {
             let has_just_skipped = !child.skipped.is_empty() && child.since.elapsed() < RECOVERY_TIME;
             has_just_skipped || !candidate.skipped.contains(&child.rank.node)

@@ -43,8 +43,8 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 const MIN_LEAD: u64 = 256 << 10;
 /// A test lasts one rate window divided by this number. Its bytes are discarded, so it must be short.
 const PROBES_PER_WINDOW: u32 = 3;
-/// Limit on the rate that a faster parent must double, as a multiple of this download's own rate. So a very slow parent is
-/// replaced even on a node whose other downloads keep its link busy.
+/// Limit on the rate that a faster parent must double, as a multiple of this download's own rate. So a very slow parent
+/// is replaced even on a node whose other downloads keep its link busy.
 const MAX_SHARING: u64 = 8;
 /// Number of other possible parents that may be tested. More than one is needed if several nodes in a row are slow.
 const PROBED_PARENTS: usize = 3;
@@ -221,7 +221,8 @@ impl SpeedTest {
             let all_before = cluster.received.load(Ordering::Relaxed);
             sleep(RATE_WINDOW).await;
             self.request.from = self.position.load(Ordering::Relaxed);
-            // Count this node's other downloads too. If they fill the link, a new parent only takes bandwidth from them.
+            // Count this node's other downloads too. If they fill the link, a new parent only takes bandwidth from
+            // them.
             let all = cluster.received.load(Ordering::Relaxed) - all_before;
             let rate = all.min((self.request.from - before).saturating_mul(MAX_SHARING)) + 1;
             // A test costs bandwidth. Repeat it only after the rate has halved, or has recovered in between.
@@ -235,7 +236,8 @@ impl SpeedTest {
             if fill.urgency() < Urgency::Client {
                 continue;
             }
-            // Only the nearest node that is ahead is tested. Skipping further would overload a node whose child is fine.
+            // Only the nearest node that is ahead is tested. Skipping further would overload a node whose child is
+            // fine.
             for candidate in candidates.iter().take(if depth == PROBED_PARENTS { depth } else { 1 }) {
                 match self.is_faster(cluster, *candidate, rate).await {
                     Some(true) => return *candidate,
@@ -247,7 +249,8 @@ impl SpeedTest {
         std::future::pending().await
     }
 
-    /// Returns whether `candidate` sends twice as fast as the parent, or `None` if it is not far enough ahead for a test.
+    /// Returns whether `candidate` sends twice as fast as the parent, or `None` if it is not far enough ahead for a
+    /// test.
     async fn is_faster(&self, cluster: &Cluster, candidate: NodeId, rate: u64) -> Option<bool> {
         let from = self.request.from;
         let missing = self.request.len.map_or(u64::MAX, |len| len.0.saturating_sub(from));

@@ -331,7 +331,8 @@ impl FillTask<'_> {
                         tracing::warn!(%digest, %node, "a node sent corrupt bytes, avoiding it for this blob");
                         self.blame(node);
                     }
-                    // A parent passes on the head's failure. Without that, each node of a chain would ask the upstream again.
+                    // A parent passes on the head's failure. Without that, each node of a chain would ask the upstream
+                    // again.
                     PeerDownloadError::Failed { reasons, .. }
                         if step.mode.is_lead() || (self.role == FillRole::Requester && !reasons.is_empty()) =>
                     {
