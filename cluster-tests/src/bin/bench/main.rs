@@ -7,6 +7,7 @@
 //! - `push`: pushes, long listings, and startup with many blobs.
 //! - `regions`: the use of a slow link between two regions, and the loss of a region.
 //! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
+//! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
 //! arguments the program lists them. Each result is printed as soon as it is measured. If `FLOTILLA_BENCH_BINARY`
@@ -29,6 +30,7 @@ mod machine;
 mod pull;
 mod push;
 mod regions;
+mod scanning;
 mod servers;
 mod table;
 mod warm;
@@ -44,7 +46,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 8] = [
+const ALL: [(&str, &[(&str, Case)]); 9] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
@@ -53,6 +55,7 @@ const ALL: [(&str, &[(&str, Case)]); 8] = [
     ("push", push::CASES),
     ("regions", regions::CASES),
     ("crowd", crowd::CASES),
+    ("scanning", scanning::CASES),
 ];
 
 /// The sizes and durations of the measurements.
