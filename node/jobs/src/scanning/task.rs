@@ -16,6 +16,7 @@ use flotilla_service::ServiceError;
 use flotilla_state::{
     FinishScan, MAX_SCANNED_IMAGES, Op, ScanBlob, ScanFailure, ScanPriority, ScanRecord, ScanResult, View,
 };
+use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::{ScanningParts, alerts, metrics::Metrics};
@@ -30,6 +31,9 @@ const RATE_LIMIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// A blob that cannot be read is tried this often.
 const MAX_FETCH_ATTEMPTS: u32 = 4;
 const FETCH_RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
+
+/// Number of layers that are copied at once, as in a pull by docker. One copy keeps only one core busy.
+const PARALLEL_COPIES: usize = 3;
 
 /// Maximum size of an image's config, which is read into memory.
 const CONFIG_LIMIT: ByteLen = ByteLen::mib(16);
@@ -237,10 +241,9 @@ impl Task<'_> {
 
     async fn copy_layers(&self, repository: &Name, workspace: &Workspace) -> Result<(), ScanFailure> {
         let blobs: BTreeMap<_, _> = self.manifest.blobs.iter().map(|blob| (blob.digest, blob)).collect();
-        for blob in blobs.into_values() {
-            self.read_blob(repository, blob, Sink::Workspace(workspace)).await?;
-        }
-        Ok(())
+        let copy = |blob| self.read_blob(repository, blob, Sink::Workspace(workspace));
+        let copies: Vec<_> = blobs.into_values().map(|blob| copy(blob).boxed()).collect();
+        stream::iter(copies).buffer_unordered(PARALLEL_COPIES).try_collect().await
     }
 
     async fn within_fetch_timeout(
