@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::{
     Case, Effort,
     access::REPOSITORY,
-    load,
+    load, machine,
     table::{Bound, Row, Table, median},
 };
 
@@ -26,6 +26,8 @@ pub const CASES: &[(&str, Case)] = &[("scan", scan), ("pulls", pulls), ("rematch
 
 const PACKAGES: usize = 300;
 const CONNECTIONS: usize = 64;
+/// This is enough for Trivy and for the node's copy of the largest image.
+const WARM_BYTES: u64 = 1 << 30;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A node that has Trivy and a database, and its upstreams.
@@ -113,8 +115,8 @@ fn packages() -> Content {
     images::debian("12.1", &names.iter().map(|name| (name.as_str(), name.as_str(), "1")).collect::<Vec<_>>())
 }
 
-/// Returns the package list and four gzip layers, each with 5,000 text files of about 12 KB.
-fn large_layers() -> Vec<Content> {
+/// Returns the package list and `count` gzip layers, each with 5,000 text files of about 12 KB.
+fn layers(count: u64) -> Vec<Content> {
     let layer = |layer: u64| {
         let file = |file: u64| {
             let words =
@@ -129,29 +131,31 @@ fn large_layers() -> Vec<Content> {
         let tar = images::layer(&files.iter().map(|(name, text)| (name.as_str(), text.as_str())).collect::<Vec<_>>());
         Content::from_bytes(gzip(&tar.bytes()))
     };
-    [packages()].into_iter().chain((0..4).map(layer)).collect()
+    [packages()].into_iter().chain((0..count).map(layer)).collect()
 }
 
 /// Measures the time from `StartImageScan` to readable findings, relative to `trivy image` on the same image.
 fn scan(flotilla: &Path, effort: Effort, table: &mut Table) {
     let node = Node::start(flotilla);
-    for (seeds, layers) in [(100, large_layers()), (200, vec![packages()])] {
+    for layers in [0, 4, 20].map(layers) {
         let megabytes = layers.iter().map(Content::len).sum::<u64>() as f64 / 1e6;
         let (mut own, mut alone) = (Vec::new(), Vec::new());
         for round in 0..effort.rounds as u64 {
-            let image = Image::of_layers(seeds + round, layers.clone());
+            let image = Image::of_layers(round + 1, layers.clone());
             node.trivy.prepare(&advisories(0), &image);
             let input = node.cache(&image);
-            crate::machine::sync_disks();
+            machine::sync_disks();
+            machine::warm_free_memory(WARM_BYTES);
             let start = Instant::now();
             let report = node.trivy.scan();
             alone.push(start.elapsed().as_secs_f64());
+            machine::warm_free_memory(WARM_BYTES);
             let start = Instant::now();
             let findings = node.scan(&input);
             own.push(start.elapsed().as_secs_f64());
             assert_eq!(report["Results"][0]["Vulnerabilities"].as_array().map(|all| all.len() as u64), Some(findings));
         }
-        let mut row = Row::new(format!("scan of an image of {megabytes:.1} MB with {PACKAGES} packages"), "s");
+        let mut row = Row::new(format!("scan of an image of {megabytes:.0} MB with {PACKAGES} packages"), "s");
         row.figure("flotilla", median(&own), 2, String::new());
         row.figure("Trivy alone", median(&alone), 2, String::new());
         row.check_relative("flotilla", "Trivy alone", Bound::MaxRatio(1.2));
@@ -161,7 +165,7 @@ fn scan(flotilla: &Path, effort: Effort, table: &mut Table) {
 
 /// Measures the rate of manifest requests while the node scans without a pause, relative to the idle node.
 fn pulls(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (node, layers) = (Node::start(flotilla), large_layers());
+    let (node, layers) = (Node::start(flotilla), layers(4));
     let (address, duration) = (node.cluster.client(0).address(), Duration::from_secs(effort.manifest_seconds));
     let (mut idle, mut scanning) = (Vec::new(), Vec::new());
     for round in 1..=effort.rounds as u64 {
