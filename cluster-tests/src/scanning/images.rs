@@ -75,13 +75,22 @@ pub fn npm() -> Content {
 
 /// Returns a small compressed layer with one executable file, which consists of `mib` MiB of the byte `fill`.
 pub fn bomb(path: &str, fill: u8, mib: usize) -> Content {
-    let mut header = tar::Header::new_gnu();
-    header.set_path(path).expect("a short path");
-    header.set_size((mib as u64) << 20);
-    header.set_mode(0o755);
-    header.set_cksum();
+    repeated_bomb(&[path.to_owned()], fill, mib)
+}
+
+/// Like [`bomb`], but with the same file at each of `paths`.
+pub fn repeated_bomb(paths: &[String], fill: u8, mib: usize) -> Content {
     // A gzip file may consist of several compressed parts, so one compressed MiB can be repeated.
-    Content::from_bytes([gzip(header.as_bytes()), gzip(&vec![fill; 1 << 20]).repeat(mib), gzip(&[0; 1024])].concat())
+    let content = gzip(&vec![fill; 1 << 20]).repeat(mib);
+    let file = |path: &String| {
+        let mut header = tar::Header::new_gnu();
+        header.set_path(path).expect("a short path");
+        header.set_size((mib as u64) << 20);
+        header.set_mode(0o755);
+        header.set_cksum();
+        [gzip(header.as_bytes()), content.clone()].concat()
+    };
+    Content::from_bytes(paths.iter().flat_map(file).chain(gzip(&[0; 1024])).collect::<Vec<u8>>())
 }
 
 /// Returns a compressed layer with a million empty files, in which each of a thousand names occurs a thousand times.

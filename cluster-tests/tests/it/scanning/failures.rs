@@ -70,6 +70,10 @@ fn a_scan_that_exceeds_a_limit_or_crashes_says_so_and_pulls_go_on() {
 
     let bomb = Image::of_layers(2, vec![debian(), images::bomb("usr/bin/large", 0, 4_000)]);
     assert_not_clean(&fixture.scan("team/bomb", &bomb), "FAILED", "more than 64 MiB of disk space");
+    // Trivy copies every JAR of a layer to disk. Each of these is below the limit, and only their sum exceeds it.
+    let jars: Vec<_> = (0..100).map(|number| format!("app/{number}.jar")).collect();
+    let jars = Image::of_layers(6, vec![debian(), images::repeated_bomb(&jars, 0, 20)]);
+    assert_not_clean(&fixture.scan("team/jars", &jars), "FAILED", "more than 64 MiB of disk space");
     let one_word = |number| images::bomb(&format!("app/node_modules/{number}/package.json"), b' ', 90);
     let greedy = Image::of_layers(3, (0..5).map(one_word).collect());
     assert_not_clean(&fixture.scan("team/greedy", &greedy), "FAILED", "more than 400 MiB of memory");
