@@ -21,6 +21,9 @@ use tokio::sync::watch;
 use self::urgency::Urgency;
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
+/// How long a request from another node waits for a download to record its outcome.
+const END_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// How long a stopping node lets a download continue if it still has readers. A short time is enough: the node has
 /// already waited for its clients to finish, so any remaining download is nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
@@ -477,6 +480,15 @@ impl Fill {
             stage = stage.wait_for(|stage| !matches!(stage, FillStage::Deciding)) => stage.ok().map(|stage| stage.clone()),
             () = gone => None,
         }
+    }
+
+    /// Waits until the download is no longer streaming, but at most for [`END_TIMEOUT`].
+    ///
+    /// The store completes or discards a blob shortly before the download records its outcome, so call this before
+    /// asking for that outcome. The wait is bounded because the download may start over from another source instead.
+    pub(crate) async fn wait_for_outcome(&self) {
+        let mut stage = self.stage();
+        let _ = tokio::time::timeout(END_TIMEOUT, stage.wait_for(|stage| !matches!(stage, FillStage::Streaming))).await;
     }
 
     /// Returns the error that this failed download got from the upstream repository `origin`. Without an `origin`, the

@@ -70,6 +70,8 @@ struct Response {
 enum ResponseState {
     Opening(BoxFuture<'static, Result<OpenedBlob, End>>),
     Open(Box<OpenedBlob>),
+    /// The blob can no longer be read, and the response waits for the reason.
+    Failing(BoxFuture<'static, End>),
     /// The last frame has been handed to the transport, which may still have megabytes to send. The response stays open
     /// until the requester drops it. So a child keeps its slot, and the transport discards the bytes if the requester
     /// leaves early, which it would not do for a finished stream.
@@ -105,15 +107,17 @@ impl Response {
                     },
                     _ = self.keep_alives.tick() => self.ready.push_back(frames::wait()),
                 },
+                ResponseState::Failing(reason) => tokio::select! {
+                    biased;
+                    end = reason => self.end(&end),
+                    _ = self.keep_alives.tick() => self.ready.push_back(frames::wait()),
+                },
                 ResponseState::Open(opened) => tokio::select! {
                     biased;
                     () = dismissed(&mut self.slot) => break,
                     chunk = next_chunk(&mut opened.reader, opened.throttle.as_ref()) => match chunk {
                         Some(Ok(bytes)) => frames::data(bytes, &mut self.ready),
-                        Some(Err(_)) => {
-                            let end = opened.end_after_error();
-                            self.end(&end);
-                        }
+                        Some(Err(_)) => self.state = ResponseState::Failing(opened.end_after_error()),
                         None => {
                             let end = opened.end_after_success();
                             self.end(&end);
@@ -145,7 +149,7 @@ impl Response {
 
     fn end(&mut self, end: &End) {
         self.ready.push_back(frames::end(end));
-        let has_data = matches!(self.state, ResponseState::Open(_));
+        let has_data = matches!(self.state, ResponseState::Open(_) | ResponseState::Failing(_));
         self.state = if has_data { ResponseState::Lingering } else { ResponseState::Ended };
     }
 }
@@ -173,9 +177,15 @@ impl OpenedBlob {
         }
     }
 
-    fn end_after_error(&self) -> End {
-        let fill = self.follow.as_ref().map(Follower::fill);
-        fill.and_then(|fill| failures(fill, &self.origins)).map_or(End::Declined, End::Failed)
+    /// Returns the end frame for a response whose blob has failed. It names the upstreams' failures if there are any,
+    /// because otherwise the requester turns to another node, which asks those upstreams again.
+    fn end_after_error(&self) -> BoxFuture<'static, End> {
+        let (fill, origins) = (self.follow.as_ref().map(|follow| follow.fill().clone()), self.origins.clone());
+        Box::pin(async move {
+            let Some(fill) = fill else { return End::Declined };
+            fill.wait_for_outcome().await;
+            failures(&fill, &origins).map_or(End::Declined, End::Failed)
+        })
     }
 }
 

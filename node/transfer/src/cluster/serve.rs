@@ -28,9 +28,7 @@ use crate::{
     fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, task, task::FillRole, urgency::Urgency},
 };
 
-/// How long a request from another node may wait for a download that runs on this node. It waits for one of two things:
-/// - The decision whether this node may fetch the blob from the upstream (the lease).
-/// - The end of the download.
+/// How long a request from another node waits for the decision whether a download on this node may ask the upstream.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long this node waits to catch up with another node's position in the Raft log, when that node asks it to fetch a
@@ -166,8 +164,7 @@ pub(super) async fn check_source(transfer: &Transfer, request: &WantRequest) -> 
     // shortly after the blob is complete, so the check below could miss that entry.
     if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
     {
-        let mut stage = fill.stage();
-        let _ = timeout(LEASE_WAIT_TIMEOUT, stage.wait_for(|stage| !matches!(stage, FillStage::Streaming))).await;
+        fill.wait_for_outcome().await;
     }
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
@@ -292,9 +289,7 @@ async fn open_from_fill(
                 BlobLookup::Absent => {
                     // The blob was just discarded, and the download is about to say why. A retry before that would fail
                     // in the same way, and the requester would turn to another node, which asks the upstream again.
-                    let mut stage = follow.fill().stage();
-                    let ended = stage.wait_for(|stage| !matches!(stage, FillStage::Streaming));
-                    let _ = timeout(LEASE_WAIT_TIMEOUT, ended).await;
+                    follow.fill().wait_for_outcome().await;
                     Ok(None)
                 }
                 BlobLookup::Complete(reader) | BlobLookup::Partial(reader) => {

@@ -1,10 +1,11 @@
 //! Tests that forwarding between nodes keeps the invariants. The simulator's `crowd` tests cover its speed.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use flotilla_base::{LogIndex, NodeId};
+use flotilla_base::{ByteLen, LogIndex, NodeId};
 use flotilla_placement::Rank;
+use flotilla_runtime::Flight;
 use flotilla_upstream::Priority;
 use tokio::{
     task::JoinSet,
@@ -24,6 +25,7 @@ use crate::{
         relay::{RelayOptions, Step},
         want::PeerDownloadError,
     },
+    fill::{Fill, FillStage},
 };
 
 /// Opens the blob on each node in turn. The nodes join the rollout a second apart, so they form a chain in this order.
@@ -98,6 +100,32 @@ async fn wrong_bytes_from_the_upstream_complete_no_response_and_no_parent_is_bla
         assert!(node.has_metric("flotilla_fill_wrong_peers_total 0"), "{}", node.id);
     }
     assert_eq!(fleet.fetch.opened().len(), 1);
+}
+
+/// The store fails a blob's readers before the download has recorded why. A requester that got no reason would turn to
+/// another node, which would ask the upstream again.
+#[tokio::test(start_paused = true)]
+async fn a_response_gives_the_reason_that_its_download_records_after_discarding_the_blob() {
+    let fleet = Fleet::new(2).await;
+    let wanted = wanted(&blob_of(2, LEN), "a");
+    let (digest, origin, head) = (wanted.digest, wanted.origin.unwrap(), &fleet.nodes[0]);
+    let Flight::Lead(lead) = head.transfer.core.fills.claim(digest) else { panic!("no download runs yet") };
+    let fill = Arc::new(Fill::new(digest, None, None));
+    lead.publish(fill.clone());
+    let writer = head.blobs.begin(&digest, ByteLen(LEN as u64)).await.unwrap();
+    fill.set_stage(FillStage::Streaming);
+    let (origins, mode) = (vec![origin.clone()], WantMode::Lead);
+    let request = WantRequest { digest, len: None, origins, class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+    let mut response = fleet.nodes[1].transfer.core.cluster.want(head.id, &request).await.unwrap();
+
+    writer.discard().await;
+    let record_failure = async {
+        sleep(Duration::from_millis(500)).await;
+        fill.mark_failed(&origin, TransferError::Mismatch(digest));
+        fill.end(FillStage::Failed(None));
+    };
+    let (end, ()) = tokio::join!(response.body.next_part(), record_failure);
+    assert!(matches!(end, Some(Err(PeerDownloadError::Failed { .. }))), "{end:?}");
 }
 
 /// The bytes neither reach clients of other origins, nor prove that those origins have the blob (invariant 6).
