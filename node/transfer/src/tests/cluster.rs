@@ -225,8 +225,11 @@ async fn without_a_live_majority_a_node_fetches_without_a_lease_and_counts_it() 
 ///
 /// The node does not notice: XOR with the CRC-32 polynomial leaves the checksums valid, and the piece hashes were
 /// verified a moment ago.
-fn damage_unnoticed(host: &flotilla_runtime::Host, wanted: &BlobRequest, at: u64) {
-    let file = host.disk.open(&data_path(std::path::Path::new("/blobs"), &wanted.digest.hex())).unwrap();
+async fn damage_unnoticed(fleet: &Fleet, node: NodeId, wanted: &BlobRequest, at: u64) {
+    // Readers get a blob's last piece before its file has its final name.
+    assert!(fleet.eventually_stores(node, &wanted.digest).await);
+    let path = data_path(std::path::Path::new("/blobs"), &wanted.digest.hex());
+    let file = fleet.node(node).host.disk.open(&path).unwrap();
     let mut bytes = [0; 8];
     file.read_at(at, &mut bytes).unwrap();
     file.write_at(at, &(u64::from_le_bytes(bytes) ^ 0x1_db71_0641).to_le_bytes()).unwrap();
@@ -242,7 +245,7 @@ async fn a_node_that_sends_wrong_bytes_is_abandoned_and_no_client_notices() {
     let first = fleet.node(order[0]);
     assert_eq!(pull_blob(&first.transfer, &wanted).await, bytes);
     assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
-    damage_unnoticed(&first.host, &wanted, 1_500_000);
+    damage_unnoticed(&fleet, order[0], &wanted, 1_500_000).await;
     let requester = fleet.node(order[4]);
     assert_eq!(pull_blob(&requester.transfer, &wanted).await, bytes);
     assert!(requester.has_metric("flotilla_fill_wrong_peers_total 1"));
@@ -269,7 +272,7 @@ async fn no_wrong_piece_reaches_a_client_if_the_root_hash_is_recorded() {
     drop(held);
     fleet.record_root(wanted.digest, root);
     for (holder, at) in [(order[0], 1_500_000), (order[1], 2_500_000)] {
-        damage_unnoticed(&fleet.node(holder).host, &wanted, at);
+        damage_unnoticed(&fleet, holder, &wanted, at).await;
     }
     let requester = fleet.node(order[4]);
     let mut reader = expect_local(requester.transfer.open(&wanted).await.unwrap());
