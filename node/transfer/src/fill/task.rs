@@ -180,6 +180,8 @@ struct FillTask<'a> {
     tried_without_lease: Vec<NodeId>,
     /// Whether this node asked another node to fetch the blob, and that node answered that the upstreams had failed.
     head_reported_failure: bool,
+    /// Whether a node has reported that its download, which it may have forwarded here, did not match the digest.
+    peer_reported_mismatch: bool,
     /// Whether the other nodes have been searched for the blob a second time. That is the last step before the blob is
     /// reported as missing.
     lookup_repeated: bool,
@@ -235,6 +237,7 @@ impl<'a> FillTask<'a> {
             holders: Vec::new(),
             tried_without_lease: Vec::new(),
             head_reported_failure: false,
+            peer_reported_mismatch: false,
             lookup_repeated: false,
             lease: None,
             suppliers: Vec::new(),
@@ -255,9 +258,10 @@ impl<'a> FillTask<'a> {
         let mut writer = None;
         let ended = self.fetch(&mut writer, stopped.as_mut()).await;
         match writer {
-            // Discard unverified bytes from an untrusted upstream, so that no other download continues from them.
-            Some(writer) if self.fill.bound_origin.is_some() => writer.discard().await,
-            // Keep the partial file, whatever went wrong, so that the next download can continue from it.
+            // Discard bytes that are probably wrong or came from an untrusted upstream, so that no other download
+            // continues from them.
+            Some(writer) if self.peer_reported_mismatch || self.fill.bound_origin.is_some() => writer.discard().await,
+            // Keep the partial file, whatever else went wrong, so that the next download can continue from it.
             Some(writer) => writer.abandon().await,
             None => {}
         }

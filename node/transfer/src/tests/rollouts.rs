@@ -4,8 +4,10 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, LogIndex, NodeId};
+use flotilla_oci::Digest;
 use flotilla_placement::Rank;
-use flotilla_runtime::Flight;
+use flotilla_runtime::{Flight, Lead};
+use flotilla_storage::PartialWriter;
 use flotilla_upstream::Priority;
 use tokio::{
     task::JoinSet,
@@ -15,7 +17,7 @@ use tokio::{
 use super::{
     LEN, expect_local,
     fake::{Reply, blob_of, cut, read_all},
-    fleet::Fleet,
+    fleet::{Fleet, Node},
     ignore_delivery, pull_blob, wanted,
 };
 use crate::{
@@ -46,6 +48,16 @@ async fn read_each(readers: Vec<Reader>) -> Vec<Result<Bytes, TransferError>> {
 
 fn rank_on(fleet: &Fleet, node: NodeId, wanted: &BlobRequest) -> Rank {
     fleet.node(node).transfer.core.fill_of(&wanted.digest).unwrap().rank().unwrap()
+}
+
+/// Registers a streaming download without a task, so that the test decides when each of its steps happens.
+async fn start_fill_by_hand(node: &Node, digest: &Digest) -> (Lead<Digest, Arc<Fill>>, Arc<Fill>, PartialWriter) {
+    let Flight::Lead(lead) = node.transfer.core.fills.claim(*digest) else { panic!("a download is running") };
+    let fill = Arc::new(Fill::new(*digest, None, None));
+    lead.publish(fill.clone());
+    let writer = node.blobs.begin(digest, ByteLen(LEN as u64)).await.unwrap();
+    fill.set_stage(FillStage::Streaming);
+    (lead, fill, writer)
 }
 
 /// Makes the node of `rank` ask `parent` for the blob, and returns the refusal, if any.
@@ -109,11 +121,7 @@ async fn a_response_gives_the_reason_that_its_download_records_after_discarding_
     let fleet = Fleet::new(2).await;
     let wanted = wanted(&blob_of(2, LEN), "a");
     let (digest, origin, head) = (wanted.digest, wanted.origin.unwrap(), &fleet.nodes[0]);
-    let Flight::Lead(lead) = head.transfer.core.fills.claim(digest) else { panic!("no download runs yet") };
-    let fill = Arc::new(Fill::new(digest, None, None));
-    lead.publish(fill.clone());
-    let writer = head.blobs.begin(&digest, ByteLen(LEN as u64)).await.unwrap();
-    fill.set_stage(FillStage::Streaming);
+    let (_lead, fill, writer) = start_fill_by_hand(head, &digest).await;
     let (origins, mode) = (vec![origin.clone()], WantMode::Lead);
     let request = WantRequest { digest, len: None, origins, class: wanted.class, from: 0, mode, seen: LogIndex(0) };
     let mut response = fleet.nodes[1].transfer.core.cluster.want(head.id, &request).await.unwrap();
@@ -126,6 +134,28 @@ async fn a_response_gives_the_reason_that_its_download_records_after_discarding_
     };
     let (end, ()) = tokio::join!(response.body.next_part(), record_failure);
     assert!(matches!(end, Some(Err(PeerDownloadError::Failed { .. }))), "{end:?}");
+}
+
+/// A later download would resume after those bytes, and its clients would fail although a node has the right blob.
+#[tokio::test(start_paused = true)]
+async fn a_node_keeps_no_bytes_that_its_source_has_reported_as_wrong() {
+    let fleet = Fleet::new(2).await;
+    let wanted = wanted(&blob_of(2, LEN), "a");
+    fleet.fetch.trust("a");
+    let (digest, order) = (wanted.digest, fleet.candidates(&wanted.digest));
+    let (head, requester) = (fleet.node(order[0]), fleet.node(order[1]));
+    let (_lead, fill, mut writer) = start_fill_by_hand(head, &digest).await;
+    writer.write(blob_of(3, LEN).slice(..LEN - 1)).await.unwrap();
+    let reader = expect_local(requester.transfer.open(&wanted).await.unwrap());
+    sleep(Duration::from_secs(1)).await;
+    assert!(requester.blobs.available_len(&digest) >= ByteLen::mib(1));
+
+    writer.discard().await;
+    fill.mark_failed(wanted.origin.as_ref().unwrap(), TransferError::Mismatch(digest));
+    fill.end(FillStage::Failed(None));
+    assert!(read_all(reader).await.is_err());
+    assert!(!requester.transfer.wait_for_fill(&digest).await);
+    assert_eq!(requester.blobs.begin(&digest, ByteLen(LEN as u64)).await.unwrap().resume_at(), 0);
 }
 
 /// The bytes neither reach clients of other origins, nor prove that those origins have the blob (invariant 6).

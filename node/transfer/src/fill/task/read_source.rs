@@ -14,6 +14,7 @@ use super::{FillError, FillRole, FillTask, LEASE_RETRY_DELAY, MIN_PROGRESS, Next
 use crate::{
     Supplier, TransferError,
     cluster::{
+        failure_reason::FailureReason,
         have::Holder,
         protocol::{Holding, MAX_ORIGINS, WantMode, WantRequest},
         want::PeerDownloadError,
@@ -312,6 +313,9 @@ impl FillTask<'_> {
             SourceFailure::Peer(cut) => {
                 tracing::debug!(%digest, source = ?step.source, error = %cut, "a download from another node failed during a fill");
                 let Source::Peer(node) = step.source else { return };
+                if let PeerDownloadError::Failed { reasons, .. } = &cut {
+                    self.peer_reported_mismatch |= reasons.iter().any(|(_, reason)| *reason == FailureReason::Mismatch);
+                }
                 if step.rollout.is_some() && self.parents.handle(&self.core.cluster, node, &cut) {
                     return;
                 }
