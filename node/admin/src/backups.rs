@@ -18,7 +18,7 @@ use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, Host, Published};
 use flotilla_service::{Audit, Parts, Permit, ServiceError};
-use flotilla_state::{Meta, View};
+use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::Keyring;
 use flotilla_transfer::{Blob, BlobRequest, Reader, Transfer, TransferError};
 use flotilla_upstream::Priority;
@@ -155,8 +155,23 @@ impl Backups {
     /// Reading a local blob does not count as a use, so it does not delay the blob's eviction.
     ///
     /// # Errors
-    /// `Transfer` if the blob cannot be read at the moment.
-    pub async fn read_blob(&self, _: Permit<'_>, digest: &Digest, first_byte: u64) -> Result<BackupBlob, ServiceError> {
+    /// `Transfer` if the blob cannot be read at the moment. `Invalid` if it must be stored encrypted, and the caller
+    /// does not say that it `encrypts`.
+    pub async fn read_blob(
+        &self,
+        _: Permit<'_>,
+        digest: &Digest,
+        first_byte: u64,
+        encrypts: bool,
+    ) -> Result<BackupBlob, ServiceError> {
+        match self.view.load().protection(digest)? {
+            Protection::Erased => return Ok(BackupBlob::Gone),
+            Protection::Keys(_) if !encrypts => {
+                let why = "names an encrypted blob, which this client would store unencrypted; upgrade it".to_owned();
+                return Err(ServiceError::Invalid { member: "layerDigest", why });
+            }
+            _ => {}
+        }
         let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
         match self.transfer.open_local(digest).await {
             Ok(Some(reader)) => return read_blob_part(reader, range).await,

@@ -2,6 +2,7 @@
 
 mod backlog;
 mod cache;
+mod conversion;
 mod fence;
 mod integrity;
 mod keys;
@@ -22,6 +23,8 @@ use std::{
 
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
 pub use cache::{CacheReport, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
+use conversion::GetConversionReport;
+pub use conversion::{ConversionReport, ConversionSource};
 pub use fence::{Fence, RecoveryUpdate};
 use flotilla_base::Timestamp;
 use flotilla_consensus::{Consensus, ConsensusHealth};
@@ -47,7 +50,7 @@ use tokio::sync::Semaphore;
 use crate::Authorities;
 
 /// Account settings and the defaults that AWS returns for an account that never set them.
-const DEFAULT_SETTINGS: [(&str, &str); 5] = [
+const DEFAULT_SETTINGS: [(&str, &str); 6] = [
     ("BASIC_SCAN_TYPE_VERSION", "AWS_NATIVE"),
     ("REGISTRY_POLICY_SCOPE", "V2"),
     ("BLOB_MOUNTING", "DISABLED"),
@@ -55,6 +58,7 @@ const DEFAULT_SETTINGS: [(&str, &str); 5] = [
     // `CALLER`, the caller needs an explicit permission to import, as in AWS.
     ("PULL_THROUGH_IMPORT_PERMISSION", "CALLER"),
     (Settings::OFFLINE, "DISABLED"),
+    (Settings::AES256, "DISABLED"),
 ];
 
 const REPOSITORY_CREATION: &str = "PULL_THROUGH_REPOSITORY_CREATION";
@@ -74,6 +78,7 @@ pub struct Cluster {
     authorities: Authorities,
     work: OnceLock<BacklogSource>,
     integrity: OnceLock<Arc<dyn Integrity>>,
+    conversion: OnceLock<ConversionSource>,
     /// Allows only one rotation of the cluster key at a time.
     rotating: Semaphore,
     proposer: Proposer,
@@ -127,6 +132,7 @@ impl Cluster {
             authorities,
             work: OnceLock::new(),
             integrity: OnceLock::new(),
+            conversion: OnceLock::new(),
             rotating: Semaphore::new(1),
             proposer,
         }
@@ -138,6 +144,7 @@ impl Cluster {
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         self.spawn_key_sync();
         let router = router.mount::<GetNodeReport>(self).mount::<GetCacheReport>(self).mount::<Evict>(self);
+        let router = router.mount::<GetConversionReport>(self);
         router.mount::<ChangeKeys>(self).mount::<GetKeys>(self).mount::<GetIntegrityReport>(self)
     }
 

@@ -18,10 +18,10 @@ pub use authorities::{Authorities, NodeCredentials};
 pub use backups::{BackupBlob, Backups, NewBackup};
 pub use cluster::{
     AuthorityRotation, BacklogSource, CacheReport, ChangeKeys, Cluster, ClusterLevels, CompromisedRemoval,
-    CopyProgress, Counts, DamagedBlob, Evict, EvictCacheRequest, ExposedCredentials, Fence, GetCacheReport, GetKeys,
-    GetNodeReport, Integrity, IntegrityReport, JoinTokenOptions, KeyChange, KeyRotation, NewJoinToken, NodeCache,
-    NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Overview, PromotionOptions, PromotionOutcome,
-    RecoveryStatus, RecoveryUpdate, RegionStatus, ReplicaBacklog, RuleCache, ScrubProgress, SupportedLevel,
-    UpstreamHealth,
+    ConversionReport, ConversionSource, CopyProgress, Counts, DamagedBlob, Evict, EvictCacheRequest,
+    ExposedCredentials, Fence, GetCacheReport, GetKeys, GetNodeReport, Integrity, IntegrityReport, JoinTokenOptions,
+    KeyChange, KeyRotation, NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView,
+    Overview, PromotionOptions, PromotionOutcome, RecoveryStatus, RecoveryUpdate, RegionStatus, ReplicaBacklog,
+    RuleCache, ScrubProgress, SupportedLevel, UpstreamHealth,
 };
 pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams};

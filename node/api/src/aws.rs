@@ -1,12 +1,13 @@
 //! The AWS API. For each request, it looks up the operation in `table`, verifies the signature and runs the handler.
 //!
 //! The same code serves two wire protocols:
-//! - JSON, for ECR, EventBridge, Secrets Manager and Flotilla's own operations.
-//! - AWS Query with XML responses, for IAM and STS.
+//! - JSON, for ECR, CloudWatch, EventBridge, KMS, Secrets Manager and Flotilla's own operations.
+//! - AWS Query with XML responses, for IAM, STS and CloudWatch.
 //!
 //! Checks run in this order: signature, input constraints, permission, existence of the resource, state of the
 //! resource.
 
+mod cloudwatch;
 mod dispatch;
 mod ecr;
 mod error;
@@ -15,6 +16,7 @@ mod flotilla;
 mod handle;
 mod iam;
 mod image_name;
+mod kms;
 mod page;
 mod payload;
 mod protocol;

@@ -206,7 +206,7 @@ async fn serve_content(
 ) -> Result<Response<Body>, BlobFailure> {
     match endpoint {
         Endpoint::Manifest { reference, .. } => {
-            Ok(manifests::get(app, context, permit, target, reference, &head.headers).await?)
+            Ok(manifests::get(app, context, permit, target, reference, head).await?)
         }
         Endpoint::Blob { digest, .. } => {
             let response = blobs::get(app, context, permit, target, digest, &head.headers).await?;

@@ -11,12 +11,14 @@
 //!   `InvalidParameterException`, and only a wrong JSON type is a `SerializationException`.
 
 pub mod arn;
+pub mod cloudwatch;
 pub mod ecr;
 mod error;
 pub mod events;
 pub mod flotilla;
 pub mod iam;
 pub mod json;
+pub mod kms;
 mod member;
 #[cfg(test)]
 mod model;

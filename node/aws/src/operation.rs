@@ -13,10 +13,21 @@ pub enum Service {
     Iam,
     SecretsManager,
     Sts,
+    Kms,
+    CloudWatch,
 }
 
 impl Service {
-    pub const ALL: [Self; 6] = [Self::Ecr, Self::Events, Self::Flotilla, Self::Iam, Self::SecretsManager, Self::Sts];
+    pub const ALL: [Self; 8] = [
+        Self::Ecr,
+        Self::Events,
+        Self::Flotilla,
+        Self::Iam,
+        Self::SecretsManager,
+        Self::Sts,
+        Self::Kms,
+        Self::CloudWatch,
+    ];
 
     /// Returns the part of `X-Amz-Target` before the dot.
     pub const fn target_prefix(self) -> &'static str {
@@ -27,10 +38,13 @@ impl Service {
             Self::Iam => "AWSIdentityManagementV20100508",
             Self::SecretsManager => "secretsmanager",
             Self::Sts => "AWSSecurityTokenServiceV20110615",
+            Self::Kms => "TrentService",
+            Self::CloudWatch => "GraniteServiceVersion20100801",
         }
     }
 
-    /// Returns the service name used in a signature's scope and in action names such as `ecr:ListImages`.
+    /// Returns the service name used in a signature's scope. Action names such as `ecr:ListImages` use it too, except
+    /// those of CloudWatch.
     pub const fn signing_name(self) -> &'static str {
         match self {
             Self::Ecr => "ecr",
@@ -39,6 +53,8 @@ impl Service {
             Self::Iam => "iam",
             Self::SecretsManager => "secretsmanager",
             Self::Sts => "sts",
+            Self::Kms => "kms",
+            Self::CloudWatch => "monitoring",
         }
     }
 

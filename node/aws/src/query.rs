@@ -1,5 +1,5 @@
-//! The AWS Query protocol, which STS and IAM use. A request is a form with `Action`, `Version` and members with dotted
-//! names. The response is XML.
+//! The AWS Query protocol, which STS, IAM and CloudWatch use. A request is a form with `Action`, `Version` and members
+//! with dotted names. The response is XML.
 
 mod form;
 mod values;
@@ -16,7 +16,8 @@ pub(crate) fn namespace(service: Service) -> &'static str {
     match service {
         Service::Iam => "https://iam.amazonaws.com/doc/2010-05-08/",
         Service::Sts => "https://sts.amazonaws.com/doc/2011-06-15/",
-        Service::Ecr | Service::Events | Service::Flotilla | Service::SecretsManager => {
+        Service::CloudWatch => "http://monitoring.amazonaws.com/doc/2010-08-01/",
+        Service::Ecr | Service::Events | Service::Flotilla | Service::Kms | Service::SecretsManager => {
             "https://ecr.amazonaws.com/doc/2015-09-21/"
         }
     }
@@ -24,7 +25,7 @@ pub(crate) fn namespace(service: Service) -> &'static str {
 
 /// Returns whether `service` uses AWS's Query protocol, which has form-encoded requests and XML replies.
 pub const fn is_spoken_by(service: Service) -> bool {
-    matches!(service, Service::Iam | Service::Sts)
+    matches!(service, Service::Iam | Service::Sts | Service::CloudWatch)
 }
 
 /// Returns the service that an API version belongs to. The Query protocol has no `X-Amz-Target`, so the version
@@ -32,6 +33,7 @@ pub const fn is_spoken_by(service: Service) -> bool {
 pub fn service_of_version(version: &str) -> Option<Service> {
     match version {
         "2010-05-08" => Some(Service::Iam),
+        "2010-08-01" => Some(Service::CloudWatch),
         "2011-06-15" => Some(Service::Sts),
         _ => None,
     }

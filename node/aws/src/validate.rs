@@ -51,7 +51,7 @@ pub const UPSTREAM_REGISTRIES: &[&str] = &[
     "chainguard",
 ];
 pub const ENCRYPTION_TYPES: &[&str] = &["AES256", "KMS", "KMS_DSSE"];
-pub const APPLIED_FOR: &[&str] = &["REPLICATION", "PULL_THROUGH_CACHE", "CREATE_ON_PUSH"];
+pub const APPLIED_FOR: &[&str] = &["REPLICATION", "PULL_THROUGH_CACHE", "CREATE_ON_PUSH", "CREATE_REPOSITORY"];
 pub const TAG_STATUSES: &[&str] = &["TAGGED", "UNTAGGED", "ANY"];
 pub const IMAGE_STATUSES: &[&str] = &["ACTIVE", "ARCHIVED", "ACTIVATING", "ANY"];
 

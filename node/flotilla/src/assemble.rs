@@ -1,6 +1,7 @@
 //! Assembles a node from the other crates, lowest layer first. Everything that differs between a real machine and a
 //! simulation is passed in through `Host`.
 
+pub(crate) mod external_keys;
 pub(crate) mod peer_port;
 pub(crate) mod root_recorder;
 pub(crate) mod upstream_budget;
@@ -11,15 +12,15 @@ use flotilla_admin::{Admin, BacklogSource, CopyProgress, ReplicaBacklog};
 use flotilla_base::{ByteLen, ClusterId};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_jobs::{
-    Collection, CollectionParts, CopyCounts, CrossRegionLimiter, Events, EventsParts, Post, Replicas, Replication,
-    ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction, spawn_lifecycle_job, spawn_retention_job,
-    spawn_scanning_jobs, spawn_warming_job, spawn_watermark_eviction,
+    Collection, CollectionParts, Conversion, ConversionParts, CopyCounts, CrossRegionLimiter, Events, EventsParts,
+    Post, Replicas, Replication, ReplicationParts, ScanningParts, Scrub, spawn_budget_eviction, spawn_key_rotation,
+    spawn_lifecycle_job, spawn_retention_job, spawn_scanning_jobs, spawn_warming_job, spawn_watermark_eviction,
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
 use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
 use flotilla_runtime::{Host, Publisher};
-use flotilla_service::{LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
+use flotilla_service::{DataKeys, LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
 use flotilla_transfer::{EvictionPolicy, Origins, Transfer};
@@ -118,6 +119,7 @@ pub async fn assemble(
     let advertised = context.addresses.clone();
 
     let upstreams = Upstreams::new(host.clone(), upstream_config(config, cluster, context), &mut registry)?;
+    let external_keys = external_keys::connect(host, &config.kms, &upstreams).map_err(StartError::KeyService)?;
     let storage_max = config.storage.max_bytes.unwrap_or(folder.record.storage_max);
     let blob_config = BlobConfig {
         dir: folder.join("blobs"),
@@ -131,6 +133,7 @@ pub async fn assemble(
         Arc::new(EvictionPolicy::new(view.clone()).for_node(folder.record.node).with_caught_up(consensus.caught_up()));
     let handovers = refetch.handovers();
     let blobs = BlobStore::open_with_background_scan(host.clone(), blob_config, refetch, &mut registry).await?;
+    let keys = DataKeys::start(host, view.clone(), keyring.clone(), &blobs, external_keys);
     divergence::retain_replayable_layers(host, folder.path(), &blobs).await;
     if let Some(port) = &port {
         port.set_blobs(&blobs);
@@ -211,6 +214,7 @@ pub async fn assemble(
         upstreams,
         blobs: blobs.clone(),
         keyring,
+        keys,
         peers,
         health,
     };
@@ -239,6 +243,15 @@ pub async fn assemble(
         config: config.scanning.clone(),
     };
     spawn_scanning_jobs(parts, &mut registry);
+    spawn_key_rotation(host, consensus.clone(), services.keys.clone());
+    let conversion = Conversion::start(ConversionParts {
+        host: host.clone(),
+        view: view.clone(),
+        group: consensus.clone(),
+        blobs: blobs.clone(),
+        bytes_per_second: config.repair.scrub_bytes_per_second,
+    });
+    admin.cluster.set_conversion_source(Arc::new(move || conversion.report()));
     admin.cluster.set_backlog_source(replica_progress_source(host, &replicas));
     admin.cluster.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {

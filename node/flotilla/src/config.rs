@@ -19,7 +19,7 @@ use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
 use flotilla_scanner::ScanningConfig;
-use flotilla_service::{AccessConfig, AuditConfig, LimitsConfig, PullConfig, RulesConfig};
+use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, RulesConfig};
 use flotilla_storage::Watermarks;
 use flotilla_upstream::UpstreamConfig;
 use serde::{Deserialize, Deserializer};
@@ -72,6 +72,8 @@ pub struct Config {
     pub events: EventsConfig,
     #[serde(default)]
     pub scanning: ScanningConfig,
+    #[serde(default)]
+    pub kms: KmsConfig,
     #[serde(default)]
     pub log: LogConfig,
 }
@@ -272,6 +274,7 @@ impl Config {
             audit: AuditConfig::default(),
             events: EventsConfig::default(),
             scanning: ScanningConfig::default(),
+            kms: KmsConfig::default(),
             log: LogConfig::default(),
         }
     }

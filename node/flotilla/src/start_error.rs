@@ -38,6 +38,8 @@ pub enum StartError {
     Blobs(#[from] flotilla_storage::StorageError),
     #[error("[upstream]")]
     Upstream(#[from] flotilla_upstream::UpstreamConfigError),
+    #[error("kms.endpoint {0}")]
+    KeyService(&'static str),
     #[error("cannot query the disk space of {}", path.display())]
     Disk { path: std::path::PathBuf, source: std::io::Error },
 }

@@ -1,5 +1,6 @@
 //! A node's background jobs: replica repair, scrubbing, cross-region replication, eviction, garbage collection,
-//! lifecycle policies, cache warming, scanning and event delivery. Start reading at [`Replicas`], the repair job.
+//! lifecycle policies, cache warming, scanning, encrypting stored blobs and event delivery. Start reading at
+//! [`Replicas`], the repair job.
 //!
 //! Most jobs read a page of records, plan with pure functions and then execute the plan. A job can be interrupted
 //! anywhere, because the next run finds the remaining work.
@@ -17,6 +18,7 @@
 mod bandwidth;
 mod collection;
 mod config;
+mod encryption;
 mod events;
 mod eviction;
 mod leader_ticker;
@@ -35,6 +37,7 @@ mod warming;
 pub use bandwidth::CrossRegionLimiter;
 pub use collection::{Collection, CollectionParts};
 pub use config::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
+pub use encryption::{Conversion, ConversionParts, spawn_key_rotation};
 pub use events::{Deliver, DeliveryError, Events, EventsParts, Post};
 pub use eviction::{spawn_budget_eviction, spawn_watermark_eviction};
 pub use lifecycle::spawn_lifecycle_job;

@@ -2,6 +2,7 @@
 //! paused and advances only when all tasks wait.
 
 mod collection;
+mod encryption;
 mod eviction;
 mod fleet;
 mod integrity;

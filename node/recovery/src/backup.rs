@@ -8,6 +8,7 @@ mod contents;
 mod copy;
 mod create;
 mod drill;
+mod encrypted;
 mod error;
 mod folder;
 mod images;

@@ -67,6 +67,7 @@ pub(crate) fn start(host: Host, folder: DataFolder, region: String, max_level: u
             flotilla_transfer::TransferParts::alone(node, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let cluster = view.load().meta.cluster.unwrap();
         let parts = flotilla_service::Parts {
+            keys: flotilla_service::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node: NodeIdentity { node, name: "n1".into(), cluster, region, version: "0" },
             host: host.clone(),
             view: view.clone(),

@@ -108,6 +108,13 @@ pub enum Resource {
     Cluster,
     /// A secret, by its name without the ARN's prefix and suffix.
     Secret(String),
+    /// A KMS key, by its id, alias or ARN. `is_via_ecr` says that a repository or template is about to use it.
+    Key {
+        reference: String,
+        is_via_ecr: bool,
+    },
+    /// The name of a KMS alias itself, and not the key behind it.
+    KeyAlias(String),
 }
 
 #[cfg(test)]

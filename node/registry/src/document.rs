@@ -40,6 +40,7 @@ pub use self::{
 use crate::{
     Encrypted,
     event::{ApiDestination, BusRule, CONNECTION_PURPOSE, Connection, EventRule, WEBHOOK_PURPOSE},
+    kms::{KEY_PURPOSE, KeyAlias, KmsKey, PrivateKeys},
 };
 
 /// Maximum size of a document. It must fit into one log entry, together with the requesting principal.
@@ -72,6 +73,8 @@ pub enum Document {
     BusRule(BusRule),
     ApiDestination(ApiDestination),
     Connection(Connection),
+    KmsKey(KmsKey),
+    KeyAlias(KeyAlias),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -101,6 +104,8 @@ pub enum Family {
     BusRule,
     ApiDestination,
     Connection,
+    KmsKey,
+    KeyAlias,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -176,6 +181,8 @@ filed! {
     BusRule => |rule| &rule.name,
     ApiDestination => |destination| &destination.name,
     Connection => |connection| &connection.name,
+    KmsKey => |key| &key.name,
+    KeyAlias => |alias| &alias.name,
 }
 
 impl Document {
@@ -207,6 +214,8 @@ impl Document {
             Self::BusRule(held) => id(held),
             Self::ApiDestination(held) => id(held),
             Self::Connection(held) => id(held),
+            Self::KmsKey(held) => id(held),
+            Self::KeyAlias(held) => id(held),
         }
     }
 
@@ -216,6 +225,7 @@ impl Document {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
             Self::HttpAuthority(authority) => Some((HTTP_AUTHORITY_PURPOSE, &mut authority.key)),
             Self::Connection(connection) => Some((CONNECTION_PURPOSE, &mut connection.header_value)),
+            Self::KmsKey(KmsKey { private_keys: PrivateKeys::Local(keys), .. }) => Some((KEY_PURPOSE, keys)),
             _ => None,
         }
     }
@@ -235,7 +245,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 23] = [
+    pub const ALL: [Self; 25] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -259,6 +269,8 @@ impl Family {
         Self::BusRule,
         Self::ApiDestination,
         Self::Connection,
+        Self::KmsKey,
+        Self::KeyAlias,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -287,6 +299,8 @@ impl Family {
             Self::BusRule => "rule",
             Self::ApiDestination => "API destination",
             Self::Connection => "connection",
+            Self::KmsKey => "KMS key",
+            Self::KeyAlias => "key alias",
         }
     }
 
@@ -315,7 +329,9 @@ impl Family {
             | Self::LifecyclePreview
             | Self::SecretPolicy
             | Self::Block
-            | Self::ScanGate => 1000,
+            | Self::ScanGate
+            | Self::KmsKey
+            | Self::KeyAlias => 1000,
             // Each cache rule can have one document of each of these kinds, so the limit is high.
             Self::CacheRuleContent | Self::CacheRulePrefetch => 10_000,
         }

@@ -8,6 +8,7 @@ pub mod document;
 mod encrypted;
 pub mod event;
 pub mod image;
+pub mod kms;
 pub mod lifecycle;
 pub mod mapping;
 mod node;

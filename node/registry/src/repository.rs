@@ -6,7 +6,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Name, Tag};
 use serde::{Deserialize, Serialize};
 
-use crate::{Glob, Prefix};
+use crate::{Glob, Prefix, kms::KeyId};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repository {
@@ -47,6 +47,7 @@ pub enum Mutability {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Encryption {
     pub kind: EncryptionKind,
+    /// The key as callers see it. Only `kind` decides what is encrypted.
     pub kms_key: Option<String>,
 }
 
@@ -54,8 +55,23 @@ pub struct Encryption {
 pub enum EncryptionKind {
     #[default]
     Aes256,
+    /// KMS was asked for before cluster version 9, when no keys existed. Such a repository is treated like `Aes256`.
     Kms,
+    /// Like `Kms`, for the type `KMS_DSSE`.
     KmsDsse,
+    /// The blobs are encrypted with this key, which may have been deleted since.
+    Key { id: KeyId, is_dsse: bool },
+}
+
+impl Encryption {
+    pub fn key(&self) -> Option<KeyId> {
+        if let EncryptionKind::Key { id, .. } = self.kind { Some(id) } else { None }
+    }
+
+    /// Returns whether KMS was asked for, but no key has been assigned.
+    pub fn lacks_key(&self) -> bool {
+        matches!(self.kind, EncryptionKind::Kms | EncryptionKind::KmsDsse)
+    }
 }
 
 impl Mutability {

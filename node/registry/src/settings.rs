@@ -19,6 +19,14 @@ impl Settings {
     /// The account setting that takes all cache rules offline: `ENABLED` or `DISABLED`.
     pub const OFFLINE: &str = "PULL_THROUGH_OFFLINE";
 
+    /// The account setting that encrypts repositories without a KMS key: `ENABLED` or `DISABLED`.
+    pub const AES256: &str = "AES256_ENCRYPTION";
+
+    /// Returns whether the cluster's key encrypts the repositories that have no KMS key.
+    pub fn encrypts_aes256(&self) -> bool {
+        self.account_settings.get(Self::AES256).is_some_and(|value| value == "ENABLED")
+    }
+
     /// Returns whether all cache rules are offline, so that no pull contacts an upstream.
     pub fn is_offline(&self) -> bool {
         self.account_settings.get(Self::OFFLINE).is_some_and(|value| value == "ENABLED")

@@ -1,4 +1,4 @@
-//! Repository creation templates: the settings of repositories that are created implicitly.
+//! Repository creation templates: the settings of new repositories.
 
 use std::collections::BTreeMap;
 
@@ -8,12 +8,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Prefix, Refusal, RepositoryCreation, repository::RepositorySettings};
 
-/// The ways in which a repository is created without a `CreateRepository` call.
+/// The ways in which a repository is created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Scenario {
     PullThroughCache,
     Replication,
     CreateOnPush,
+    /// A `CreateRepository` call, which needs no template and overrides its settings.
+    CreateRepository,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

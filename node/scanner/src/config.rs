@@ -24,12 +24,21 @@ pub struct ScanningConfig {
     /// Default: 20 GiB.
     #[serde(deserialize_with = "readable_size")]
     pub max_disk: ByteLen,
+    /// A folder on a file system in memory, in which encrypted images are scanned. Default: `/dev/shm`.
+    pub memory_dir: PathBuf,
 }
 
 impl Default for ScanningConfig {
     fn default() -> Self {
         let (max_memory, max_disk) = (ByteLen::gib(2), ByteLen::gib(20));
-        Self { enabled: true, trivy: "trivy".into(), timeout_seconds: 600, max_memory, max_disk }
+        Self {
+            enabled: true,
+            trivy: "trivy".into(),
+            timeout_seconds: 600,
+            max_memory,
+            max_disk,
+            memory_dir: "/dev/shm".into(),
+        }
     }
 }
 

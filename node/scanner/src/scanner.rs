@@ -1,6 +1,7 @@
 use std::{
     fs::{self, File},
     io,
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::PoisonError,
     time::{Duration, SystemTime},
@@ -23,12 +24,14 @@ use crate::{
 /// How far a database's build time may lie in the future. One with a later time would keep newer ones out.
 const MAX_FUTURE: Duration = Duration::from_secs(3600);
 
-/// This node's Trivy and its databases. It does one thing at a time, in one [`Workspace`].
+/// This node's Trivy and its databases. It does one thing at a time, in a [`Workspace`].
 pub struct Scanner {
     host: Host,
     folder: PathBuf,
     trivy: Trivy,
     workspace: Workspace,
+    /// The workspace for encrypted images. Trivy needs plain files, which must not reach a disk.
+    in_memory: Workspace,
     has_landlock: bool,
     version: String,
     /// When the program's file was last modified, at the time it reported its version.
@@ -58,6 +61,14 @@ impl Scanner {
     ) -> Result<Self, ScanError> {
         let folder = std::path::absolute(folder)?;
         let workspace = Workspace::new(folder.join("work"), host.blocking, config.max_disk, reserve);
+        fs::create_dir_all(&folder)?;
+        // The name is unique on this machine, and the same after a restart, which removes what a crash left.
+        let name = fs::metadata(&folder).map(|found| format!("flotilla-scan-{:x}-{:x}", found.dev(), found.ino()))?;
+        let root = std::path::absolute(config.memory_dir.join(name))?;
+        let in_memory = Workspace::new(root, host.blocking, config.max_disk, ByteLen(0));
+        if let Err(error) = in_memory.remove().await {
+            tracing::warn!(%error, "failed to clean scanning.memory_dir");
+        }
         let modified = modified(&program);
         let trivy = Trivy { program, config: config.clone() };
         workspace.reset(&[]).await?;
@@ -73,6 +84,7 @@ impl Scanner {
             folder,
             trivy,
             workspace,
+            in_memory,
             has_landlock,
             version,
             modified,
@@ -148,31 +160,43 @@ impl Scanner {
         Ok(())
     }
 
-    /// Empties the workspace, so that the caller can add an image to it, or to free its disk space.
+    pub fn workspace(&self, is_encrypted: bool) -> &Workspace {
+        if is_encrypted { &self.in_memory } else { &self.workspace }
+    }
+
+    /// Empties a workspace, so that the caller can add an image to it.
     ///
     /// # Errors
     /// Fails if the disk does.
-    pub async fn empty_workspace(&self) -> Result<&Workspace, ScanError> {
-        self.workspace.reset(&self.java.iter().collect::<Vec<_>>()).await?;
-        Ok(&self.workspace)
+    pub async fn empty(&self, workspace: &Workspace) -> Result<(), ScanError> {
+        workspace.reset(&self.java.iter().collect::<Vec<_>>()).await
+    }
+
+    /// Deletes the files of the last scan.
+    ///
+    /// # Errors
+    /// Fails if the disk does.
+    pub async fn clean_up(&self) -> Result<(), ScanError> {
+        let removed = self.in_memory.remove().await;
+        self.workspace.reset(&[]).await.and(removed)
     }
 
     /// Returns the CycloneDX SBOM of the image in the workspace.
     ///
     /// # Errors
     /// Fails if Trivy does, or if it exceeds a limit.
-    pub async fn make_sbom(&self) -> Result<Vec<u8>, ScanError> {
+    pub async fn make_sbom(&self, workspace: &Workspace) -> Result<Vec<u8>, ScanError> {
         let arguments = format!("image {OFFLINE} --input image --format cyclonedx");
-        Ok(self.trivy.run(&self.workspace, &self.java.iter().collect::<Vec<_>>(), &arguments).await?.stdout)
+        Ok(self.trivy.run(workspace, &self.java.iter().collect::<Vec<_>>(), &arguments).await?.stdout)
     }
 
     /// Matches an SBOM against the vulnerability database.
     ///
     /// # Errors
     /// Fails if there is no database, if Trivy fails, or if it exceeds a limit.
-    pub async fn find_vulnerabilities(&self, sbom: &[u8]) -> Result<Matched, ScanError> {
+    pub async fn find_vulnerabilities(&self, workspace: &Workspace, sbom: &[u8]) -> Result<Matched, ScanError> {
         let database = self.vulnerabilities.as_ref().ok_or_else(|| ScanError::Database("there is none".to_owned()))?;
-        let mut matched = self.match_sbom(database, sbom.to_vec()).await?;
+        let mut matched = self.match_sbom(workspace, database, sbom.to_vec()).await?;
         let (Coverage::Full | Coverage::EndOfLife, Some(os)) = (&matched.coverage, &matched.report.os) else {
             return Ok(matched);
         };
@@ -180,7 +204,7 @@ impl Scanner {
         let is_known = has_os_findings(&matched) || known_releases().contains(os) || {
             let sbom = sbom.to_vec();
             let canary = self.host.blocking.run(move || canary::for_sbom(&sbom)).await?;
-            has_os_findings(&self.match_sbom(database, canary).await?)
+            has_os_findings(&self.match_sbom(workspace, database, canary).await?)
         };
         if is_known {
             known_releases().insert(os.clone());
@@ -190,11 +214,16 @@ impl Scanner {
         Ok(matched)
     }
 
-    async fn match_sbom(&self, database: &Database, sbom: Vec<u8>) -> Result<Matched, ScanError> {
-        self.workspace.reset(&[database]).await?;
-        self.workspace.write("input/sbom.json", sbom).await?;
+    async fn match_sbom(
+        &self,
+        workspace: &Workspace,
+        database: &Database,
+        sbom: Vec<u8>,
+    ) -> Result<Matched, ScanError> {
+        workspace.reset(&[database]).await?;
+        workspace.write("input/sbom.json", sbom).await?;
         let arguments = format!("sbom {OFFLINE} --scanners vuln --list-all-pkgs --format json sbom.json");
-        let (output, now) = (self.trivy.run(&self.workspace, &[database], &arguments).await?, self.host.clock.now());
+        let (output, now) = (self.trivy.run(workspace, &[database], &arguments).await?, self.host.clock.now());
         let (report, coverage) = self.host.blocking.run(move || report::parse(&output.stdout, now)).await?;
         Ok(Matched { report, coverage })
     }
@@ -202,7 +231,7 @@ impl Scanner {
     /// Checks that Trivy can read the database, and finds well-known vulnerabilities in it.
     async fn check(&self, database: &Database) -> Result<(), ScanError> {
         for canary in canary::for_database() {
-            match self.match_sbom(database, canary).await {
+            match self.match_sbom(&self.workspace, database, canary).await {
                 Ok(matched) if has_os_findings(&matched) => return Ok(()),
                 Ok(_) => {}
                 Err(error @ ScanError::Failed(_)) => return Err(ScanError::Database(error.to_string())),

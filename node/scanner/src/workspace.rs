@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::{MetadataExt, symlink},
+    os::unix::fs::{DirBuilderExt, MetadataExt, symlink},
     path::{Path, PathBuf},
     sync::Arc,
 };
@@ -49,6 +49,8 @@ impl Workspace {
         let root = self.root.clone();
         let reset = move || {
             remove_folder(&root)?;
+            // Other users can create files in a folder such as `/dev/shm`, so an existing root must not be used.
+            fs::DirBuilder::new().mode(0o700).create(&root)?;
             let cache = root.join("input/cache");
             fs::create_dir_all(&cache)?;
             fs::create_dir(root.join("temp"))?;
@@ -64,6 +66,11 @@ impl Workspace {
             Ok(())
         };
         self.blocking.run(reset).await
+    }
+
+    pub(crate) async fn remove(&self) -> Result<(), ScanError> {
+        let root = self.root.clone();
+        Ok(self.blocking.run(move || remove_folder(&root)).await?)
     }
 
     /// Writes the files that make the added blobs an OCI image layout with one image.

@@ -58,6 +58,12 @@ pub enum ServiceError {
     /// The repository's scan gate refuses the image. The text is shown to the caller.
     #[error("{0}")]
     Vulnerable(String),
+    /// A KMS key is disabled, deleted or unknown. The text names it, and is shown to the caller.
+    #[error("{0}")]
+    KeyUnusable(String),
+    /// The service that holds a KMS key cannot be asked. The text names the key, and is shown to the caller.
+    #[error("{0}")]
+    KeyUnreachable(String),
     #[error(transparent)]
     Unmapped(#[from] MappingError),
     /// The secret has no such version. The text names the requested version.

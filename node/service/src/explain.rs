@@ -127,6 +127,15 @@ impl Explain {
         let mut steps = vec![mapping_step(request, &target)];
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
         let mut decision = self.decision(request, &target)?;
+        if decision.finding == StepResult::Ok {
+            match self.pull.check_key(&target.repository).await {
+                Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
+                    let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
+                    decision = ExplainedStep::failed(Step::Decision, why, hint);
+                }
+                checked => checked?,
+            }
+        }
         if let Some(digest) = examined.digest.filter(|_| decision.finding == StepResult::Ok) {
             match self.pull.check_gates(&target, &digest).await {
                 Err(ServiceError::Vulnerable(why)) => {

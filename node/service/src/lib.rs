@@ -15,6 +15,7 @@ mod audit;
 mod batch;
 mod caller;
 mod content;
+mod encryption;
 mod error;
 mod events;
 mod explain;
@@ -24,6 +25,7 @@ mod parts;
 mod prefetch;
 mod proposer;
 mod pull;
+mod pull_counts;
 mod push;
 mod scans;
 mod services;
@@ -49,6 +51,7 @@ pub use content::{
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
     repositories::{Largest, NewRepository, Repositories},
 };
+pub use encryption::{DataKeys, EncryptionOverview, ExternalKeys, Keys, KmsConfig, new_local_key};
 pub use error::ServiceError;
 pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
 pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
@@ -66,6 +69,7 @@ pub use pull::{
     Freshness, IsolatedPulls, ListedReferrers, ListedTags, Pull, PullConfig, Refreshed, ServedBlob, ServedManifest,
     Source, Validation,
 };
+pub use pull_counts::PullCounter;
 pub use push::{NewManifest, Push, PushError, Pushed};
 pub use scans::{
     ImageFindings, NotStarted, ScannedImage, Scans,

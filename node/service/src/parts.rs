@@ -9,6 +9,8 @@ use flotilla_storage::{BlobStore, Keyring};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::Upstreams;
 
+use crate::DataKeys;
+
 /// The lower-layer components that the services of this crate depend on.
 #[derive(Clone)]
 pub struct Parts {
@@ -21,6 +23,7 @@ pub struct Parts {
     pub upstreams: Upstreams,
     pub blobs: BlobStore,
     pub keyring: Arc<Keyring>,
+    pub keys: Arc<DataKeys>,
     /// The client for requests to other nodes.
     pub peers: Peers,
     /// The health of the other nodes, as seen by the failure detector.

@@ -72,7 +72,7 @@ pub(crate) use self::{
     manifest::{PullEvent, PullEventKind},
 };
 use crate::{
-    Parts, Permit, RequestedContent, ServiceError,
+    DataKeys, Parts, Permit, PullCounter, RequestedContent, ServiceError,
     content::blocks::Blocks,
     limits::Limits,
     proposer::Proposer,
@@ -98,6 +98,8 @@ pub struct Pull {
     mismapped: TtlCache<String, ()>,
     scan_blobs: Arc<ScanBlobs>,
     gates: ScanGates,
+    keys: Arc<DataKeys>,
+    pub(crate) counter: Arc<PullCounter>,
 }
 
 impl Pull {
@@ -108,6 +110,7 @@ impl Pull {
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Arc<Self> {
+        let counter = PullCounter::start(parts, proposer.clone());
         let context = Arc::new(PullContext::new(parts, config, limits, proposer, registry));
         let importer = Arc::new(Importer::new(context.clone()));
         let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
@@ -120,7 +123,17 @@ impl Pull {
         }
         let (mismapped, scan_blobs) = (TtlCache::new(MAX_MISMAPPED_HOSTS), Arc::new(ScanBlobs::new(parts)));
         let gates = ScanGates::new(scan_blobs.clone());
-        Arc::new(Self { context, manifests, blobs, lists, mismapped, scan_blobs, gates })
+        Arc::new(Self {
+            context,
+            manifests,
+            blobs,
+            lists,
+            mismapped,
+            scan_blobs,
+            gates,
+            keys: parts.keys.clone(),
+            counter,
+        })
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -146,12 +159,12 @@ impl Pull {
     /// Writes pending facts about recent pulls to the replicated state, so that a restart does not lose them:
     /// - Which repository each pulled blob belongs to. Without that record, the next pull would have to ask the
     ///   upstream again. This step takes at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
-    /// - When images were pulled, and when tags were checked against their upstream.
+    /// - When and how often images were pulled, and when tags were checked against their upstream.
     ///
     /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
     pub async fn finish_pending_writes(&self) {
         self.blobs.wait_for_links().await;
-        self.manifests.flush().await;
+        tokio::join!(self.manifests.flush(), self.counter.flush());
     }
 
     /// Waits until other nodes no longer depend on this one. They depend on it while they read a blob from it, or wait
@@ -180,6 +193,21 @@ impl Pull {
 
     pub(crate) fn scan_blobs(&self) -> &Arc<ScanBlobs> {
         &self.scan_blobs
+    }
+
+    /// Checks that the repository's KMS key, if it has one, allows pulls and pushes.
+    pub(crate) async fn check_key(&self, repository: &Name) -> Result<(), ServiceError> {
+        self.keys.check_repository(repository).await
+    }
+
+    /// Checks the repository's key. If the content is stored only under the repository's alias, returns a target for
+    /// that, unless its key closes it.
+    async fn admit(&self, target: &Target, requested: RequestedContent<'_>) -> Result<Option<Target>, ServiceError> {
+        self.check_key(&target.repository).await?;
+        match self.alias_holding(target, requested)? {
+            Some(alias) if self.check_key(&alias.repository).await.is_ok() => Ok(Some(alias)),
+            _ => Ok(None),
+        }
     }
 
     /// Checks an image against the scan gates of the repository, and of the alias that it may be served from.
@@ -283,9 +311,10 @@ impl Pull {
         target: &Target,
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
-        let served = match self.alias_holding(target, RequestedContent::Manifest(reference))? {
-            None => self.manifests.serve_manifest(permit.caller(), target, reference).await,
-            Some(alias) => {
+        let served = match self.admit(target, RequestedContent::Manifest(reference)).await {
+            Err(error) => Err(error),
+            Ok(None) => self.manifests.serve_manifest(permit.caller(), target, reference).await,
+            Ok(Some(alias)) => {
                 let own = self.manifests.serve_manifest(permit.caller(), target, reference);
                 let of_alias = async {
                     let served = self.manifests.serve_manifest(permit.caller(), &alias, reference).await?;
@@ -322,7 +351,8 @@ impl Pull {
     /// `NoBlob` if the repository does not have the blob. An outdated local state never causes this error: the node
     /// first asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
-        let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
+        let alias = self.admit(target, RequestedContent::Blob(digest)).await;
+        let alias = alias.inspect_err(|error| self.context.metrics.pulled(Kind::Blob, Err(error)))?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
         let served = match &alias {
             None => serve(target).await,
@@ -343,7 +373,7 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
-        let alias = self.alias_holding(target, RequestedContent::Blob(digest))?;
+        let alias = self.admit(target, RequestedContent::Blob(digest)).await?;
         let serve = |target| self.blobs.serve_blob_len(permit.caller(), target, digest);
         match &alias {
             None => serve(target).await,

@@ -39,7 +39,8 @@ pub use self::{
     manifest::{NewManifest, Pushed},
 };
 use crate::{
-    Access, Parts, Permit, Pull, ServiceError, access::UploadClaims, content::blocks::Blocks, proposer::Proposer,
+    Access, DataKeys, Parts, Permit, Pull, ServiceError, access::UploadClaims, content::blocks::Blocks,
+    proposer::Proposer,
 };
 
 /// The account setting that lets clients mount blobs from other repositories.
@@ -55,6 +56,7 @@ pub struct Push {
     access: Arc<Access>,
     pull: Arc<Pull>,
     blocks: Arc<Blocks>,
+    keys: Arc<DataKeys>,
     proposer: Proposer,
     owner: Arc<UploadOwner>,
 }
@@ -70,6 +72,7 @@ impl Push {
             health: parts.health.clone(),
             access,
             blocks: pull.blocks().clone(),
+            keys: parts.keys.clone(),
             pull,
             proposer,
             owner,
@@ -90,7 +93,7 @@ impl Push {
     pub async fn begin(&self, permit: Permit<'_>, repository: &Name) -> Result<String, ServiceError> {
         let incarnation = self.ensure_repository(permit, repository).await?;
         let incarnation = self.view.load().meta.binds_uploads().then_some(incarnation);
-        let session = self.owner.begin().await?.0;
+        let session = self.owner.begin(self.keys.recipients_for(std::slice::from_ref(repository))?).await?.0;
         self.access.upload_token(permit.caller(), repository, UploadClaims { node: self.node, session, incarnation })
     }
 
@@ -157,6 +160,7 @@ impl Push {
     ) -> Result<ByteLen, ServiceError> {
         let (upload, incarnation) = self.open(permit, repository, upload).await?;
         repository::check_rule(&self.view.load(), repository)?;
+        self.pull.check_key(repository).await?;
         let step = UploadStep::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
         self.send(&upload, step, body).await
     }
@@ -183,7 +187,7 @@ impl Push {
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");
         let Some(size) = self.pull.link(from, digest)?.filter(|_| is_on) else { return Ok(false) };
-        if self.blocks.check_blob(&view, from, digest).is_err() {
+        if self.blocks.check_blob(&view, from, digest).is_err() || self.pull.check_key(from).await.is_err() {
             return Ok(false);
         }
         drop(view);

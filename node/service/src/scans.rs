@@ -27,7 +27,7 @@ use self::{
     blobs::ScanBlobs,
     status::{ScanState, ScanStatus},
 };
-use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
 
 pub(crate) const READ_FINDINGS: Action = Action("ecr:DescribeImageScanFindings");
 
@@ -40,6 +40,7 @@ pub struct Scans {
     health: Published<Health>,
     policy: Arc<PolicyEngine>,
     blobs: Arc<ScanBlobs>,
+    keys: Arc<DataKeys>,
     proposer: Proposer,
 }
 
@@ -70,7 +71,7 @@ pub struct ScannedImage {
 impl Scans {
     pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
         let (clock, view, health) = (parts.host.clock.clone(), parts.view.clone(), parts.health.clone());
-        Self { clock, view, health, policy, blobs, proposer }
+        Self { clock, view, health, policy, blobs, keys: parts.keys.clone(), proposer }
     }
 
     /// Starts the scan of an image, or of the images of an index. With enhanced scanning, only a failed scan can be
@@ -184,13 +185,14 @@ impl Scans {
     }
 
     /// Like [`Scans::status`], but catches up with the leader before it reports that there is no scan (invariant 13 in
-    /// `docs/invariants.md`). That answer would end a client's wait.
+    /// `docs/invariants.md`). That answer would end a client's wait. Fails if the repository's key closes it.
     async fn current_status(
         &self,
         permit: Permit<'_>,
         repository: &Name,
         digest: &Digest,
     ) -> Result<Option<ScanStatus>, ServiceError> {
+        self.keys.check_repository(repository).await?;
         let status = || self.status(permit, repository, &find_image(&self.view.load(), repository, digest)?);
         if let Some(status) = status()? {
             return Ok(Some(status));

@@ -4,9 +4,10 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Configuration, Events, Explain, Images, KeyUses, Lifecycle, LimitsConfig,
-    Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, Push, Replications, Repositories, Rules, RulesConfig,
-    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, Configuration, Events, Explain, Images, KeyUses, Keys, Lifecycle,
+    LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter, Push, Replications,
+    Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm, Warmings,
+    limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -16,6 +17,8 @@ pub struct Services {
     pub key_uses: Arc<KeyUses>,
     pub sessions: Sessions,
     pub pull: Arc<Pull>,
+    pub pull_counts: Arc<PullCounter>,
+    pub keys: Arc<Keys>,
     pub prefetch: Arc<Prefetch>,
     pub push: Push,
     pub rules: Arc<Rules>,
@@ -62,7 +65,9 @@ impl Services {
         let configuration = Configuration::new(parts, proposer.clone());
         let warm = Arc::new(Warm::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
+        let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         Arc::new(Self {
+            pull_counts: pull.counter.clone(),
             principals: Principals::new(parts, proposer.clone()),
             key_uses,
             sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
@@ -76,7 +81,8 @@ impl Services {
             push: Push::new(parts, access.clone(), pull.clone(), proposer.clone()),
             secrets: Secrets::new(parts, proposer.clone()),
             templates: Templates::new(parts, proposer.clone()),
-            repositories: Repositories::new(parts, access.policy_engine(), proposer.clone()),
+            repositories: Repositories::new(parts, access.policy_engine(), keys.clone(), proposer.clone()),
+            keys,
             images: Images::new(parts, proposer.clone(), pull.clone()),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,

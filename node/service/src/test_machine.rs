@@ -79,6 +79,7 @@ impl NetworkedMachine {
             flotilla_transfer::TransferParts::alone(id, host.clone(), blobs.clone(), origins.clone(), view.clone());
         let (health, heard) = Publisher::new(Health::default());
         let parts = crate::Parts {
+            keys: crate::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node: identity(id),
             // Use the real disk: the audit log reads file modification times, which the in-memory disk does not track.
             host: Host { disk: Host::system().disk, ..host },

@@ -12,6 +12,7 @@ mod deletion;
 mod events;
 mod images;
 mod import;
+mod keys;
 mod lifecycle;
 mod membership;
 mod push;
@@ -246,6 +247,7 @@ impl Applier<'_, '_> {
             Op::FinishScan(finish) => self.finish_scan(*finish),
             Op::PutScanner { node, scanner } => self.put_scanner(node, scanner),
             Op::PutTemplateScanOnPush { prefix, scan_on_push } => self.put_template_scan_on_push(prefix, scan_on_push),
+            Op::CountPulls(counts) => self.count_pulls(counts),
         }
     }
 

@@ -406,6 +406,10 @@ pub enum Op {
         prefix: Prefix,
         scan_on_push: bool,
     },
+
+    // The following operations need cluster version 9.
+    /// Adds up to [`crate::MAX_PULL_COUNTS`] counts, each a repository, an hour since 1970 and a number of pulls.
+    CountPulls(Vec<(Name, u64, u64)>),
 }
 
 /// The initial values of a new cluster.

@@ -141,9 +141,16 @@ pub(crate) const SCAN_QUEUE: Table = Table(52);
 pub(crate) const SCANNERS: Table = Table(53);
 /// number → nothing. Indexes the rows of [`EVENTS`] that report a single finding.
 pub(crate) const FINDING_EVENTS: Table = Table(54);
+/// digest → `Vec<KeyShare>`, sorted by key. Only blobs of repositories with a key have a row.
+pub(crate) const BLOB_KEYS: Table = Table(55);
+/// manifest's digest → `Vec<Option<KeyId>>`, the keys under which its SBOM and report are linked. An absent row stands
+/// for one link without a key.
+pub(crate) const SCAN_KEYS: Table = Table(56);
+/// name → `PullCounts`
+pub(crate) const PULL_COUNTS: Table = Table(57);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 55] = [
+pub const TABLES: [Table; 58] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -199,6 +206,9 @@ pub const TABLES: [Table; 55] = [
     SCAN_QUEUE,
     SCANNERS,
     FINDING_EVENTS,
+    BLOB_KEYS,
+    SCAN_KEYS,
+    PULL_COUNTS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

@@ -1,9 +1,12 @@
 use bytes::Bytes;
 use flotilla_base::store::{StoreError, Table};
 use flotilla_oci::{Digest, Name};
-use flotilla_registry::Settings;
+use flotilla_registry::{
+    Settings,
+    document::{DocumentRecord, Family},
+};
 
-use crate::{BlobRecord, Meta, format::*};
+use crate::{BlobRecord, KeyShare, Meta, format::*};
 
 /// A decoded row of the replicated state, for backup tools that read rows without opening a store. Only the kinds of
 /// rows that those tools need are decoded.
@@ -18,6 +21,10 @@ pub enum BackupRow {
     Blob(Digest, BlobRecord),
     /// The record that a repository contains a blob.
     Link(Name, Digest),
+    /// The document of a key that encrypts blobs.
+    Key(Box<DocumentRecord>),
+    /// The keys of the repositories that have a blob.
+    KeyShares(Digest, Vec<KeyShare>),
     /// Any other row.
     Other,
 }
@@ -38,6 +45,8 @@ impl BackupRow {
                 let (name, digest) = read_digest_key(table, key)?;
                 Self::Link(name, digest)
             }
+            DOCUMENTS if key.first() == Some(&(Family::KmsKey as u8)) => Self::Key(decode_row(table, row)?),
+            BLOB_KEYS => Self::KeyShares(read_digest(table, key)?, decode_row(table, row)?),
             _ => Self::Other,
         })
     }

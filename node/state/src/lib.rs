@@ -24,6 +24,8 @@ mod meta;
 mod op;
 mod overlay;
 mod payloads;
+mod protection;
+mod pull_counts;
 mod recent_blobs;
 mod records;
 mod refounding;
@@ -60,6 +62,8 @@ pub use payloads::{
         ScanResult, ScanTask, ScannerRecord,
     },
 };
+pub use protection::{KeyShare, Protection};
+pub use pull_counts::{HOUR_MS, MAX_PULL_COUNTS, PULL_COUNT_HOURS, PullCounts};
 pub use recent_blobs::RecentBlobs;
 pub use records::{
     ArchiveRecord, BlobRecord, EventRange, KeyUse, LinkRecord, MIN_BLOB_GRACE, ManifestRecord, Placement, TagRecord,

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 8;
+pub const CLUSTER_VERSION: u16 = 9;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -94,6 +94,16 @@ impl Meta {
     /// Whether images are scanned for vulnerabilities. Older programs do not keep the records of scans.
     pub fn scans_images(&self) -> bool {
         self.cluster_version >= 8
+    }
+
+    /// Whether keys exist, so that repositories can be encrypted.
+    pub fn encrypts(&self) -> bool {
+        self.cluster_version >= 9
+    }
+
+    /// Whether the state counts pulls by repository and hour.
+    pub fn counts_pulls(&self) -> bool {
+        self.cluster_version >= 9
     }
 
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always

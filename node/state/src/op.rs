@@ -1,7 +1,9 @@
 //! Properties of each operation. The matches have no wildcard arm, so a new operation does not compile until it is
 //! classified here.
 
-use flotilla_registry::{NodeState, document::Family, event::EventKind};
+use flotilla_registry::{
+    NodeState, Settings, document::Family, event::EventKind, repository::Encryption, template::Scenario,
+};
 
 use crate::Op;
 
@@ -37,6 +39,7 @@ impl Op {
             let level = match family {
                 Family::CacheRulePrefetch => 6,
                 Family::ScanGate | Family::BusRule | Family::ApiDestination | Family::Connection => 8,
+                Family::KmsKey | Family::KeyAlias => 9,
                 _ => 5,
             };
             let is_user_data = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
@@ -47,6 +50,10 @@ impl Op {
             EventKind::BlobIntegrity { .. } => 7,
             _ => 5,
         };
+        let of_settings = |encryption: Option<&Encryption>, applied_for: &[Scenario]| {
+            let has_key = encryption.is_some_and(|encryption| encryption.key().is_some());
+            if has_key || applied_for.contains(&Scenario::CreateRepository) { 9 } else { 1 }
+        };
         let (level, waits_for_all_nodes, must_survive_region_loss) = match self {
             Self::Found(_) => (1, false, false),
             Self::Tick => (1, false, false),
@@ -54,14 +61,19 @@ impl Op {
             Self::RaiseClusterVersion { .. } => (1, false, false),
             Self::PutNode(node) => (1, matches!(node.state, NodeState::Removed | NodeState::Lost), false),
             Self::PutAccessKey(_) => (1, true, true),
-            Self::PutAccountSetting { .. } => (1, true, true),
+            Self::PutAccountSetting { name, .. } => (if name == Settings::AES256 { 9 } else { 1 }, true, true),
             Self::CreateCacheRule(_) => (1, true, true),
             Self::UpdateCacheRule(_) => (1, true, true),
             Self::DeleteCacheRule { .. } => (1, true, true),
-            Self::CreateTemplate(_) => (1, true, true),
-            Self::UpdateTemplate(_) => (1, true, true),
+            Self::CreateTemplate(template) => {
+                (of_settings(Some(&template.settings.encryption), &template.applied_for), true, true)
+            }
+            Self::UpdateTemplate(update) => {
+                let applied_for = update.applied_for.as_deref().unwrap_or_default();
+                (of_settings(update.settings.encryption.as_ref(), applied_for), true, true)
+            }
             Self::DeleteTemplate { .. } => (1, true, true),
-            Self::CreateRepository { .. } => (1, false, true),
+            Self::CreateRepository { settings, .. } => (of_settings(Some(&settings.encryption), &[]), false, true),
             Self::DeleteRepository { .. } => (1, true, true),
             Self::PutMutability { .. } => (1, true, true),
             Self::PutScanOnPush { .. } => (1, false, true),
@@ -133,6 +145,7 @@ impl Op {
             Self::FinishScan(_) => (8, false, false),
             Self::PutScanner { .. } => (8, false, false),
             Self::PutTemplateScanOnPush { .. } => (8, true, true),
+            Self::CountPulls(_) => (9, false, false),
         };
         OpProperties { level, waits_for_all_nodes, must_survive_region_loss }
     }

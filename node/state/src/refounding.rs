@@ -14,7 +14,8 @@ use flotilla_base::{
 use flotilla_registry::{
     NodeRecord, Settings,
     access::AccessKey,
-    document::{DocumentId, HttpAuthority},
+    document::{Document, DocumentId, DocumentRecord, Family, HttpAuthority},
+    kms::{KeyManager, KeyState, KmsKey},
     secret::Secret,
 };
 
@@ -29,6 +30,8 @@ pub struct Refounding {
     /// A new root access key, for restoring without the old cluster's encryption keys. If this is set, all values that
     /// those keys encrypted are dropped, because they can no longer be read.
     pub root_key: Option<AccessKey>,
+    /// The replacement for the cluster's blob key, which is lost too if `root_key` is set.
+    pub cluster_key: Option<KmsKey>,
 }
 
 impl Refounding {
@@ -46,6 +49,29 @@ impl Refounding {
             // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. A new
             // authority is created when a node first needs one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
+            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KeyAlias as u8)) => None,
+            // The built-in keys count as deleted. The keys of an external service still work.
+            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KmsKey as u8)) => {
+                let record: DocumentRecord = decode_row(table, &row)?;
+                match &record.document {
+                    Document::KmsKey(KmsKey { manager: KeyManager::External, .. }) => Some(row),
+                    Document::KmsKey(KmsKey { manager: KeyManager::Cluster, .. }) => self
+                        .cluster_key
+                        .clone()
+                        .map(|key| encode_row(&DocumentRecord { document: key.into(), ..record })),
+                    _ => None,
+                }
+            }
+            // The waiting period may have ended since the backup, and nobody could cancel the deletion in time.
+            DOCUMENTS if key.first() == Some(&(Family::KmsKey as u8)) => {
+                let mut record: DocumentRecord = decode_row(table, &row)?;
+                if let Document::KmsKey(KmsKey { state: state @ KeyState::PendingDeletion { .. }, .. }) =
+                    &mut record.document
+                {
+                    *state = KeyState::Disabled;
+                }
+                Some(encode_row(&record))
+            }
             SECRETS if keys_are_lost => {
                 let secret: Secret = decode_row(table, &row)?;
                 Some(encode_row(&Secret { versions: Vec::new(), ..secret }))

@@ -8,6 +8,7 @@ mod events;
 mod formats;
 mod images;
 mod joining;
+mod keys;
 mod nodes;
 mod overlay;
 mod promotion;

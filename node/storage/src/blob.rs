@@ -2,6 +2,7 @@
 //! describes the life cycle and the locks.
 
 mod deletion;
+mod encryption;
 mod error;
 mod eviction;
 mod integrity;
@@ -17,6 +18,7 @@ mod uploads;
 mod write;
 
 pub use deletion::HiddenBlob;
+pub use encryption::{BlobKeys, EncryptedFile, public_key_of};
 pub use error::StorageError;
 pub use eviction::{
     BlobSelection, BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, Watermarks,

@@ -18,9 +18,10 @@ pub mod segment_log;
 mod sled;
 
 pub use blob::{
-    AlwaysEvictable, BadUploadId, BlobChunk, BlobConfig, BlobLookup, BlobReader, BlobSelection, BlobStore, BlobTotals,
-    BlobUsage, Checksum, DamagedBlobs, Evictable, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest,
-    HiddenBlob, PartialWriter, PieceMismatch, PieceVerifier, StorageError, Upload, UploadError, UploadId, Watermarks,
+    AlwaysEvictable, BadUploadId, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection, BlobStore,
+    BlobTotals, BlobUsage, Checksum, DamagedBlobs, EncryptedFile, Evictable, EvictionEnd, EvictionGoal,
+    EvictionOutcome, EvictionRequest, HiddenBlob, PartialWriter, PieceMismatch, PieceVerifier, StorageError, Upload,
+    UploadError, UploadId, Watermarks, public_key_of,
 };
 pub use keyring::{DecryptError, ExportedKeys, Keyring, KeyringError};
 pub use passphrase::Passphrase;

@@ -1,5 +1,5 @@
-//! All outgoing HTTP traffic of the node: requests to upstream registries and to webhook receivers. Start reading at
-//! [`Upstreams`] and [`Upstream`].
+//! All outgoing HTTP traffic of the node: requests to upstream registries, webhook receivers and a key service. Start
+//! reading at [`Upstreams`] and [`Upstream`].
 //!
 //! The caller chooses the upstream, the credentials and the repository. This crate handles tokens, redirects, resumed
 //! downloads, concurrency limits and the circuit breaker.
@@ -13,6 +13,7 @@
 mod auth;
 mod config;
 mod error;
+mod key_service;
 mod limits;
 mod lru_map;
 mod metrics;
@@ -33,6 +34,7 @@ pub use auth::{
 pub use config::{HostConfig, UpstreamConfig, UpstreamConfigError};
 pub use error::{AuthFailure, HttpError, UpstreamError};
 pub use flotilla_aws::sigv4::Credentials as AwsKeys;
+pub use key_service::{KeyService, KeyServiceError};
 pub use limits::{
     breaker::Reachability,
     priority::{Priority, SharedPriority},

@@ -12,7 +12,7 @@ use rustls::ClientConfig;
 use url::Url;
 
 use crate::{
-    Account, HostConfig, Upstream, UpstreamConfig, UpstreamConfigError, Webhooks,
+    Account, HostConfig, KeyService, Upstream, UpstreamConfig, UpstreamConfigError, Webhooks,
     auth::ecr::EcrEndpoint,
     config::canonical,
     limits::{
@@ -36,6 +36,8 @@ const MAX_ACCOUNTS: usize = 1024;
 
 /// The metric label for all webhook receivers together. No host can have this name.
 const WEBHOOKS: &str = "(webhooks)";
+/// The metric label for the key service.
+const KEY_SERVICE: &str = "(kms)";
 
 /// All upstreams of a node. Clones share connections, tokens, limits and breakers.
 #[derive(Clone)]
@@ -160,13 +162,20 @@ impl Upstreams {
 
     /// Returns a client for delivering events to webhooks.
     pub fn webhooks(&self) -> Webhooks {
+        Webhooks::new(self.0.shared.clone(), self.profile(WEBHOOKS))
+    }
+
+    /// Returns a client for the key service at `endpoint`.
+    ///
+    /// # Errors
+    /// Returns what is wrong with `endpoint`.
+    pub fn key_service(&self, endpoint: &str, region: &str) -> Result<KeyService, &'static str> {
+        KeyService::new(self.0.shared.clone(), self.profile(KEY_SERVICE), endpoint, region)
+    }
+
+    fn profile(&self, label: &str) -> ClientProfile {
         let Inner { shared, system_tls, metrics, .. } = &*self.0;
-        let profile = ClientProfile {
-            number: shared.next_number(),
-            tls: system_tls.clone(),
-            metrics: metrics.host(&WEBHOOKS.into()),
-        };
-        Webhooks::new(shared.clone(), profile)
+        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics: metrics.host(&label.into()) }
     }
 
     /// Removes an account's credential and tokens from memory. Call it when the account is no longer used. Requests

@@ -16,6 +16,7 @@ use flotilla_registry::{
     access::AccessKey,
     document::{DocumentId, HttpAuthority},
     event::{Connection, EventRule},
+    kms::KmsKey,
     secret,
 };
 use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, ServiceError};
@@ -203,8 +204,9 @@ impl Cluster {
         let view = self.view.load();
         let rules = view.documents.all::<EventRule>().map(|(_, rule)| DocumentId::of::<EventRule>(rule.name.clone()));
         let connections = view.documents.all::<Connection>().map(|(record, _)| record.document.id());
+        let keys = view.documents.all::<KmsKey>().map(|(record, _)| record.document.id());
         let encrypted: Vec<DocumentId> =
-            rules.chain(connections).chain([DocumentId::of::<HttpAuthority>("")]).collect();
+            rules.chain(connections).chain(keys).chain([DocumentId::of::<HttpAuthority>("")]).collect();
         let mut reencrypted = 0;
         for document in encrypted {
             reencrypted += u64::from(self.reencrypt_document(permit, &document, id).await?);

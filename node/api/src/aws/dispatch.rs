@@ -11,7 +11,7 @@ use flotilla_registry::{
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, Permit, ServiceError};
 
-use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, events, secrets};
+use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, cloudwatch, events, kms, secrets};
 use crate::{
     AppState,
     http::{ListenerKind, RequestContext},
@@ -59,11 +59,13 @@ impl Row {
         payload: Payload,
     ) -> Reply<'a> {
         let reply = (self.run)(Invocation { row: self, app, context, caller }, payload);
-        if self.service == Service::Events {
-            Box::pin(async { reply.await.map_err(events::rename_error) })
-        } else {
-            reply
-        }
+        let rename_error = match self.service {
+            Service::CloudWatch => cloudwatch::rename_error,
+            Service::Events => events::rename_error,
+            Service::Kms => kms::rename_error,
+            _ => return reply,
+        };
+        Box::pin(async move { reply.await.map_err(rename_error) })
     }
 
     fn malformed(&self, error: &dyn ToString) -> AwsError {
@@ -90,8 +92,10 @@ async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<
     };
     O::check(&input)?;
     complete?;
-    let permit = invocation.authorize(O::resource(&input)?, O::tags(&input)).await?;
-    let output = O::handle(Call { app, context, permit }, input).await.map_err(|failure| invocation.error(failure))?;
+    let tags = &O::tags(&input);
+    let permit = invocation.authorize(O::resource(&input)?, tags).await?;
+    let output =
+        O::handle(Call { app, context, permit, tags }, input).await.map_err(|failure| invocation.error(failure))?;
     if const { query::is_spoken_by(O::SERVICE) } && is_form {
         return Ok(query::reply::<O>(&output, &context.request_id.to_string()).into_bytes());
     }
@@ -99,7 +103,7 @@ async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<
 }
 
 impl<'a> Invocation<'a> {
-    fn authorize(self, resource: Resource, tags: Tags) -> BoxFuture<'a, Result<Permit<'a>, AwsError>> {
+    fn authorize(self, resource: Resource, tags: &'a Tags) -> BoxFuture<'a, Result<Permit<'a>, AwsError>> {
         let Self { row, app, context, caller } = self;
         let access = &app.services.access;
         Box::pin(async move {
@@ -108,7 +112,7 @@ impl<'a> Invocation<'a> {
             if is_local || matches!(row.open_to, OpenTo::Signers | OpenTo::Unsigned) {
                 return Ok(access.allow_unchecked(caller, row.action));
             }
-            access.allow_tagged(caller, row.action, &resource, &tags).await.map_err(|error| self.service_error(&error))
+            access.allow_tagged(caller, row.action, &resource, tags).await.map_err(|error| self.service_error(&error))
         })
     }
 

@@ -111,6 +111,10 @@ impl AwsError {
                 format!("The content is not stored in '{repository}', and its cache rule is offline"),
             ),
             E::Blocked { .. } | E::Vulnerable(_) => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
+            E::KeyUnusable(text) => Self::new(ErrorCode::KMS, text.clone()),
+            E::KeyUnreachable(text) => {
+                Self { retry_after: Some(Duration::from_secs(5)), ..Self::new(ErrorCode::SERVER, text.clone()) }
+            }
             E::Unmapped(unmapped) => InvalidParameter::new("ns", unmapped.to_string()).into(),
             E::UnsupportedUpstream(url) => Self::new(
                 ErrorCode::UNSUPPORTED_UPSTREAM_REGISTRY,
@@ -158,6 +162,9 @@ impl AwsError {
         let resource = match resource {
             Resource::Repository(name) => format!("arn:aws:ecr:{region}:{account_id}:repository/{name}"),
             Resource::Secret(name) => format!("arn:aws:secretsmanager:{region}:{account_id}:secret:{name}"),
+            Resource::Key { reference, .. } if reference.contains(['/', ':']) => reference.clone(),
+            Resource::Key { reference, .. } => format!("arn:aws:kms:{region}:{account_id}:key/{reference}"),
+            Resource::KeyAlias(name) => format!("arn:aws:kms:{region}:{account_id}:{name}"),
             Resource::Registry | Resource::Cluster => "*".to_owned(),
         };
         let text =
@@ -385,6 +392,8 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::BusRule
         | Family::ApiDestination
         | Family::Connection
+        | Family::KmsKey
+        | Family::KeyAlias
         | Family::HttpAuthority => "ResourceNotFoundException",
     })
 }

@@ -53,6 +53,8 @@ pub(super) struct Call<'a> {
     pub(super) app: &'a AppState,
     pub(super) context: &'a RequestContext,
     pub(super) permit: Permit<'a>,
+    /// The request's tags, as policy conditions see them.
+    pub(super) tags: &'a Tags,
 }
 
 /// A handler's error. `dispatch::run` converts it into an AWS error response.

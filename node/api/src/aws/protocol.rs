@@ -16,9 +16,7 @@ pub(super) enum Protocol {
     Query,
 }
 
-const CLOUDWATCH_HINT: &str = "CloudWatch is not served here: the equivalent of AWS/ECR RepositoryPullCount is at \
-     /metrics, as flotilla_repository_pulls_total{repository} with pull.repository_metrics, and in total as \
-     flotilla_pulls_total";
+const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; all other metrics are at /metrics";
 
 /// Error messages for calls to AWS services that are unsupported or only partly supported. Each key identifies a
 /// service by its `X-Amz-Target` prefix or its Query API version.
@@ -28,7 +26,7 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("2010-05-15", "CloudFormation is not served here; see flotilla apply"),
     ("2010-05-08", "Only IAM users, roles, their policies and access keys are served here"),
     ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
-    ("TrentService", "KMS is not served here: encryption settings are stored and returned"),
+    ("TrentService", "Only the KMS operations that manage keys and aliases are served here"),
     ("AmazonSSM", "Systems Manager is not served here"),
     ("AWSEvents", "Only EventBridge's rules, API destinations and connections are served here"),
     ("SpencerFrontendService", "ECR Public is not served here: this is a private registry's API"),
@@ -164,8 +162,8 @@ mod tests {
         assert_eq!(cloud_formation, "CloudFormation is not served here; see flotilla apply");
         let secrets = read(&[("X-Amz-Target", "secretsmanager.RotateSecret")], "{}").unwrap_err();
         assert!(secrets.starts_with("Only the Secrets Manager"));
-        let metrics = read(&[("X-Amz-Target", "GraniteServiceVersion20100801.GetMetricStatistics")], "{}").unwrap_err();
-        assert!(metrics.contains("flotilla_repository_pulls_total"), "{metrics}");
+        let metrics = read(&[("X-Amz-Target", "GraniteServiceVersion20100801.PutMetricData")], "{}").unwrap_err();
+        assert!(metrics.contains("GetMetricStatistics"), "{metrics}");
         let nonsense = read(&[("X-Amz-Target", "AmazonEC2ContainerRegistry_V20150921.Nonsense")], "{}").unwrap_err();
         assert_eq!(nonsense, "Nonsense is not served here");
         assert!(read(&[], "{}").is_err());

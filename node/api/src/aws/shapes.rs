@@ -57,8 +57,8 @@ pub(super) fn encryption(configuration: Option<EncryptionConfiguration>) -> Encr
 pub(super) fn encryption_shape(encryption: &Encryption) -> EncryptionConfiguration {
     let kind = match encryption.kind {
         EncryptionKind::Aes256 => "AES256",
-        EncryptionKind::Kms => "KMS",
-        EncryptionKind::KmsDsse => "KMS_DSSE",
+        EncryptionKind::Kms | EncryptionKind::Key { is_dsse: false, .. } => "KMS",
+        EncryptionKind::KmsDsse | EncryptionKind::Key { is_dsse: true, .. } => "KMS_DSSE",
     };
     EncryptionConfiguration { encryption_type: kind.to_owned(), kms_key: encryption.kms_key.clone() }
 }
@@ -129,7 +129,10 @@ impl Call<'_> {
             image_tag_mutability,
             image_tag_mutability_exclusion_filters,
             image_scanning_configuration: ecr::ImageScanningConfiguration { scan_on_push: settings.scan_on_push },
-            encryption_configuration: encryption_shape(&settings.encryption),
+            encryption_configuration: EncryptionConfiguration {
+                kms_key: self.services().keys.reported_key(&settings.encryption, &self.region()),
+                ..encryption_shape(&settings.encryption)
+            },
         }
     }
 }

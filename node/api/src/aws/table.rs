@@ -1,5 +1,5 @@
 use flotilla_aws::{
-    Service,
+    Service, cloudwatch,
     ecr::*,
     events,
     flotilla::{
@@ -15,7 +15,7 @@ use flotilla_aws::{
         RevokeJoinToken, ReweightNode, RotateAuthority, RotateClusterKey, RunLifecycle, SetMaintenance, SimulatePolicy,
         StartScrub, StartWarming, TestEventRule, UnblockImage, UpdateAccessKey, WarmImage,
     },
-    iam, secretsmanager, sts,
+    iam, kms, secretsmanager, sts,
 };
 
 use super::dispatch::{Row, row};
@@ -265,6 +265,33 @@ pub(crate) const TABLE: &[Row] = &[
     row::<PutScanGate>(),
     row::<GetScanGate>(),
     row::<DeleteScanGate>(),
+    row::<kms::CreateKey>(),
+    row::<kms::DescribeKey>(),
+    row::<kms::ListKeys>(),
+    row::<kms::EnableKey>(),
+    row::<kms::DisableKey>(),
+    row::<kms::UpdateKeyDescription>(),
+    row::<kms::ScheduleKeyDeletion>(),
+    row::<kms::CancelKeyDeletion>(),
+    row::<kms::GetKeyPolicy>(),
+    row::<kms::PutKeyPolicy>(),
+    row::<kms::ListKeyPolicies>(),
+    row::<kms::ListGrants>(),
+    row::<kms::GetKeyRotationStatus>(),
+    row::<kms::EnableKeyRotation>(),
+    row::<kms::DisableKeyRotation>(),
+    row::<kms::RotateKeyOnDemand>(),
+    row::<kms::ListKeyRotations>(),
+    row::<kms::TagResource>(),
+    row::<kms::UntagResource>(),
+    row::<kms::ListResourceTags>(),
+    row::<kms::CreateAlias>(),
+    row::<kms::UpdateAlias>(),
+    row::<kms::DeleteAlias>(),
+    row::<kms::ListAliases>(),
+    row::<cloudwatch::ListMetrics>(),
+    row::<cloudwatch::GetMetricStatistics>(),
+    row::<cloudwatch::GetMetricData>(),
 ];
 
 impl Row {
@@ -341,7 +368,8 @@ mod tests {
     fn every_operation_has_a_unique_action_named_after_it() {
         let mut actions = BTreeSet::new();
         for row in TABLE {
-            assert_eq!(row.action.0, format!("{}:{}", row.service.signing_name(), row.name));
+            let service = row.service.signing_name().replace("monitoring", "cloudwatch");
+            assert_eq!(row.action.0, format!("{service}:{}", row.name));
             assert!(actions.insert(row.action.0), "{}", row.name);
         }
     }

@@ -1,7 +1,7 @@
 use flotilla_oci::Reference;
 use flotilla_registry::cache_rule::Target;
 use flotilla_service::{Permit, ServiceError};
-use http::{HeaderMap, Response, StatusCode, header};
+use http::{Method, Response, StatusCode, header, request};
 
 use super::reply::{self, ETag};
 use crate::{
@@ -17,7 +17,7 @@ pub(super) async fn get(
     permit: Permit<'_>,
     target: &Target,
     reference: &Reference,
-    headers: &HeaderMap,
+    head: &request::Parts,
 ) -> Result<Response<Body>, ServiceError> {
     let manifest = app.services.pull.manifest(permit, target, reference).await?;
     context.log.update(|fields| {
@@ -26,8 +26,11 @@ pub(super) async fn get(
     });
     let etag = ETag::new(&manifest.digest);
     let response = reply::content(&etag, manifest.freshness);
-    if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
+    if etag.matches_any(head.headers.get_all(header::IF_NONE_MATCH)) {
         return Ok(reply::finish(response.status(StatusCode::NOT_MODIFIED), Body::Empty));
+    }
+    if head.method == Method::GET {
+        app.services.pull_counts.count(&target.repository, &manifest.media_type);
     }
     // HEAD reports the same length as GET; the HTTP layer removes the body.
     let response = response

@@ -76,7 +76,7 @@ async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
     assert!(keys.can_decrypt(ACCESS_KEY_PURPOSE, &root.secret));
 
     let read = async |digest: String, first_byte| {
-        let input = ReadBackupBlobInput { layer_digest: digest, first_byte };
+        let input = ReadBackupBlobInput { layer_digest: digest, first_byte, encrypts: false };
         world.call::<ReadBackupBlob>(&input).await.unwrap()
     };
     let first = read(sha256(&layer), 0).await;
@@ -96,7 +96,7 @@ async fn backups_are_denied_to_robots_and_audited() {
     let made = world.call::<CreateBackup>(&CreateBackupInput::default()).await.unwrap();
     assert_eq!(made.keys, None);
     let read = |backup_id: &str| ReadBackupInput { backup_id: backup_id.to_owned(), first_byte: 0 };
-    let blob = ReadBackupBlobInput { layer_digest: sha256(b"x"), first_byte: 0 };
+    let blob = ReadBackupBlobInput { layer_digest: sha256(b"x"), first_byte: 0, encrypts: false };
     for refused in [
         world.call_as::<CreateBackup>(key, &CreateBackupInput::default()).await.unwrap_err(),
         world.call_as::<ReadBackup>(key, &read(&made.backup_id)).await.unwrap_err(),

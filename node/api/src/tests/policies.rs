@@ -26,7 +26,7 @@ const MANIFEST: &str = "/v2/quay/a/b/manifests/v1";
 /// A policy with the minimum permissions needed to pull.
 const PULL_ONLY_POLICY: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Pull","Effect":"Allow","Action":["ecr:GetAuthorizationToken","ecr:BatchCheckLayerAvailability","ecr:GetDownloadUrlForLayer","ecr:BatchGetImage"],"Resource":"*"}]}"#;
 
-struct Key {
+pub(super) struct Key {
     id: String,
     secret: String,
 }
@@ -36,7 +36,7 @@ impl Key {
         basic(&self.id, &self.secret)
     }
 
-    fn pair(&self) -> (&str, &str) {
+    pub(super) fn pair(&self) -> (&str, &str) {
         (&self.id, &self.secret)
     }
 }
@@ -46,13 +46,13 @@ async fn put(world: &World, document: impl Into<Document>) {
     world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
 }
 
-fn policy_set(inline: &str, attached: &[&str]) -> IdentityPolicies {
+pub(super) fn policy_set(inline: &str, attached: &[&str]) -> IdentityPolicies {
     let inline = (!inline.is_empty()).then(|| ("own".to_owned(), inline.to_owned()));
     let arn = |name: &&str| format!("arn:aws:iam::aws:policy/{name}");
     IdentityPolicies { inline: inline.into_iter().collect(), attached: attached.iter().map(arn).collect() }
 }
 
-async fn user(world: &World, name: &str, policies: IdentityPolicies) -> Key {
+pub(super) async fn user(world: &World, name: &str, policies: IdentityPolicies) -> Key {
     put(world, User { name: name.into(), path: "/".into(), id: "AIDAEXAMPLE".into(), policies, ..User::default() })
         .await;
     let input = CreateAccessKeyInput { robot_name: Some(name.into()) };
@@ -295,7 +295,8 @@ fn universal_input() -> Value {
         "destination": {"region": "eu-west-1", "registryId": ACCOUNT}, "layerDigest": "sha256:00", "layerDigests": ["sha256:00"],
         "VersionStage": "x", "TagKeys": ["a"], "Tags": [{"Key": "a", "Value": "b"}],
     });
-    for more in [of_iam, of_flotilla] {
+    let of_kms = json!({ "KeyId": "key", "TargetKeyId": "key", "AliasName": "alias/a", "Description": "" });
+    for more in [of_iam, of_flotilla, of_kms] {
         if let (Value::Object(all), Value::Object(more)) = (&mut all, more) {
             all.extend(more);
         }

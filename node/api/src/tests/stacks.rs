@@ -64,7 +64,7 @@ async fn repository_settings_are_listed_in_pages_with_their_tags() {
         let input = CreateRepositoryInput { repository_name: name.into(), tags, ..Default::default() };
         world.call::<CreateRepository>(&input).await.unwrap();
     }
-    let page = |next_token| DescribeRepositorySettingsInput { next_token, max_results: Some(1) };
+    let page = |next_token| DescribeRepositorySettingsInput { next_token, max_results: Some(1), repository_name: None };
     let first = world.call::<DescribeRepositorySettings>(&page(None)).await.unwrap();
     let second = world.call::<DescribeRepositorySettings>(&page(first.next_token)).await.unwrap();
     for (settings, name) in first.repository_settings.iter().chain(&second.repository_settings).zip(["own/a", "own/b"])

@@ -44,6 +44,7 @@ pub(super) struct World {
     pub(super) consensus: Arc<Consensus>,
     pub(super) services: Arc<Services>,
     pub(super) admin: Admin,
+    pub(super) blobs: BlobStore,
     dir: tempfile::TempDir,
 }
 
@@ -122,6 +123,7 @@ impl World {
             version: "0.0.0",
         };
         let parts = flotilla_service::Parts {
+            keys: flotilla_service::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node,
             host: host.clone(),
             view,
@@ -129,7 +131,7 @@ impl World {
             transfer,
             origins,
             upstreams,
-            blobs,
+            blobs: blobs.clone(),
             keyring,
             peers: Peers::none(consensus.view()),
             health: Publisher::new(Health::default()).1,
@@ -147,7 +149,7 @@ impl World {
         let config = listeners(ListenersConfig { http, ..ListenersConfig::default() });
         let bound = BoundListeners::bind(config.clone()).unwrap();
         let server = bound.serve(AppState::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
-        let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, dir };
+        let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, blobs, dir };
         let rule = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: "quay".into(),
             upstream_registry_url: UPSTREAM.into(),

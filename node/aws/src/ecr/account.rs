@@ -18,6 +18,8 @@ pub mod setting {
     pub const PULL_THROUGH_IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
     /// Flotilla extension: while this is `ENABLED`, no cache rule contacts its upstream.
     pub const PULL_THROUGH_OFFLINE: &str = "PULL_THROUGH_OFFLINE";
+    /// Flotilla extension: while this is `ENABLED`, the cluster's key encrypts all repositories without a KMS key.
+    pub const AES256_ENCRYPTION: &str = "AES256_ENCRYPTION";
 }
 
 operation!(

@@ -168,6 +168,7 @@ pub struct ImageFailure {
 /// The values of `failure_code`, and AWS's `failure_reason` texts where they are known.
 pub mod failure {
     pub const IMAGE_INACCESSIBLE: &str = "ImageInaccessible";
+    pub const KMS_ERROR: &str = "KmsError";
     pub const IMAGE_NOT_FOUND: &str = "ImageNotFound";
     pub const IMAGE_REFERENCED_BY_MANIFEST_LIST: &str = "ImageReferencedByManifestList";
     pub const IMAGE_TAG_DOES_NOT_MATCH_DIGEST: &str = "ImageTagDoesNotMatchDigest";

@@ -26,7 +26,8 @@ pub struct RepositoryCreationTemplate {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
-    /// The scenarios in which the template applies: any of `PULL_THROUGH_CACHE`, `REPLICATION` and `CREATE_ON_PUSH`.
+    /// The scenarios in which the template applies: any of `PULL_THROUGH_CACHE`, `REPLICATION` and `CREATE_ON_PUSH`,
+    /// and the Flotilla extension `CREATE_REPOSITORY`.
     pub applied_for: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub custom_role_arn: Option<String>,

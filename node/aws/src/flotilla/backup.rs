@@ -37,26 +37,26 @@ operation!(
     Flotilla::ReadBackupBlob(ReadBackupBlobInput) -> ReadBackupBlobOutput, check = check_blob
 );
 
-/// Binary backup data, which is serialized as Base64.
+/// Binary data, which is serialized as Base64.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct BackupPart(pub Vec<u8>);
+pub struct Base64(pub Vec<u8>);
 
-impl Serialize for BackupPart {
+impl Serialize for Base64 {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
     }
 }
 
-impl<'de> Deserialize<'de> for BackupPart {
+impl<'de> Deserialize<'de> for Base64 {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
         BASE64_STANDARD.decode(text).map(Self).map_err(de::Error::custom)
     }
 }
 
-impl fmt::Debug for BackupPart {
+impl fmt::Debug for Base64 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "BackupPart({} bytes)", self.0.len())
+        write!(f, "Base64({} bytes)", self.0.len())
     }
 }
 
@@ -81,7 +81,7 @@ pub struct CreateBackupOutput {
     pub account_id: String,
     /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys: Option<BackupPart>,
+    pub keys: Option<Base64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -95,7 +95,7 @@ pub struct ReadBackupInput {
 #[serde(rename_all = "camelCase", default)]
 pub struct ReadBackupOutput {
     /// The requested bytes; empty once the end is reached.
-    pub part: BackupPart,
+    pub part: Base64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -103,6 +103,9 @@ pub struct ReadBackupOutput {
 pub struct ReadBackupBlobInput {
     pub layer_digest: String,
     pub first_byte: u64,
+    /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
+    /// otherwise.
+    pub encrypts: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -114,7 +117,7 @@ pub struct ReadBackupBlobOutput {
     pub unreadable: bool,
     /// The size of the entire blob.
     pub size_in_bytes: u64,
-    pub part: BackupPart,
+    pub part: Base64,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -142,12 +145,12 @@ mod tests {
 
     #[test]
     fn parts_are_base64_and_not_printed() {
-        let output = ReadBackupOutput { part: BackupPart(b"\0secret".to_vec()) };
+        let output = ReadBackupOutput { part: Base64(b"\0secret".to_vec()) };
         let text = json::encode(&output);
         assert_eq!(text, br#"{"part":"AHNlY3JldA=="}"#);
         assert_eq!(json::decode::<ReadBackupOutput>(&text).unwrap(), output);
         assert!(json::decode::<ReadBackupOutput>(br#"{"part":"-"}"#).is_err());
-        assert_eq!(format!("{output:?}"), "ReadBackupOutput { part: BackupPart(7 bytes) }");
+        assert_eq!(format!("{output:?}"), "ReadBackupOutput { part: Base64(7 bytes) }");
     }
 
     #[test]

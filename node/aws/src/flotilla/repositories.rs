@@ -20,6 +20,9 @@ pub struct DescribeRepositorySettingsInput {
     pub next_token: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_results: Option<i64>,
+    /// Describes only this repository, which must exist. Earlier releases ignore this member.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repository_name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -40,4 +43,11 @@ pub struct RepositorySettings {
     pub repository_policy: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lifecycle_policy: Option<String>,
+    /// The key that really encrypts the repository's blobs: `KMS_KEY`, `CLUSTER_KEY` or `NONE`. Absent if the node runs
+    /// a release that does not encrypt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encrypted_with: Option<String>,
+    /// Why the repository is closed for pulls and pushes, if its KMS key cannot be used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_problem: Option<String>,
 }

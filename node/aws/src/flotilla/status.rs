@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterNode, NodeIntegrity, ScanningStatus};
+use super::{ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
 use crate::operation::operation;
 
 operation!(
@@ -14,7 +14,8 @@ operation!(
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GetStatusInput {
-    /// Whether to also report the largest repositories and rules. This takes a second or two with a million layers.
+    /// Whether to also report the largest repositories and rules, and the repositories whose KMS key does not exist.
+    /// This takes a second or two with a million layers.
     pub largest: bool,
 }
 
@@ -45,6 +46,9 @@ pub struct GetStatusOutput {
     /// Absent if the node runs a release that does not scan.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub scanning: Option<ScanningStatus>,
+    /// Absent if the node runs a release that does not encrypt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionStatus>,
     /// Warnings for the operator, one sentence each.
     pub warnings: Vec<String>,
     /// The repositories with the most content, largest first; empty unless `largest` was set.

@@ -109,6 +109,9 @@ impl Config {
         if let Err(reason) = self.scanning.validate() {
             return value("scanning", &reason);
         }
+        if let Err(reason) = self.kms.validate() {
+            return value("kms", reason);
+        }
         let account = &self.cluster.account_id;
         if account.len() != 12 || !account.bytes().all(|c| c.is_ascii_digit()) {
             return value("cluster.account_id", "must be 12 digits");

@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use rustix::fs::{Access, access};
 
 use super::Config;
-use crate::{member, passphrase};
+use crate::{assemble::external_keys, member, passphrase};
 
 impl Config {
     /// Returns one message for each key whose path cannot be used.
@@ -42,7 +42,14 @@ impl Config {
         if let Some(TlsConfig::Files(files)) = &self.http.tls {
             note("http.tls", reason(files.check()));
         }
-        note("upstream", reason(Upstreams::new(host.clone(), self.upstream.clone(), &mut Registry::default())));
+        let upstreams = Upstreams::new(host.clone(), self.upstream.clone(), &mut Registry::default());
+        if let Ok(upstreams) = &upstreams {
+            note("kms.endpoint", external_keys::connect(&host, &self.kms, upstreams).map(drop).map_err(str::to_owned));
+        }
+        note("upstream", reason(upstreams));
+        if let Some(file) = &self.kms.credentials_file {
+            note("kms.credentials_file", external_keys::credentials(file).map(drop));
+        }
         for issuer in &self.access.oidc {
             note("access.oidc.jwks_file", issuer.check_keys_file(&host));
         }

@@ -112,14 +112,14 @@ impl Replicas {
     /// Builds a `MissingBlob` from a blob's record. Its `holders` are left empty. Also returns whether the hash ring
     /// assigns the blob to this node.
     ///
-    /// Returns `None` if the blob is no longer needed, or if its size is unknown.
+    /// Returns `None` if the blob is no longer needed, if its keys were deleted, or if its size is unknown.
     pub(crate) fn describe(
         &self,
         map: &ClusterMap,
         digest: Digest,
         record: &BlobRecord,
     ) -> Option<(MissingBlob, bool)> {
-        let len = record.size.filter(|_| is_needed(record))?;
+        let len = record.size.filter(|_| is_needed(record) && !self.view.load().is_erased(&digest))?;
         let region = map.region_of(self.node).unwrap_or_default();
         let required = replica_requirement(map, region, record);
         let (is_durable, is_shared) = (required == ReplicaRequirement::Durable, required == ReplicaRequirement::Cached);

@@ -76,7 +76,7 @@ impl DatabaseSource {
         let archive = parts.inputs.open_database(&self.repository, &layer).await.map_err(|error| causes(&error))?;
         let outcome = scanner.install(self.kind, layer, archive).await;
         // If this fails, the next scan empties the workspace.
-        let _ = scanner.empty_workspace().await;
+        let _ = scanner.clean_up().await;
         if let Err(error @ (ScanError::Database(_) | ScanError::Disk(_))) = &outcome {
             self.refused = Some((layer, Instant::now(), error.to_string()));
         }

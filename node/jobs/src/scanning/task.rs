@@ -8,6 +8,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
 use flotilla_oci::{Descriptor, Digest, Manifest, Name};
 use flotilla_registry::{
     document::ScanType,
+    kms::PublicKey,
     scan::{Report, SeverityCounts},
 };
 use flotilla_runtime::{Backoff, ByteStream};
@@ -50,6 +51,8 @@ struct Task<'a> {
     is_requested: bool,
     /// The blobs that this task wrote, and the nodes that store each.
     copies: Vec<(Digest, Vec<NodeId>)>,
+    /// The keys for which the results are encrypted. If there are any, Trivy's files are kept off the disk.
+    recipients: Vec<PublicKey>,
 }
 
 /// Scans the manifest `digest`, which this node has claimed as attempt number `attempts`.
@@ -66,8 +69,9 @@ pub(super) async fn run(
     let ScanRecord { result: previous, task } = view.tables().scan(&digest)?.unwrap_or_default();
     let is_requested = task.is_some_and(|task| matches!(task.priority, ScanPriority::Requested(_)));
     let started = Instant::now();
+    let (copies, recipients) = Default::default();
     let mut task =
-        Task { parts, scanner, metrics, digest, manifest, manifest_bytes, started, is_requested, copies: Vec::new() };
+        Task { parts, scanner, metrics, digest, manifest, manifest_bytes, started, is_requested, copies, recipients };
     let mut repositories = Vec::new();
     for (name, has_result) in waiting(&view, &digest)? {
         let proof = if has_result { Ok(()) } else { task.prove_layers(&name).await };
@@ -137,6 +141,7 @@ impl Task<'_> {
         previous: Option<&ScanResult>,
         old_report: Option<&Arc<Report>>,
     ) -> Result<(ScanResult, Arc<Report>), ScanFailure> {
+        self.recipients = self.parts.inputs.keys.recipients_for(repositories).map_err(|error| not_stored(&error))?;
         let (blobs, now) = (&self.parts.inputs.blobs, || self.parts.host.clock.now());
         let database = self.scanner.database(DatabaseKind::Vulnerabilities).map(|it| it.built_at).unwrap_or_default();
         // Another version of Trivy may find more packages. That is worth reading the layers again only on request.
@@ -154,8 +159,8 @@ impl Task<'_> {
             None => (self.make_sbom(repositories).await?, None),
         };
         // The image's layers are no longer involved, so another database may succeed where this one fails.
-        let matched = self.scanner.find_vulnerabilities(&sbom).await;
-        let Matched { mut report, coverage } = matched.map_err(|error| failure(&error, true))?;
+        let matched = self.scanner.find_vulnerabilities(self.workspace(), &sbom).await;
+        let Matched { mut report, coverage } = matched.map_err(|error| self.failure(&error, true))?;
         let old_findings = old_report.iter().flat_map(|report| &report.findings);
         let first_seen: BTreeMap<_, _> = old_findings.map(|old| (old.identity(), old.first_seen_at)).collect();
         for finding in &mut report.findings {
@@ -185,9 +190,22 @@ impl Task<'_> {
     }
 
     async fn store(&mut self, json: Vec<u8>) -> Result<ScanBlob, ScanFailure> {
-        let (blob, nodes) = self.parts.inputs.blobs.write(json).await.map_err(|error| not_stored(&error))?;
+        let written = self.parts.inputs.blobs.write(json, self.recipients.clone()).await;
+        let (blob, nodes) = written.map_err(|error| not_stored(&error))?;
         self.copies.push((blob.digest, nodes));
         Ok(blob)
+    }
+
+    fn workspace(&self) -> &Workspace {
+        self.scanner.workspace(!self.recipients.is_empty())
+    }
+
+    fn failure(&self, error: &ScanError, is_temporary: bool) -> ScanFailure {
+        if self.recipients.is_empty() || !error.is_local() {
+            return failure(error, is_temporary);
+        }
+        let hint = "Encrypted images are scanned in the folder scanning.memory_dir, which must have room for them";
+        ScanFailure::new(format!("The scan failed: {error}. {hint}."), is_temporary)
     }
 
     /// Makes sure that the repository has each of the image's blobs, as a pull would.
@@ -223,8 +241,9 @@ impl Task<'_> {
 
     /// Copies the image from one of `repositories` into the scanner's workspace, and returns its SBOM.
     async fn make_sbom(&self, repositories: &[Name]) -> Result<Vec<u8>, ScanFailure> {
-        let of_image = |error: ScanError| failure(&error, error.is_local());
-        let workspace = self.scanner.empty_workspace().await.map_err(of_image)?;
+        let of_image = |error: ScanError| self.failure(&error, error.is_local());
+        let workspace = self.workspace();
+        self.scanner.empty(workspace).await.map_err(of_image)?;
         let mut copied = Ok(());
         for repository in repositories {
             copied = self.within_fetch_timeout(self.copy_layers(repository, workspace)).await;
@@ -236,7 +255,7 @@ impl Task<'_> {
         let (media_type, bytes) = (&self.manifest.media_type, &self.manifest_bytes);
         workspace.add_manifest(&self.digest, media_type, bytes).await.map_err(of_image)?;
         self.metrics.sboms.inc();
-        self.scanner.make_sbom().await.map_err(of_image)
+        self.scanner.make_sbom(workspace).await.map_err(of_image)
     }
 
     async fn copy_layers(&self, repository: &Name, workspace: &Workspace) -> Result<(), ScanFailure> {
@@ -260,7 +279,11 @@ impl Task<'_> {
         loop {
             let why = match self.parts.inputs.open_layer(repository, &blob.digest).await {
                 Ok(content) => {
-                    match sink.fill(&blob.digest, content).await.map_err(|error| failure(&error, error.is_local()))? {
+                    match sink
+                        .fill(&blob.digest, content)
+                        .await
+                        .map_err(|error| self.failure(&error, error.is_local()))?
+                    {
                         Ok(()) => return Ok(()),
                         Err(why) => why,
                     }

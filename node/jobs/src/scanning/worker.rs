@@ -94,7 +94,7 @@ impl Worker {
                 parts.group.propose(Op::ClaimScan { digest, node: parts.node, attempts: task.attempts }).await?;
                 let outcome = task::run(parts, scanner, &self.metrics, digest, task.attempts + 1).await;
                 // If this fails, the next scan empties the workspace.
-                let _ = scanner.empty_workspace().await;
+                let _ = scanner.clean_up().await;
                 return outcome.map(|()| true);
             }
             _ => format!("There is no vulnerability database. {}", self.problem().unwrap_or_default()),

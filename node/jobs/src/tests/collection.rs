@@ -58,7 +58,7 @@ impl Fleet {
     async fn upload(&self, to: NodeId, seed: u64) -> Result<Digest, UploadError> {
         let (bytes, blobs) = (content(seed), &self.node(to).blobs);
         let digest = digest_of(&bytes);
-        let mut upload = blobs.upload(blobs.start_upload().await?).await?;
+        let mut upload = blobs.upload(blobs.start_upload(Vec::new()).await?).await?;
         upload.write(bytes).await?;
         upload.publish(&digest).await?;
         Ok(digest)

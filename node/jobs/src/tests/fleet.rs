@@ -259,7 +259,7 @@ impl Fleet {
         self.world.views.load()
     }
 
-    pub(super) fn world(&self) -> &World {
+    pub(super) fn world(&self) -> &Arc<World> {
         &self.world
     }
 

@@ -52,7 +52,7 @@ async fn unused_untagged_images_are_deleted_along_with_emptied_repositories() {
     let (alone, frozen) = (fleet.import("old", None), fleet.import("frozen", None));
     let mutability = Mutability::Immutable;
     fleet.run(Op::PutMutability { name: "hub/frozen".parse().unwrap(), mutability });
-    let run = async || delete_unused(fleet.world(), &fleet.world().views, HOUR * 2).await.unwrap();
+    let run = async || delete_unused(&**fleet.world(), &fleet.world().views, HOUR * 2).await.unwrap();
     fleet.advance_clock(HOUR);
     assert_eq!(run().await, DeletedCounts::default(), "it is not long ago");
     fleet.advance_clock(HOUR);

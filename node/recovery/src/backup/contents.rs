@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use super::{
     BackupError,
+    encrypted::{BackupKeys, StoredForm},
     folder::{BackupEntry, BackupFolder},
 };
 
@@ -23,6 +24,7 @@ pub(super) struct BackupState<'a> {
     folder: &'a BackupFolder,
     entry: &'a BackupEntry,
     pub(super) file: File,
+    pub(super) keys: BackupKeys,
 }
 
 /// A summary of a backup's state, produced by reading and verifying the entire file.
@@ -49,14 +51,32 @@ pub(super) struct BlobCounts {
 }
 
 impl<'a> BackupState<'a> {
-    /// Opens the state file of the backup `entry`.
+    /// Opens the state file of the backup `entry`, and reads how its blobs are encrypted.
     ///
     /// # Errors
-    /// Fails if the file is missing or cannot be opened.
+    /// Fails if the file is missing, cannot be opened or is damaged.
     pub(super) fn open(folder: &'a BackupFolder, entry: &'a BackupEntry) -> Result<Self, BackupError> {
         let path = folder.state(entry);
         let file = File::open(&path).map_err(BackupError::io("open", path))?;
-        Ok(Self { folder, entry, file })
+        let state = Self { folder, entry, file, keys: BackupKeys::default() };
+        Ok(Self { keys: state.read_keys()?, ..state })
+    }
+
+    /// Reads the rows about keys in a pass of their own, because they come after the rows of the blobs.
+    fn read_keys(&self) -> Result<BackupKeys, BackupError> {
+        let (mut keys, mut documents, mut rows) = (BackupKeys::default(), Vec::new(), self.rows()?);
+        while let Some(page) = self.page(&mut rows)? {
+            for row in page {
+                match row {
+                    BackupRow::Meta(meta) if !meta.encrypts() => return Ok(keys),
+                    BackupRow::Settings(settings) => keys.settings = settings,
+                    BackupRow::Key(record) => documents.push(*record),
+                    BackupRow::KeyShares(digest, shares) => drop(keys.shares.insert(digest, shares)),
+                    _ => {}
+                }
+            }
+        }
+        Ok(BackupKeys { documents: documents.into_iter().collect(), ..keys })
     }
 
     /// Starts reading the rows from the beginning.
@@ -107,9 +127,12 @@ impl<'a> BackupState<'a> {
                             return Err(damaged("a manifest does not match its digest"));
                         }
                     }
-                    BackupRow::Blob(digest, record) => blobs.count(self.folder, &digest, &record)?,
+                    BackupRow::Blob(digest, record) => {
+                        let Some(form) = self.keys.form(&digest, &record) else { continue };
+                        blobs.count(self.folder, &digest, &form, &record)?;
+                    }
                     BackupRow::Link(name, digest) => blobs.note_repository(&name, &digest),
-                    BackupRow::Other => {}
+                    BackupRow::Key(_) | BackupRow::KeyShares(..) | BackupRow::Other => {}
                 }
             }
         }
@@ -121,8 +144,14 @@ impl<'a> BackupState<'a> {
 }
 
 impl BlobCounts {
-    fn count(&mut self, folder: &BackupFolder, digest: &Digest, record: &BlobRecord) -> Result<(), BackupError> {
-        match folder.blob_len(digest, record.size)? {
+    fn count(
+        &mut self,
+        folder: &BackupFolder,
+        digest: &Digest,
+        form: &StoredForm,
+        record: &BlobRecord,
+    ) -> Result<(), BackupError> {
+        match folder.blob_len(digest, form, record.size)? {
             Some(len) => {
                 self.held += 1;
                 self.held_in_bytes = self.held_in_bytes.saturating_add(len);
@@ -147,7 +176,7 @@ impl BlobCounts {
         }
     }
 
-    /// Reclassifies a blob that was counted as present but turned out to be damaged.
+    /// Reclassifies a blob that was counted as present but turned out to be damaged, or to lack its keys.
     pub(super) fn count_damaged(&mut self, digest: &Digest, record: &BlobRecord, len: u64) {
         self.held = self.held.saturating_sub(1);
         self.held_in_bytes = self.held_in_bytes.saturating_sub(len);

@@ -1,4 +1,5 @@
-//! Copies a backup's blobs into the blob store of the node being restored. The store verifies each against its digest.
+//! Copies a backup's blobs into the blob store of the node being restored. The store verifies each plain one against its
+//! digest. An encrypted one is verified against the hash in its file.
 
 use std::{fs::File, sync::Arc, time::Duration};
 
@@ -13,6 +14,7 @@ use prometheus_client::registry::Registry;
 use super::{
     BackupError,
     contents::{BackupState, BlobCounts, StateSummary},
+    encrypted,
     folder::BackupFolder,
 };
 
@@ -43,13 +45,14 @@ async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> 
 }
 
 /// Copies the blobs from the backup into the data folder. Only blobs that the backed-up state refers to are copied. A
-/// damaged blob is counted as absent.
+/// damaged blob is counted as absent, and so is one that needs the old cluster's keys, unless the restore `has_keys`.
 pub(super) async fn copy(
     host: &Host,
     folder: &BackupFolder,
     state: &BackupState<'_>,
     contents: &StateSummary,
     data: &DataFolder,
+    has_keys: bool,
     progress: &mut Progress,
 ) -> Result<BlobCounts, BackupError> {
     let store = open(host, data).await?;
@@ -61,10 +64,19 @@ pub(super) async fn copy(
     while let Some(page) = state.page(&mut rows)? {
         for row in page {
             let BackupRow::Blob(digest, record) = row else { continue };
-            let Some(len) = folder.blob_len(&digest, record.size)? else { continue };
-            let path = folder.blob(&digest);
+            let Some(form) = state.keys.form(&digest, &record) else { continue };
+            let Some(len) = folder.blob_len(&digest, &form, record.size)? else { continue };
+            if form.needs_cluster_keys && !has_keys {
+                blob_counts.count_damaged(&digest, &record, len);
+                continue;
+            }
+            let path = folder.blob(&digest, &form);
             let source = File::open(&path).map_err(BackupError::io("open", path))?;
-            match put(&store, &digest, &source, len).await {
+            let stored = match form.is_encrypted() {
+                true => store.import_encrypted(&digest, move |copy| encrypted::verify(&source, Some(copy))).await,
+                false => put(&store, &digest, &source, len).await,
+            };
+            match stored {
                 // An earlier attempt may already have copied the blob.
                 Ok(()) | Err(StorageError::AlreadyComplete { .. }) => {}
                 Err(StorageError::Mismatch { .. } | StorageError::Incomplete { .. } | StorageError::TooLong { .. }) => {

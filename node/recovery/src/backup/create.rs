@@ -27,6 +27,7 @@ use super::{
     BackupError, Report,
     arguments::BlobChoice,
     contents::BackupState,
+    encrypted::StoredForm,
     folder::{BackupEntry, BackupFolder, BackupWriter},
     retention,
 };
@@ -58,6 +59,8 @@ pub(super) struct BackupReport {
     /// Number of required blobs of which no reachable node has an intact copy.
     blobs_missing: u64,
     missing_blobs: Vec<String>,
+    /// Number of blobs that cannot be restored, because they are encrypted with keys that the backup does not include.
+    pub(super) blobs_without_keys: u64,
     older_removed: u64,
 }
 
@@ -81,8 +84,16 @@ impl Report for BackupReport {
     }
 
     fn problem(&self) -> Option<String> {
-        let missing = self.blobs_missing;
-        (missing > 0).then(|| format!("{missing} blobs are not in the backup: no reachable node has an intact copy"))
+        match (self.blobs_missing, self.blobs_without_keys) {
+            (0, 0) => None,
+            (0, locked) => Some(format!(
+                "{locked} blobs are encrypted with keys that this backup lacks, and cannot be restored: give \
+                 --passphrase-file"
+            )),
+            (missing, _) => {
+                Some(format!("{missing} blobs are not in the backup: no reachable node has an intact copy"))
+            }
+        }
     }
 }
 
@@ -175,21 +186,23 @@ async fn blobs(
         blobs_gone: 0,
         blobs_missing: 0,
         missing_blobs: Vec::new(),
+        blobs_without_keys: 0,
         older_removed: 0,
     };
     let mut rows = state.rows()?;
     while let Some(page) = state.page(&mut rows)? {
         for row in page {
             let BackupRow::Blob(digest, record) = row else { continue };
-            if !entry.blobs.includes(&record) {
+            let Some(form) = state.keys.form(&digest, &record).filter(|_| entry.blobs.includes(&record)) else {
                 continue;
-            }
-            if folder.blob_len(&digest, record.size)?.is_some() {
+            };
+            report.blobs_without_keys += u64::from(form.needs_cluster_keys && !entry.has_keys);
+            if folder.blob_len(&digest, &form, record.size)?.is_some() {
                 report.blobs_held += 1;
                 continue;
             }
             let before = report.blobs_in_bytes;
-            let fetched = fetch(node, writer, &digest, |bytes| {
+            let fetched = fetch(node, writer, &digest, &form, |bytes| {
                 let fraction = Some((before.saturating_add(bytes), total_bytes));
                 progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
             });
@@ -221,7 +234,8 @@ fn to_copy(folder: &BackupFolder, state: &BackupState<'_>, entry: &BackupEntry) 
         for row in page {
             if let BackupRow::Blob(digest, record) = row
                 && entry.blobs.includes(&record)
-                && folder.blob_len(&digest, record.size)?.is_none()
+                && let Some(form) = state.keys.form(&digest, &record)
+                && folder.blob_len(&digest, &form, record.size)?.is_none()
             {
                 blobs += 1;
                 bytes = bytes.saturating_add(record.size.unwrap_or_default().0);
@@ -236,12 +250,13 @@ async fn fetch(
     node: &Client,
     writer: &BackupWriter,
     digest: &Digest,
+    form: &StoredForm,
     mut on_progress: impl FnMut(u64),
 ) -> Result<FetchOutcome, BackupError> {
-    let mut file = writer.new_file()?;
+    let mut file = writer.new_blob(form)?;
     let mut sum = Checksum::of(digest);
     loop {
-        let input = ReadBackupBlobInput { layer_digest: digest.to_string(), first_byte: file.len() };
+        let input = ReadBackupBlobInput { layer_digest: digest.to_string(), first_byte: file.len(), encrypts: true };
         let answer = call_with_retry::<ReadBackupBlob>(node, &input).await?;
         match answer.status {
             BackupBlobStatus::Held => {}
@@ -264,6 +279,6 @@ async fn fetch(
         return Ok(FetchOutcome::Unreadable);
     }
     let len = file.len();
-    file.finish(&writer.folder.blob(digest))?;
+    file.finish(&writer.folder.blob(digest, form))?;
     Ok(FetchOutcome::Copied(len))
 }

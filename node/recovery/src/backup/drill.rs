@@ -10,7 +10,7 @@ use std::{
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_cli::{ClientOptions, DrillOptions, Progress, ProgressUpdate, Puller, connect, facts};
 use flotilla_runtime::{Host, Tasks};
-use flotilla_storage::data_folder::DataFolder;
+use flotilla_storage::{Passphrase, data_folder::DataFolder};
 use serde::Serialize;
 
 use super::{
@@ -115,19 +115,24 @@ pub(super) async fn drill(
 ) -> Result<DrillReport, BackupError> {
     let host = Host::system();
     let dir = scratch.make(&host, &options.scratch.clone().unwrap_or_else(std::env::temp_dir))?;
-    let from = match &options.from {
-        Some(from) => from.clone(),
+    let (from, passphrase) = match &options.from {
+        Some(from) => (from.clone(), passphrase(options.passphrase_file.as_deref())?),
         None => {
             let (node, to) = (connect(client, options.data.as_deref())?, dir.join("backup"));
-            let backup_options = create::BackupOptions { blobs: BlobChoice::Pushed, passphrase: None, keep: None };
-            create::create(&node, &to, &backup_options, progress).await?;
-            to
+            let mut backup_options = create::BackupOptions { blobs: BlobChoice::Pushed, passphrase: None, keep: None };
+            // The cluster's keys leave the node only if encrypted blobs need them. The second backup reuses the blobs.
+            let mut passphrase = None;
+            if create::create(&node, &to, &backup_options, progress).await?.blobs_without_keys > 0 {
+                let text = format!("{:032x}", host.entropy.u128());
+                (passphrase, backup_options.passphrase) = (Some(Passphrase::of(text.as_bytes())), Some(text.into()));
+                create::create(&node, &to, &backup_options, progress).await?;
+            }
+            (to, passphrase)
         }
     };
     let started = host.clock.now();
     let folder = BackupFolder::open(&from)?;
     let entry = folder.find(None)?;
-    let passphrase = passphrase(options.passphrase_file.as_deref())?;
     let data = dir.join("data");
     let target = RestoreTarget { data: &data, name: "drill", region: None, zone: "a", max_level };
     let restored = restore::restore(&folder, entry, passphrase.as_ref(), &target, progress).await?;

@@ -5,6 +5,7 @@
 //! 000000012345/state       all rows at that log index, in checksummed frames
 //! 000000012345/keys        the cluster's keys, if a passphrase was given to encrypt them
 //! blobs/sha256/ab/ab12…    blobs by digest, shared by all backups
+//! blobs/sha256/ab/ab12….TAG.enc   encrypted blobs (see `encrypted`)
 //! ```
 //!
 //! Invariant: every backup listed in `backup.json`, and every file below `blobs`, is complete and durable. A crash can
@@ -21,10 +22,15 @@ use std::{
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Algorithm, Digest};
-use flotilla_runtime::{Disk, Host, write_file, write_private_file};
+use flotilla_runtime::{Disk, Entropy, Host, write_file, write_private_file};
+use flotilla_storage::EncryptedFile;
 use serde::{Deserialize, Serialize};
 
-use super::{BackupError, arguments::BlobChoice};
+use super::{
+    BackupError,
+    arguments::BlobChoice,
+    encrypted::{self, StoredForm},
+};
 
 const INDEX: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
@@ -69,6 +75,8 @@ pub(super) struct NewFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     file: Arc<dyn flotilla_runtime::File>,
+    /// The file below `file`, if that encrypts its content.
+    ciphertext: Option<Arc<dyn flotilla_runtime::File>>,
     len: u64,
 }
 
@@ -138,19 +146,26 @@ impl BackupFolder {
         })
     }
 
-    pub(super) fn blob(&self, digest: &Digest) -> PathBuf {
+    pub(super) fn blob(&self, digest: &Digest, form: &StoredForm) -> PathBuf {
         let hex = digest.hex();
-        self.path.join("blobs").join(name_of(digest.algorithm())).join(&hex[..2]).join(&hex)
+        let name = if form.is_encrypted() { format!("{hex}.{}.enc", form.tag) } else { hex.clone() };
+        self.path.join("blobs").join(name_of(digest.algorithm())).join(&hex[..2]).join(name)
     }
 
-    /// Returns the length of a blob's file, or `None` if the file is missing or its length differs from `known`.
+    /// Returns the length of a stored blob, or `None` if its file is missing or the length differs from `known`.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub(super) fn blob_len(&self, digest: &Digest, known: Option<ByteLen>) -> Result<Option<u64>, BackupError> {
-        let path = self.blob(digest);
+    pub(super) fn blob_len(
+        &self,
+        digest: &Digest,
+        form: &StoredForm,
+        known: Option<ByteLen>,
+    ) -> Result<Option<u64>, BackupError> {
+        let (path, len) =
+            (self.blob(digest, form), |len| if form.is_encrypted() { encrypted::blob_len(len) } else { len });
         match fs::metadata(&path) {
-            Ok(found) => Ok(Some(found.len()).filter(|len| known.is_none_or(|known| known.0 == *len))),
+            Ok(found) => Ok(Some(len(found.len())).filter(|len| known.is_none_or(|known| known.0 == *len))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(BackupError::io("examine", path)(error)),
         }
@@ -220,7 +235,21 @@ impl BackupWriter {
             _ => {}
         }
         let file = self.disk.create_private(&path).map_err(BackupError::io("create", &path))?;
-        Ok(NewFile { disk: self.disk.clone(), path, file, len: 0 })
+        Ok(NewFile { disk: self.disk.clone(), path, file, ciphertext: None, len: 0 })
+    }
+
+    /// Like [`BackupWriter::new_file`], for a blob that is stored in `form`.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub(super) fn new_blob(&self, form: &StoredForm) -> Result<NewFile, BackupError> {
+        let mut new = self.new_file()?;
+        if form.is_encrypted() {
+            let encrypted = EncryptedFile::create(new.file.clone(), &form.recipients, Entropy::System);
+            let encrypted = Arc::new(encrypted.map_err(BackupError::io("write", &new.path))?);
+            new.ciphertext = Some(std::mem::replace(&mut new.file, encrypted));
+        }
+        Ok(new)
     }
 
     /// Writes a backup's encrypted keys.
@@ -307,7 +336,11 @@ impl NewFile {
     pub(super) fn finish(self, path: &Path) -> Result<(), BackupError> {
         let folder = path.parent().unwrap_or(path);
         // Sync before renaming, because a file under its final name is assumed to be complete.
-        let done = self.file.sync().and_then(|()| self.disk.create_dir(folder));
+        let done = self.file.sync().and_then(|()| match &self.ciphertext {
+            Some(stored) => encrypted::append_hash(&**stored).and_then(|()| stored.sync()),
+            None => Ok(()),
+        });
+        let done = done.and_then(|()| self.disk.create_dir(folder));
         let done = done.and_then(|()| self.disk.rename(&self.path, path)).and_then(|()| self.disk.sync_dir(folder));
         done.map_err(BackupError::io("write", path))
     }

@@ -128,6 +128,10 @@ impl ImageChecker<'_> {
             if is_linked && matches!(self.node.blobs.peek(&blob.digest).await?, BlobLookup::Complete(_)) {
                 continue;
             }
+            // The drill's node cannot ask an external key service.
+            if is_linked && self.node.blobs.locked_copy(&blob.digest).await.is_some() {
+                return Ok(ImageStatus::Withheld);
+            }
             return Ok(match image.provenance {
                 Provenance::Pushed => ImageStatus::Incomplete(format!("{} is missing", blob.digest)),
                 Provenance::Cached => ImageStatus::NeedsUpstream,

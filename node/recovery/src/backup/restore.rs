@@ -12,8 +12,13 @@ use std::{fs, path::Path, time::Duration};
 use flotilla_base::{ByteLen, ClusterId, Timestamp};
 use flotilla_cli::{Progress, ProgressUpdate, facts};
 use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts, RefoundError, SnapshotError, refound};
-use flotilla_registry::{NodeRecord, NodeState, access::AccessKey};
+use flotilla_registry::{
+    NodeRecord, NodeState,
+    access::AccessKey,
+    kms::{KeyId, KeyManager, KmsKey},
+};
 use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
+use flotilla_service::new_local_key;
 use flotilla_state::Refounding;
 use flotilla_storage::{ExportedKeys, Keyring, Passphrase, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
@@ -58,7 +63,7 @@ impl Report for RestoreReport {
     fn text(&self) -> String {
         let blobs = &self.blobs;
         let from_upstream = format!("{} will be fetched from their upstreams again", blobs.upstream);
-        let lost = "access keys, tokens and the values of secrets: the backup has no keys, or no passphrase was given";
+        let lost = "access keys, tokens, KMS keys and the values of secrets: the backup has no keys, or no passphrase was given";
         let facts = facts([
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
             (
@@ -109,10 +114,10 @@ pub(super) async fn restore(
     }
     let keys = decrypt_keys(folder, entry, passphrase)?;
     let data = DataFolder::acquire_for_restore(&host, target.data)?;
-    let blobs = copy::copy(&host, folder, &state, &contents, &data, progress).await?;
+    let blobs = copy::copy(&host, folder, &state, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
-    let root_key = make_keyring(&host, &data, keys, &contents)?;
+    let (root_key, cluster_key) = make_keyring(&host, &data, keys, &contents)?.unzip();
     let credentials = root_key.is_some().then(|| data.join("credentials").display().to_string());
     let region = target.region.unwrap_or(&contents.settings.home_region).to_owned();
     let refounding = Refounding {
@@ -127,6 +132,7 @@ pub(super) async fn restore(
             joined_at: host.clock.now(),
         },
         root_key,
+        cluster_key,
     };
     refound(&host, data.path(), &state.file, &refounding)?;
     let consensus = start(&host, &data, target.max_level).await?;
@@ -182,13 +188,13 @@ pub(super) fn decrypt_keys(
 /// Creates the keyring of the restored cluster.
 ///
 /// If `keys` from the backup are given, imports them and returns `None`. Otherwise generates a new keyring. The old
-/// access keys then cannot be decrypted, so this also creates a new access key for root and returns it.
+/// access keys then cannot be decrypted, so this also returns a new access key for root, and a new key for blobs.
 fn make_keyring(
     host: &Host,
     data: &DataFolder,
     keys: Option<ExportedKeys>,
     contents: &StateSummary,
-) -> Result<Option<AccessKey>, BackupError> {
+) -> Result<Option<(AccessKey, KmsKey)>, BackupError> {
     let dir = data.join("keyring");
     if let Some(keys) = keys {
         Keyring::open_or_import(host, &dir, None, &keys)?;
@@ -196,5 +202,6 @@ fn make_keyring(
     }
     let keyring = Keyring::open_or_create(host, &dir)?;
     let root = root_keys::load_or_generate(host, &data.join("credentials"))?;
-    Ok(Some(root.into_record(&contents.settings.account_id, &keyring, host.clock.now())))
+    let root_key = root.into_record(&contents.settings.account_id, &keyring, host.clock.now());
+    Ok(Some((root_key, new_local_key(host, &keyring, KeyId::CLUSTER, KeyManager::Cluster))))
 }

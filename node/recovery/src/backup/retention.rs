@@ -23,7 +23,7 @@ pub(super) fn keep(writer: &mut BackupWriter, keep: u32) -> Result<u64, BackupEr
         let mut rows = state.rows()?;
         while let Some(page) = state.page(&mut rows)? {
             needed.extend(page.iter().filter_map(|row| match row {
-                BackupRow::Blob(digest, _) => Some(hash_prefix(digest)),
+                BackupRow::Blob(digest, record) => Some(short_name(digest, &state.keys.form(digest, record)?.tag)),
                 _ => None,
             }));
         }
@@ -31,8 +31,8 @@ pub(super) fn keep(writer: &mut BackupWriter, keep: u32) -> Result<u64, BackupEr
     needed.sort_unstable();
     needed.dedup();
     for (algorithm, path) in folder.blob_folders() {
-        for (digest, file) in digests(algorithm, &path)? {
-            if needed.binary_search(&hash_prefix(&digest)).is_err() {
+        for (digest, tag, file) in digests(algorithm, &path)? {
+            if needed.binary_search(&short_name(&digest, &tag)).is_err() {
                 fs::remove_file(&file).map_err(BackupError::io("remove", file))?;
             }
         }
@@ -40,14 +40,16 @@ pub(super) fn keep(writer: &mut BackupWriter, keep: u32) -> Result<u64, BackupEr
     Ok(removed)
 }
 
-/// Returns the first eight bytes of the hash. Storing only these lets the list of a million needed blobs fit into 8
-/// MiB. If two prefixes collide, the only effect is that an unneeded blob is not deleted.
-fn hash_prefix(digest: &Digest) -> u64 {
+/// Returns eight bytes that stand for a blob's file. Storing only these lets the list of a million needed blobs fit into
+/// 8 MiB. If two files collide, the only effect is that an unneeded one is not deleted.
+fn short_name(digest: &Digest, tag: &str) -> u64 {
     digest.hash().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
+        ^ u64::from_str_radix(tag, 16).unwrap_or(0)
 }
 
-/// Lists the blobs in one blob folder, ignoring files whose name is not a hash.
-pub(super) fn digests(algorithm: &str, folder: &Path) -> Result<Vec<(Digest, PathBuf)>, BackupError> {
+/// Lists the blobs in one blob folder, each with the tag of its keys, which is empty for a plain blob. Ignores files
+/// whose name does not begin with a hash.
+pub(super) fn digests(algorithm: &str, folder: &Path) -> Result<Vec<(Digest, String, PathBuf)>, BackupError> {
     let entries = match fs::read_dir(folder) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         entries => entries.map_err(BackupError::io("list", folder))?,
@@ -55,8 +57,9 @@ pub(super) fn digests(algorithm: &str, folder: &Path) -> Result<Vec<(Digest, Pat
     let mut found = Vec::new();
     for entry in entries {
         let entry = entry.map_err(BackupError::io("list", folder))?;
-        let digest = entry.file_name().to_str().and_then(|name| format!("{algorithm}:{name}").parse().ok());
-        found.extend(digest.map(|digest| (digest, entry.path())));
+        let name = entry.file_name().to_string_lossy().into_owned();
+        let (hex, tag) = name.strip_suffix(".enc").and_then(|name| name.split_once('.')).unwrap_or((&name, ""));
+        found.extend(format!("{algorithm}:{hex}").parse().ok().map(|digest| (digest, tag.to_owned(), entry.path())));
     }
     Ok(found)
 }

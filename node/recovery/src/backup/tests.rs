@@ -127,7 +127,7 @@ impl Fixture {
         assert_eq!(state.file.read_at(0, &mut bytes).unwrap(), bytes.len());
         put(&writer, &bytes, &writer.folder.state(&entry));
         for (digest, bytes) in BLOBS {
-            put(&writer, bytes, &writer.folder.blob(&digest.parse().unwrap()));
+            put(&writer, bytes, &writer.folder.blob(&digest.parse().unwrap(), &Default::default()));
         }
         if has_keys {
             writer.put_keys(&entry, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
@@ -257,7 +257,7 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
     assert_eq!(verify().problem(), None);
 
     let layer: Digest = BLOBS[1].0.parse().unwrap();
-    damage(&folder.blob(&layer));
+    damage(&folder.blob(&layer, &Default::default()));
     let found = verify();
     assert!(found.problem().is_some() && found.text().contains(&layer.hex()), "{}", found.text());
     let restored = fixture.restore("without-a-layer", None).await.unwrap();
@@ -267,7 +267,7 @@ async fn damaged_files_are_reported_and_intact_blobs_are_still_restored() {
     assert_eq!((images.whole, images.incomplete), (0, 1));
     assert!(images.incomplete_images.values().all(|why| why.contains(BLOBS[1].0)), "{images:?}");
 
-    fs::remove_file(folder.blob(&layer)).unwrap();
+    fs::remove_file(folder.blob(&layer, &Default::default())).unwrap();
     let found = verify();
     assert!(found.problem().is_some() && found.text().contains("own/app"), "{}", found.text());
 
@@ -303,12 +303,12 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
     let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
     let mut writer = fixture.begin(&cluster).unwrap();
     assert!(matches!(fixture.begin(&cluster).map(drop), Err(BackupError::InUse(_))));
-    let unreferenced = writer.folder.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap());
+    let unreferenced = writer.folder.blob(&format!("sha256:{}", "ab".repeat(32)).parse().unwrap(), &Default::default());
     put(&writer, b"x", &unreferenced);
     assert_eq!(retention::keep(&mut writer, 1).unwrap(), 1);
     assert!(!unreferenced.exists() && !folder.state(&first).exists() && folder.state(&second).exists());
     for (digest, _) in BLOBS {
-        assert!(folder.blob(&digest.parse().unwrap()).exists());
+        assert!(folder.blob(&digest.parse().unwrap(), &Default::default()).exists());
     }
     assert_eq!(BackupFolder::open(&fixture.backups()).unwrap().backups().len(), 1);
 }

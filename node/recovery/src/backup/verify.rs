@@ -13,6 +13,7 @@ use super::{
     BackupError, Report,
     arguments::BlobChoice,
     contents::{BackupState, BlobCounts},
+    encrypted,
     folder::BackupFolder,
     retention::digests,
 };
@@ -118,8 +119,8 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
         // Digests are spread evenly over the folders, so the folder number measures progress.
         let fraction = Some((number as u64, folders.len() as u64));
         progress.show(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
-        for (digest, file) in digests(algorithm, path)? {
-            let (is_intact, len) = hash(&digest, &file)?;
+        for (digest, tag, file) in digests(algorithm, path)? {
+            let (is_intact, len) = if tag.is_empty() { hash(&digest, &file)? } else { hash_encrypted(&file)? };
             verified.blobs += 1;
             verified.blobs_in_bytes = verified.blobs_in_bytes.saturating_add(len);
             if !is_intact {
@@ -128,6 +129,13 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
         }
     }
     Ok(verified)
+}
+
+/// Returns whether an encrypted file matches the hash at its end, and the length of its blob.
+fn hash_encrypted(path: &Path) -> Result<(bool, u64), BackupError> {
+    let file = File::open(path).map_err(BackupError::io("open", path))?;
+    let checked = encrypted::verify(&file, None).and_then(|is_intact| Ok((is_intact, file.metadata()?.len())));
+    checked.map(|(is_intact, len)| (is_intact, encrypted::blob_len(len))).map_err(BackupError::io("read", path))
 }
 
 /// Returns whether the file matches `digest`, and the file's length.

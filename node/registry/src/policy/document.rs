@@ -23,6 +23,8 @@ pub enum Kind {
     Repository,
     /// The registry policy. Names principals and resources.
     Registry,
+    /// A KMS key's policy. Names principals.
+    Key,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -94,6 +96,16 @@ impl Policy {
         }
     }
 
+    /// Returns the policy without the principals that name an entire account.
+    pub(super) fn without_accounts(&self) -> Self {
+        let mut policy = self.clone();
+        let principals = policy.statements.iter_mut().filter_map(|statement| statement.principals.as_mut());
+        for principals in principals.filter(|principals| !principals.negated) {
+            principals.named.retain(|named| !matches!(named, NamedPrincipal::Account(_)));
+        }
+        policy
+    }
+
     /// Returns whether every action in the policy is literally one of `names`, and no statement uses `NotAction`.
     pub fn uses_only_actions(&self, names: &[&str]) -> bool {
         let known: Vec<_> = names.iter().filter_map(|name| Actions::pattern(name)).collect();
@@ -143,7 +155,7 @@ fn parse_statement(at: usize, statement: Json, kind: Kind, variables: bool) -> R
     }
     match (kind, &principals) {
         (Kind::Identity, Some(_)) => return Err(invalid_member("Principal", "is not allowed in an identity policy")),
-        (Kind::Trust | Kind::Repository | Kind::Registry, None) => {
+        (Kind::Trust | Kind::Repository | Kind::Registry | Kind::Key, None) => {
             return Err(invalid_member("Principal", "is required"));
         }
         _ => {}

@@ -1,4 +1,4 @@
-use super::{DecidingStatement, Policies, Request, ResourceScope};
+use super::{DecidingStatement, Policies, Policy, Request, ResourceScope};
 
 /// All policies that apply to one decision about a principal of the registry's own account.
 #[derive(Clone, Copy, Debug, Default)]
@@ -24,6 +24,8 @@ pub enum PolicyDecision {
     OutsideSession,
     /// No statement applies.
     NoMatch,
+    /// The key's policy does not allow the request. That binds root too.
+    OutsideKeyPolicy,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,6 +41,21 @@ impl PolicySet<'_> {
         let mut is_cacheable = true;
         let decision = self.decide(request, scope, &mut is_cacheable);
         Evaluation { decision, is_cacheable }
+    }
+
+    /// Decides a request about a KMS key. Unlike other resource policies, the key's policy must allow the request. If
+    /// it allows only the caller's account, the caller's own policies decide.
+    pub fn evaluate_for_key(&self, key_policy: &Policy, request: &Request<'_>) -> PolicyDecision {
+        let (scope, cacheable) = (ResourceScope::One, &mut false);
+        let all = Policies::one("key policy", key_policy.clone());
+        if let Some(ruling) = all.find_deny(request, scope, cacheable) {
+            return PolicyDecision::Denied(ruling);
+        }
+        if all.find_allow(request, scope, cacheable).is_none() {
+            return PolicyDecision::OutsideKeyPolicy;
+        }
+        let direct = Policies::one("key policy", key_policy.without_accounts());
+        PolicySet { resource: Some(&direct), ..*self }.decide(request, scope, cacheable)
     }
 
     fn decide(&self, request: &Request<'_>, scope: ResourceScope, cacheable: &mut bool) -> PolicyDecision {

@@ -7,9 +7,10 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Repository,
     access::{Action, Resource, Robot},
+    kms::KmsKey,
     policy::{
-        ConditionContext, Evaluation, NO_TAGS, Policies, PolicyDecision, PolicySet, Request, ResourceScope, Subject,
-        SubjectKind, Tags,
+        ConditionContext, Evaluation, NO_TAGS, Policies, Policy, PolicyDecision, PolicySet, Request, ResourceScope,
+        Subject, SubjectKind, Tags,
     },
 };
 use flotilla_state::View;
@@ -78,6 +79,14 @@ struct ResourceFacts<'a> {
     tags: Option<&'a Tags>,
     policy: Option<Policies>,
     reach: ResourceScope,
+    key: Option<KeyFacts>,
+}
+
+/// The additional facts of a request about a KMS key.
+struct KeyFacts {
+    /// `None` unless the key is a built-in one.
+    policy: Option<Arc<Policy>>,
+    is_via_ecr: bool,
 }
 
 impl Authorizer<'_> {
@@ -104,6 +113,15 @@ impl Authorizer<'_> {
         let about = self.repository_facts(&repository.name, Some(repository));
         let policy_result = self.evaluate(action.0, &about, &NO_TAGS).decision;
         self.with_requester(Some(&repository.name), |requester| {
+            decide(requester, &policy_result, &self.access_request(action.0, Cause::Call, &on)).is_ok()
+        })
+    }
+
+    /// Returns whether `action` is allowed on `key`, whose policy may not be stored yet.
+    pub(crate) fn is_allowed_on_key(&self, action: Action, key: &KmsKey) -> Result<bool, StoreError> {
+        let on = Resource::Key { reference: key.name.clone(), is_via_ecr: false };
+        let policy_result = self.evaluate(action.0, &self.key_facts(&key.name, Some(key), false), &NO_TAGS).decision;
+        self.with_requester(None, |requester| {
             decide(requester, &policy_result, &self.access_request(action.0, Cause::Call, &on)).is_ok()
         })
     }
@@ -152,7 +170,8 @@ impl Authorizer<'_> {
         let repository;
         let secret;
         let account_id = &self.snapshot.settings().account_id;
-        let any_resource = |reach| ResourceFacts { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach };
+        let any_resource =
+            |reach| ResourceFacts { arn: "*".into(), tags: Some(&NO_TAGS), policy: None, reach, key: None };
         // Do not cache decisions about secrets. Such a decision can depend on the secret's tags or ARN, and the cache
         // would not notice when they change. It only notices changes to policies and repositories.
         let mut is_cacheable = !matches!(on, Resource::Secret(_));
@@ -171,6 +190,11 @@ impl Authorizer<'_> {
                     ..any_resource(ResourceScope::One)
                 }
             }
+            Resource::Key { reference, is_via_ecr } => {
+                let key = self.view.documents.find_key(reference, account_id).map(|(_, key)| key);
+                self.key_facts(reference, key, *is_via_ecr)
+            }
+            Resource::KeyAlias(name) => self.key_facts(name, None, false),
             // Allow the listing if the caller has access to at least one repository. Repositories that the caller may
             // not see are filtered out later.
             Resource::Registry if actions == [DESCRIBE_REPOSITORIES] => {
@@ -200,6 +224,8 @@ impl Authorizer<'_> {
             Resource::Cluster => (1, ""),
             Resource::Repository(name) => (2, name.as_str()),
             Resource::Secret(name) => (3, name.as_str()),
+            Resource::Key { reference, is_via_ecr } => (4 + u8::from(*is_via_ecr), reference.as_str()),
+            Resource::KeyAlias(name) => (6, name.as_str()),
         };
         // Include the kind of principal, so that a cached decision is not reused after the kind has changed. For
         // example, an ARN is `Unknown` at first, and becomes `Robot` when a robot with that name is created. Creating a
@@ -230,7 +256,21 @@ impl Authorizer<'_> {
             tags: settings.map(|settings| &settings.resource_tags).or(Some(&NO_TAGS)),
             policy: text.map(|text| self.engine.repository_policy(text)),
             reach: ResourceScope::One,
+            key: None,
         }
+    }
+
+    fn key_facts<'k>(&self, reference: &str, key: Option<&'k KmsKey>, is_via_ecr: bool) -> ResourceFacts<'k> {
+        let account_id = &self.snapshot.settings().account_id;
+        let arn = match (key, &reference.splitn(5, ':').collect::<Vec<_>>()[..]) {
+            (Some(key), _) => key.arn("", account_id),
+            (None, ["arn", _, "kms", _, rest]) => format!("arn:aws:kms::{rest}"),
+            (None, _) if reference.starts_with("alias/") => format!("arn:aws:kms::{account_id}:{reference}"),
+            (None, _) => format!("arn:aws:kms::{account_id}:key/{reference}"),
+        };
+        let facts = KeyFacts { policy: key.map(|key| self.engine.key_policy(&key.policy)), is_via_ecr };
+        let tags = Some(key.map_or(&NO_TAGS, |key| &key.tags));
+        ResourceFacts { arn, tags, policy: None, reach: ResourceScope::One, key: Some(facts) }
     }
 
     fn evaluate(&self, action: &str, about: &ResourceFacts<'_>, request_tags: &Tags) -> Evaluation {
@@ -283,7 +323,20 @@ impl Authorizer<'_> {
             request_tags,
             ..ConditionContext::at(self.engine.now())
         };
-        policy_set.evaluate(&Request { subject, action, resource: &about.arn, context }, about.reach)
+        let request = Request { subject, action, resource: &about.arn, context };
+        let Some(key) = &about.key else { return policy_set.evaluate(&request, about.reach) };
+        let via_service = format!("ecr.{}.amazonaws.com", context.region.unwrap_or_default());
+        let others = [
+            ("kms:CallerAccount", settings.account_id.as_str()),
+            ("kms:GrantIsForAWSResource", if key.is_via_ecr { "true" } else { "false" }),
+            ("kms:ViaService", if key.is_via_ecr { &via_service } else { "" }),
+        ];
+        let request = Request { context: ConditionContext { others: &others, ..context }, ..request };
+        let decision = match &key.policy {
+            Some(policy) => policy_set.evaluate_for_key(policy, &request),
+            None => policy_set.evaluate(&request, about.reach).decision,
+        };
+        Evaluation { decision, is_cacheable: false }
     }
 
     /// Describes the caller as a [`Requester`], and passes that to `about`. `name` is the repository being accessed. It

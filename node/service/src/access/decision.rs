@@ -120,6 +120,8 @@ pub(crate) enum Denial {
     Statement(DecidingStatement),
     #[error("the session policy does not allow it")]
     Session,
+    #[error("the key policy does not allow it")]
+    KeyPolicy,
     #[error("no policy allows it")]
     NoPolicyAllows,
     #[error("the principal has expired")]
@@ -150,6 +152,7 @@ impl Denial {
             }
             Self::Statement(_) => "an explicit Deny wins over every Allow: change that statement",
             Self::Session => "allow it in the session policy passed when assuming the role, or pass none",
+            Self::KeyPolicy => "name the principal, or its account, in the policy of the key",
             Self::NoPolicyAllows => {
                 "attach a policy to the principal, or allow it in the repository policy or the registry policy"
             }
@@ -183,6 +186,7 @@ pub(super) fn decide<'a>(
             return Ok(AllowReason::AlwaysAllowed);
         }
         (_, PolicyDecision::Denied(ruling)) => return Err(Denial::Statement(ruling.clone())),
+        (_, PolicyDecision::OutsideKeyPolicy) => return Err(Denial::KeyPolicy),
         (_, PolicyDecision::OutsideSession) if !implied_by_rule => return Err(Denial::Session),
         _ => {}
     }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{LogIndex, Timestamp, store::StoreError};
 use flotilla_registry::{
     access::{Action, PrincipalArn, Resource, Robot},
-    policy::{Kind, Policies, Tags},
+    policy::{Kind, Policies, Policy, Tags},
 };
 use flotilla_runtime::{Clock, Entropy, Published, TtlCache};
 use flotilla_state::View;
@@ -117,6 +117,10 @@ impl PolicyEngine {
 
     pub(super) fn repository_policy(&self, text: &str) -> Policies {
         [(Arc::from("repository policy"), self.policy_cache.compile(text, Kind::Repository))].into_iter().collect()
+    }
+
+    pub(super) fn key_policy(&self, text: &str) -> Arc<Policy> {
+        self.policy_cache.compile(text, Kind::Key)
     }
 
     pub(super) fn session_policy(&self, text: &str) -> Policies {

@@ -86,6 +86,7 @@ pub(super) fn of_resource(resource: &Resource) -> String {
     match resource {
         Resource::Repository(name) => format!("repository/{name}"),
         Resource::Secret(name) => format!("secret/{name}"),
+        Resource::Key { reference, .. } | Resource::KeyAlias(reference) => format!("KMS-key/{reference}"),
         _ => String::new(),
     }
 }

@@ -132,13 +132,14 @@ impl Images {
     /// catches up with the leader.
     ///
     /// # Errors
-    /// Fails if the state cannot be read or the node cannot catch up.
+    /// Fails if the state cannot be read, the node cannot catch up, or the repository's key closes it.
     pub async fn layer(
         &self,
         _: Permit<'_>,
         repository: &Name,
         digest: &Digest,
     ) -> Result<Option<ByteLen>, ServiceError> {
+        self.pull.check_key(repository).await?;
         if let Some(size) = self.pull.link(repository, digest)? {
             return Ok(Some(size));
         }
@@ -165,6 +166,7 @@ impl Images {
         if id.digest.is_some_and(|digest| digest != served.digest) {
             return Err(no_image(&target.repository, id));
         }
+        self.pull.counter.count(&target.repository, &served.media_type);
         Ok(ImageManifest { digest: served.digest, media_type: served.media_type, manifest: served.bytes })
     }
 

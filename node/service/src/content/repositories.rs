@@ -8,13 +8,14 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Refusal, Repository,
     image::ImageId,
-    repository::{Mutability, RepositorySettings},
+    repository::{Encryption, Mutability},
+    template::Scenario,
 };
 use flotilla_runtime::{Blocking, Published};
 use flotilla_state::{ImageDeletion, Op, Outcome, View};
 
 pub use self::largest::Largest;
-use crate::{Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{Keys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
 
 /// Maximum number of images that one Raft command deletes. A command of this size takes a few milliseconds to apply.
 const DELETE_BATCH_SIZE: usize = 200;
@@ -32,28 +33,46 @@ pub struct Repositories {
     blocking: Blocking,
     view: Published<View>,
     policy: Arc<PolicyEngine>,
+    keys: Arc<Keys>,
     proposer: Proposer,
 }
 
+/// The settings that a caller gives for a new repository.
 #[derive(Clone, Debug)]
 pub struct NewRepository {
     pub name: Name,
-    pub settings: RepositorySettings,
+    pub mutability: Option<Mutability>,
+    pub scan_on_push: Option<bool>,
+    pub encryption: Option<Encryption>,
+    pub resource_tags: BTreeMap<String, String>,
 }
 
 impl Repositories {
-    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, proposer: Proposer) -> Self {
-        Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, proposer }
+    pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, keys: Arc<Keys>, proposer: Proposer) -> Self {
+        Self { blocking: parts.host.blocking, view: parts.view.clone(), policy, keys, proposer }
     }
 
-    /// Creates a repository. Creation templates do not apply here. They are only for repositories that a pull or push
-    /// creates.
+    /// Creates a repository. The settings that the caller leaves out come from the template that covers its name and
+    /// applies to `CreateRepository`, or are the defaults. Tags are added to those of the template.
     ///
     /// # Errors
     /// - `Refused(RepositoryExists)` if the name is taken.
     /// - `Refused(TooManyTags)` if the settings have too many resource tags.
+    /// - Any error of [`Keys::assign`].
     pub async fn create(&self, permit: Permit<'_>, new: NewRepository) -> Result<Repository, ServiceError> {
-        let NewRepository { name, settings } = new;
+        let NewRepository { name, mutability, scan_on_push, encryption, resource_tags } = new;
+        let templates = self.view.load().templates.clone();
+        let template = templates.covering(&name, Scenario::CreateRepository);
+        let mut settings = template.map(|template| template.settings.clone()).unwrap_or_default();
+        settings.mutability = mutability.unwrap_or(settings.mutability);
+        settings.scan_on_push = scan_on_push.unwrap_or(settings.scan_on_push);
+        settings.resource_tags.extend(resource_tags);
+        match (encryption, settings.encryption.key()) {
+            (Some(encryption), _) => settings.encryption = self.keys.assign(permit, encryption).await?,
+            (None, Some(key)) => self.keys.check(key).await?,
+            // A template from before keys existed may ask for one.
+            (None, None) => settings.encryption = self.keys.assign(permit, settings.encryption).await?,
+        }
         self.change(permit, Op::CreateRepository { name, settings: Box::new(settings) }).await
     }
 

@@ -99,7 +99,8 @@ impl Metrics {
                 ServiceError::Denied { .. }
                 | ServiceError::Filtered { .. }
                 | ServiceError::Blocked { .. }
-                | ServiceError::Vulnerable(_),
+                | ServiceError::Vulnerable(_)
+                | ServiceError::KeyUnusable(_),
             ) => "denied",
             Err(_) => "error",
         };

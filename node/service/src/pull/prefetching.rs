@@ -68,6 +68,7 @@ impl Pull {
         target: &Target,
         digest: &Digest,
     ) -> Result<Blob, ServiceError> {
+        self.check_key(&target.repository).await?;
         let class =
             if self.context.view.load().meta.knows_prefetch() { Priority::Background } else { Priority::Anonymous };
         self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;

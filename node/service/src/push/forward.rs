@@ -33,6 +33,9 @@ impl Push {
         body: ByteStream,
     ) -> Result<ByteLen, ServiceError> {
         let (upload, _) = self.open(permit, repository, upload).await?;
+        if !matches!(step, UploadStep::Cancel) {
+            self.pull.check_key(repository).await?;
+        }
         self.send(&upload, step, body).await
     }
 

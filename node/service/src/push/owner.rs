@@ -6,7 +6,7 @@ use flotilla_base::{ByteLen, NodeId, causes};
 use flotilla_consensus::DisasterRecoveryError;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
-use flotilla_registry::Refusal;
+use flotilla_registry::{Refusal, kms::PublicKey};
 use flotilla_runtime::{ByteStream, Published, TtlCache};
 use flotilla_state::{Op, PushBlob, View};
 use flotilla_storage::{self as storage, BlobStore, UploadError, UploadId};
@@ -121,8 +121,8 @@ impl UploadOwner {
         }
     }
 
-    pub(super) async fn begin(&self) -> Result<UploadId, PushError> {
-        Ok(self.blobs.start_upload().await?)
+    pub(super) async fn begin(&self, recipients: Vec<PublicKey>) -> Result<UploadId, PushError> {
+        Ok(self.blobs.start_upload(recipients).await?)
     }
 
     pub(super) async fn handle(&self, request: UploadRequest, body: ByteStream) -> Result<ByteLen, PushError> {

@@ -11,11 +11,16 @@ use super::{Push, PushError};
 use crate::{DATABASE_PREFIX, Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
-    /// Makes sure that the repository exists. A missing one is created if the caller may create it and a creation
-    /// template covers its name.
+    /// Makes sure that the repository exists, and that its key allows pushes. A missing one is created if the caller
+    /// may create it and a creation template covers its name.
     ///
     /// Returns the repository's incarnation, a number that tells it apart from earlier repositories of the same name.
     pub(super) async fn ensure_repository(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
+        let incarnation = self.find_or_create(permit, name).await?;
+        self.pull.check_key(name).await.map(|()| incarnation)
+    }
+
+    async fn find_or_create(&self, permit: Permit<'_>, name: &Name) -> Result<u64, ServiceError> {
         // The vulnerability database decides the result of every scan, so a permission to push anywhere is not enough.
         if name.as_str().split_once('/').is_some_and(|(prefix, _)| prefix == DATABASE_PREFIX) {
             self.access.allow(permit.caller(), Action("flotilla:PushScanDatabase"), &Resource::Cluster).await?;

@@ -52,6 +52,7 @@ impl Node {
         };
         let transfer = Transfer::new(transfer, &mut registry);
         let parts = Parts {
+            keys: crate::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node: identity(id),
             host,
             view: view.clone(),

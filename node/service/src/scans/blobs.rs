@@ -10,7 +10,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use flotilla_base::{ByteLen, NodeId, text};
 use flotilla_oci::{Algorithm, Digest};
-use flotilla_registry::scan::Report;
+use flotilla_registry::{kms::PublicKey, scan::Report};
 use flotilla_runtime::{Blocking, TtlCache};
 use flotilla_state::ScanBlob;
 use flotilla_storage::BlobStore;
@@ -50,11 +50,15 @@ impl ScanBlobs {
         }
     }
 
-    /// Compresses `json`, and stores it on two nodes. Returns the blob and those nodes.
+    /// Compresses `json`, and stores it on two nodes, encrypted for `recipients`. Returns the blob and those nodes.
     ///
     /// # Errors
     /// A [`PushError`] if the disk is full or fails, or if no second node stores a copy.
-    pub async fn write(&self, json: Vec<u8>) -> Result<(ScanBlob, Vec<NodeId>), ServiceError> {
+    pub async fn write(
+        &self,
+        json: Vec<u8>,
+        recipients: Vec<PublicKey>,
+    ) -> Result<(ScanBlob, Vec<NodeId>), ServiceError> {
         let compress = move || {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(&json).and_then(|()| encoder.finish()).ok()
@@ -63,7 +67,7 @@ impl ScanBlobs {
         let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, &bytes).as_ref());
         let digest = digest.map_err(|_| ServiceError::Unexpected("hashing a scan's result"))?;
         let store = async {
-            let mut upload = self.store.upload(self.store.start_upload().await?).await?;
+            let mut upload = self.store.upload(self.store.start_upload(recipients).await?).await?;
             upload.write(bytes.into()).await?;
             upload.publish(&digest).await
         };

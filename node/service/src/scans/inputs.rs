@@ -14,7 +14,8 @@ use flotilla_state::{Op, View};
 
 use super::blobs::ScanBlobs;
 use crate::{
-    CacheRuleOptionsUpdate, Caller, NewCacheRule, Parts, Permit, Pull, Rules, ServiceError, proposer::Proposer,
+    CacheRuleOptionsUpdate, Caller, DataKeys, NewCacheRule, Parts, Permit, Pull, Rules, ServiceError,
+    proposer::Proposer,
 };
 
 /// The prefix of the repositories that hold Trivy's databases, and of the cache rule that fills them.
@@ -29,6 +30,7 @@ const PAGE_SIZE: usize = 100;
 
 pub struct ScanInputs {
     pub blobs: Arc<ScanBlobs>,
+    pub keys: Arc<DataKeys>,
     view: Published<View>,
     pull: Arc<Pull>,
     rules: Arc<Rules>,
@@ -39,7 +41,15 @@ pub struct ScanInputs {
 impl ScanInputs {
     pub(crate) fn new(parts: &Parts, pull: Arc<Pull>, rules: Arc<Rules>, proposer: Proposer) -> Self {
         let system = Caller::internal(PrincipalArn::system(), RequestId(parts.host.entropy.u128()));
-        Self { blobs: pull.scan_blobs().clone(), view: parts.view.clone(), pull, rules, proposer, system }
+        Self {
+            blobs: pull.scan_blobs().clone(),
+            keys: parts.keys.clone(),
+            view: parts.view.clone(),
+            pull,
+            rules,
+            proposer,
+            system,
+        }
     }
 
     /// Opens a blob of an image. A missing one is fetched like a prefetch, and charged to the lowest rate limits.

@@ -68,7 +68,8 @@ impl Scans {
             }
             let result = view.tables().scan(&digest)?.and_then(|record| record.result).filter(|_| scan.has_result);
             let is_checked = result.as_ref().is_some_and(|result| result.unsupported(ScanType::Enhanced).is_none());
-            let findings = match (result, &latest) {
+            let is_open = self.keys.check_repository(&repository).await.is_ok();
+            let findings = match (result.filter(|_| is_open), &latest) {
                 (None, _) => None,
                 (Some(_), Some((known, findings))) if *known == digest => findings.clone(),
                 (Some(result), _) if result.all_counts.at_least(Severity::Undefined) == 0 => Some(Vec::new()),

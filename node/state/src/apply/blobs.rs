@@ -61,9 +61,9 @@ impl Applier<'_, '_> {
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }
+        self.count_link(&name, &digest, is_new.into())?;
         self.change_blob(&digest, |blob| {
             blob.size = Some(size);
-            blob.links = blob.links.saturating_add(u64::from(is_new));
             add_copies(&mut blob.placement, copies);
         })?;
         Ok(Outcome::Linked { incarnation })

@@ -107,7 +107,7 @@ impl Applier<'_, '_> {
                 continue;
             }
             self.remove(LINKS, digest_key(&name, &digest))?;
-            self.change_blob(&digest, |blob| blob.links = blob.links.saturating_sub(1))?;
+            self.count_link(&name, &digest, -1)?;
             unlinked.push(digest);
         }
         Ok(Outcome::Blobs(unlinked))

@@ -46,7 +46,9 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         self.retain_manifest(&digest, manifest, bytes)?;
+        let key = self.key_of(name)?;
         for blob in distinct(&manifest.blobs) {
+            self.change_share(key, &blob, |share| share.references = share.references.saturating_add(1))?;
             self.change_blob(&blob, |blob| {
                 let references = match provenance {
                     Provenance::Cached => &mut blob.cached_references,
@@ -88,7 +90,9 @@ impl Applier<'_, '_> {
         let manifest = self.stored_manifest(&image)?;
         self.forget_replications(name, digest)?;
         self.forget_scan(name, digest)?;
+        let key = self.key_of(name)?;
         for blob in distinct(&manifest.blobs) {
+            self.change_share(key, &blob, |share| share.references = share.references.saturating_sub(1))?;
             self.change_blob(&blob, |blob| match image.provenance {
                 Provenance::Cached => blob.cached_references = blob.cached_references.saturating_sub(1),
                 Provenance::Pushed => blob.pushed_references = blob.pushed_references.saturating_sub(1),
@@ -132,7 +136,7 @@ impl Applier<'_, '_> {
             return self.put(LINKS, digest_key(name, digest), &refreshed);
         }
         self.remove(LINKS, digest_key(name, digest))?;
-        self.change_blob(digest, |blob| blob.links = blob.links.saturating_sub(1))
+        self.count_link(name, digest, -1)
     }
 
     fn retain_manifest(&mut self, digest: &Digest, manifest: &Manifest, bytes: &Bytes) -> Result<(), StoreError> {

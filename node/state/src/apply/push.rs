@@ -58,10 +58,10 @@ impl Applier<'_, '_> {
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);
-            blob.links = blob.links.saturating_add(u64::from(is_new));
             blob.add_home(&home);
             add_copies(&mut blob.placement, copies);
         })?;
+        self.count_link(&name, &digest, is_new.into())?;
         // Tell the repair job about the blob even if its record is unchanged. The client may be pushing a blob whose
         // copies were all lost. The job can now recreate them from the new upload.
         self.overlay.note_blob(&digest);

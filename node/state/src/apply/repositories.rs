@@ -16,8 +16,8 @@ use super::{Applier, OpError};
 use crate::{
     Outcome,
     format::{
-        DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, REPOSITORIES, TAGS, TAGS_BY_DIGEST,
-        empty_row, read_digest, read_tag, repository_prefix,
+        DELETED_IMAGES, IMAGES, LIFECYCLE_RUNS, LINKS, PRIVATE_REPOSITORIES, PULL_COUNTS, REPOSITORIES, TAGS,
+        TAGS_BY_DIGEST, empty_row, read_digest, read_tag, repository_prefix,
     },
 };
 
@@ -97,11 +97,12 @@ impl Applier<'_, '_> {
         self.each_row(LINKS, &name, |applier, key, rest| {
             let digest = read_digest(LINKS, rest)?;
             applier.remove(LINKS, key)?;
-            applier.change_blob(&digest, |blob| blob.links = blob.links.saturating_sub(1))
+            applier.count_link_with_key(repository.settings.encryption.key(), &digest, -1)
         })?;
         self.remove(REPOSITORIES, name.as_str().as_bytes().to_vec())?;
         self.remove(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec())?;
         self.remove(LIFECYCLE_RUNS, name.as_str().as_bytes().to_vec())?;
+        self.remove(PULL_COUNTS, name.as_str().as_bytes().to_vec())?;
         self.forget_document(&DocumentId::of::<LifecyclePreview>(name.as_str()))?;
         self.forget_document(&DocumentId::of::<ScanGate>(name.as_str()))?;
         self.counters.repositories = self.counters.repositories.saturating_sub(1);

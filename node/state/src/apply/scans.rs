@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A manifest has a task, and a place in the queue, exactly while a repository waits for its scan.
 //! - A manifest's scan record exists only while a repository has asked for a scan. Each of its blobs has one link for
-//!   it.
+//!   each key of those repositories, and one for all that have no key.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -21,7 +21,8 @@ use crate::{
     FinishScan, ImageScan, MAX_SCANNED_IMAGES, Outcome, PendingScan, Placement, ScanFailure, ScanPriority, ScanRecord,
     ScanResult, ScanTask, ScannerRecord,
     format::{
-        IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_QUEUE, SCANNERS, SCANS, image_scan_key, node_key, scan_queue_key,
+        IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_KEYS, SCAN_QUEUE, SCANNERS, SCANS, image_scan_key, node_key,
+        scan_queue_key,
     },
 };
 
@@ -130,9 +131,10 @@ impl Applier<'_, '_> {
         let FinishScan { digest, attempts, database, result, home, copies, repositories } = finish;
         check_batch_size("repositories", repositories.len(), MAX_SCANNED_IMAGES)?;
         let (mut record, task) = self.task_at(&digest, attempts)?;
+        let previous = record.result.clone();
         if let Some(result) = result {
             self.retain_result(&digest, &result, home, &copies)?;
-            self.release_result(record.result.replace(result))?;
+            record.result = Some(result);
         }
         for (name, failure) in repositories {
             let Some(scan) = self.tables().image_scan(&name, &digest)? else { continue };
@@ -143,6 +145,7 @@ impl Applier<'_, '_> {
             };
             self.end_image_scan(&name, &digest, ImageScan { database, ..scan }, outcome)?;
         }
+        self.move_scan_links(&digest, previous.as_ref(), record.result.as_ref())?;
         let is_wanted = self.tables().scans_of_manifest(&digest)?.iter().any(|(_, scan)| scan.pending.is_some());
         record.task = is_wanted.then_some(ScanTask { attempts: 0, claim: None, ..task });
         self.put_scan(&digest, record)?;
@@ -168,9 +171,9 @@ impl Applier<'_, '_> {
         if others.iter().all(|(_, scan)| scan.pending.is_none()) {
             record.task = None;
         }
-        if others.is_empty() {
-            self.release_result(record.result.take())?;
-        }
+        let previous = record.result.clone();
+        record.result.take_if(|_| others.is_empty());
+        self.move_scan_links(digest, previous.as_ref(), record.result.as_ref())?;
         self.put_scan(digest, record)
     }
 
@@ -208,7 +211,6 @@ impl Applier<'_, '_> {
                     blob.placement = Placement::Cached;
                 }
                 blob.size = Some(stored.len);
-                blob.links = blob.links.saturating_add(1);
                 homes.iter().for_each(|home| blob.add_home(home));
                 add_copies(&mut blob.placement, copies.unwrap_or_default());
             })?;
@@ -216,11 +218,32 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    fn release_result(&mut self, result: Option<ScanResult>) -> Result<(), StoreError> {
-        for blob in result.into_iter().flat_map(|result| [result.sbom, result.report]) {
-            self.change_blob(&blob.digest, |blob| blob.links = blob.links.saturating_sub(1))?;
+    /// Links the blobs of the `new` result under the keys of the repositories that have it, and releases the links of
+    /// the `old` one. A repository that is only waiting has not proved that it has the image, so it counts only for
+    /// a new result that no other has.
+    fn move_scan_links(
+        &mut self,
+        digest: &Digest,
+        old: Option<&ScanResult>,
+        new: Option<&ScanResult>,
+    ) -> Result<(), StoreError> {
+        let scans = self.tables().scans_of_manifest(digest)?;
+        let has_proven = scans.iter().any(|(_, scan)| scan.has_result);
+        if !has_proven && old.is_some() && old == new {
+            return Ok(());
         }
-        Ok(())
+        let holders = scans.iter().filter(|(_, scan)| scan.has_result == has_proven);
+        let new_keys = Vec::from_iter(holders.map(|(name, _)| self.key_of(name)).collect::<Result<BTreeSet<_>, _>>()?);
+        let old_keys = self.tables().row(SCAN_KEYS, &digest.key())?.unwrap_or_else(|| vec![None]);
+        for (result, keys, change) in [(new, &new_keys, 1), (old, &old_keys, -1)] {
+            for blob in result.into_iter().flat_map(|result| [result.sbom, result.report]) {
+                keys.iter().try_for_each(|key| self.count_link_with_key(*key, &blob.digest, change))?;
+            }
+        }
+        match new.is_none() || new_keys == [None] {
+            true => self.remove(SCAN_KEYS, digest.key()),
+            false => self.put(SCAN_KEYS, digest.key(), &new_keys),
+        }
     }
 
     /// Records the outcome of a scan for one repository, with an event if the scan was requested.

@@ -73,6 +73,7 @@ impl Applier<'_, '_> {
         self.expire_previews()?;
         self.expire_backfills()?;
         self.expire_deleted()?;
+        self.expire_keys()?;
         Ok(Outcome::Done)
     }
 }

@@ -42,7 +42,7 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         for blob in distinct(&self.stored_manifest(&image)?.blobs) {
-            self.change_blob(&blob, |blob| blob.links = blob.links.saturating_add(1))?;
+            self.count_link(name, &blob, 1)?;
         }
         let (deleted_count, deleted_at) =
             (self.tables().deleted_image_count(digest)?.saturating_add(1), self.meta.time);
@@ -58,7 +58,7 @@ impl Applier<'_, '_> {
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
-            self.change_blob(&blob, |blob| blob.links = blob.links.saturating_sub(1))?;
+            self.count_link(name, &blob, -1)?;
         }
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
@@ -182,7 +182,7 @@ impl Applier<'_, '_> {
                 && self.tables().link(name, &blob)?.is_none()
             {
                 self.put(LINKS, digest_key(name, &blob), &LinkRecord { size, linked_at: self.meta.time })?;
-                self.change_blob(&blob, |blob| blob.links = blob.links.saturating_add(1))?;
+                self.count_link(name, &blob, 1)?;
             }
         }
         Ok(())

@@ -47,7 +47,7 @@ impl Applier<'_, '_> {
                 return Ok(());
             }
             applier.remove(LINKS, key)?;
-            applier.change_blob(&digest, |blob| blob.links = blob.links.saturating_sub(1))
+            applier.count_link(name, &digest, -1)
         })
     }
 }

@@ -1,9 +1,12 @@
-//! Records when tags were last validated and images last pulled. These times only move forward.
+//! Records when tags were last validated and images last pulled. These times only move forward. Also counts
+//! pulls.
 
-use super::{Applier, OpError};
+use flotilla_oci::Name;
+
+use super::{Applier, OpError, collection::check_batch_size};
 use crate::{
-    Outcome, TagRecord, UsageReport,
-    format::{IMAGES, TAGS, digest_key, tag_key},
+    MAX_PULL_COUNTS, Outcome, TagRecord, UsageReport,
+    format::{IMAGES, PULL_COUNTS, TAGS, digest_key, tag_key},
 };
 
 impl Applier<'_, '_> {
@@ -26,6 +29,18 @@ impl Applier<'_, '_> {
             if let Some(mut image) = self.tables().image(&name, &digest)? {
                 image.last_pulled_at = image.last_pulled_at.max(Some(at.min(self.meta.time)));
                 self.put(IMAGES, digest_key(&name, &digest), &image)?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Adds to the hourly counts. Skips repositories that do not exist, so that their number bounds the table.
+    pub(super) fn count_pulls(&mut self, counts: Vec<(Name, u64, u64)>) -> Result<Outcome, OpError> {
+        check_batch_size("counts", counts.len(), MAX_PULL_COUNTS)?;
+        for (name, hour, pulls) in counts {
+            if self.tables().repository(&name)?.is_some() {
+                let counts = self.tables().pull_counts(&name)?.with(hour, pulls, self.meta.time);
+                self.put(PULL_COUNTS, name.as_str().as_bytes().to_vec(), &counts)?;
             }
         }
         Ok(Outcome::Done)

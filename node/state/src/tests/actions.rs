@@ -219,6 +219,11 @@ pub(super) fn images() -> Vec<Image> {
     vec![a, b, c, list, lists, signature]
 }
 
+fn settings(n: usize) -> RepositorySettings {
+    let encryption = if n == 0 { Default::default() } else { encryption(n as u128) };
+    RepositorySettings { mutability: mutability(n), encryption, ..Default::default() }
+}
+
 fn mutability(n: usize) -> Mutability {
     let filters = vec![Glob("v*".into())];
     match n {
@@ -261,7 +266,7 @@ pub(super) fn ops(world: &World, action: &Action) -> Vec<Op> {
             vec![Op::DeleteImages { repository: repo(*repository), images: ids.iter().map(id).collect() }]
         }
         Action::CreateRepository { repository, mutability: n } => {
-            let settings = RepositorySettings { mutability: mutability(*n), ..Default::default() };
+            let settings = settings(*n);
             vec![Op::CreateRepository { name: repo(*repository), settings: Box::new(settings) }]
         }
         Action::DeleteRepository { repository, force } => {
@@ -275,7 +280,7 @@ pub(super) fn ops(world: &World, action: &Action) -> Vec<Op> {
         }
         Action::DeleteRule { prefix } => vec![Op::DeleteCacheRule { prefix: self::prefix(PREFIXES[*prefix]) }],
         Action::CreateTemplate { prefix, mutability: n } => {
-            let settings = RepositorySettings { mutability: mutability(*n), ..Default::default() };
+            let settings = settings(*n);
             vec![Op::CreateTemplate(Box::new(template(PREFIXES[*prefix], settings)))]
         }
         Action::DeleteTemplate { prefix } => vec![Op::DeleteTemplate { prefix: self::prefix(PREFIXES[*prefix]) }],

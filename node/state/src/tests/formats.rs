@@ -3,6 +3,7 @@
 //!
 //! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
+mod keys;
 mod samples;
 mod scans;
 
@@ -22,6 +23,7 @@ use flotilla_registry::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
+    keys::{count_pulls, key_records},
     samples::*,
     scans::{scan_ops, scan_records},
 };
@@ -259,6 +261,7 @@ fn record_encodings_match_the_stored_fixtures() {
         fixtures.operation(op);
     }
     scan_records(&mut fixtures);
+    key_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "what is written now:\n{text}");
 }
@@ -291,7 +294,8 @@ fn replication_records(fixtures: &mut Fixtures) {
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
-    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, scan_ops()].concat();
+    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, scan_ops(), vec![count_pulls()]]
+        .concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -301,7 +305,8 @@ fn operations_keep_their_numbers() {
             49 => 4,
             50..70 => 5,
             70..72 => 6,
-            _ => 8,
+            72..78 => 8,
+            _ => 9,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -344,7 +349,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..55).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..58).collect::<Vec<u8>>());
 }
 
 #[test]

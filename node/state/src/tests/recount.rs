@@ -4,11 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::Table;
 use flotilla_oci::Digest;
-use flotilla_registry::image::{ImageRecord, Provenance};
+use flotilla_registry::{
+    image::{ImageRecord, Provenance},
+    kms::KeyId,
+};
 
 use crate::{
-    Cluster, DeletedImage, LinkRecord, ReplicationRecord, ScanRecord, StateHash, TagRecord, WaitingImage, format::*,
-    meta::Counters, tests::support::Replica,
+    Cluster, DeletedImage, KeyShare, LinkRecord, ReplicationRecord, ScanRecord, StateHash, TagRecord, WaitingImage,
+    format::*, meta::Counters, tests::support::Replica,
 };
 
 /// Checks all derived data of the replica.
@@ -119,6 +122,7 @@ pub(crate) fn check(replica: &Replica) {
         assert!(replica.rows(IMAGES).iter().any(|(image, _)| *image == key), "in the archive, and no image");
     }
     check_replication(replica);
+    check_key_shares(replica);
     let events = tables.event_range().unwrap();
     let kept: Vec<u64> = tables.events(0, 1_000).unwrap().into_iter().map(|(number, _)| number).collect();
     assert_eq!(kept, (events.first..events.next).collect::<Vec<_>>());
@@ -154,7 +158,7 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
 }
 
 /// Checks the queue of scans against the repositories that wait. Each result counts as one link of its blobs in
-/// `blobs`.
+/// `blobs` for each of its keys.
 fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) {
     let (tables, mut queue) = (replica.tables(), BTreeSet::new());
     for (digest, name, scan) in tables.image_scans(None, 1_000).unwrap() {
@@ -168,11 +172,49 @@ fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>)
         assert_eq!(record.task.is_some(), scans.iter().any(|(_, scan)| scan.pending.is_some()));
         queue.extend(record.task.map(|task| scan_queue_key(task.priority, &digest)));
         for blob in record.result.iter().flat_map(|result| [result.sbom, result.report]) {
-            blobs.entry(blob.digest).or_default().2 += 1;
+            blobs.entry(blob.digest).or_default().2 += scan_keys(replica, &digest).len() as u64;
         }
     }
     assert_eq!(tables.queued_scans().unwrap(), queue.len() as u64);
     assert_eq!(replica.rows(SCAN_QUEUE).into_iter().map(|(key, _)| key.to_vec()).collect::<BTreeSet<_>>(), queue);
+}
+
+fn scan_keys(replica: &Replica, digest: &Digest) -> Vec<Option<KeyId>> {
+    replica.tables().row(SCAN_KEYS, &digest.key()).unwrap().unwrap_or(vec![None])
+}
+
+/// Checks the counts of each blob's links and references by key.
+fn check_key_shares(replica: &Replica) {
+    let (tables, mut expected) = (replica.tables(), BTreeMap::<(Digest, KeyId), (u64, u64)>::new());
+    let mut add = |key: Option<KeyId>, blob: Digest, is_link: bool| {
+        let Some(key) = key else { return };
+        let (links, references) = expected.entry((blob, key)).or_default();
+        *(if is_link { links } else { references }) += 1;
+    };
+    for table in [LINKS, IMAGES, DELETED_IMAGES] {
+        for (row_key, _) in replica.rows(table) {
+            let (name, digest) = read_digest_key(table, &row_key).unwrap();
+            let key = tables.repository(&name).unwrap().unwrap().settings.encryption.key();
+            let mut blobs = BTreeSet::from([digest]);
+            if table != LINKS {
+                let manifest = flotilla_oci::Manifest::parse(None, &tables.manifest_bytes(&digest).unwrap().unwrap());
+                blobs = manifest.unwrap().blobs.iter().map(|blob| blob.digest).collect();
+            }
+            blobs.into_iter().for_each(|blob| add(key, blob, table != IMAGES));
+        }
+    }
+    for (row_key, _) in replica.rows(SCAN_KEYS) {
+        let digest = read_digest(SCAN_KEYS, &row_key).unwrap();
+        let result = tables.scan(&digest).unwrap().unwrap().result.unwrap();
+        for key in scan_keys(replica, &digest) {
+            [&result.sbom, &result.report].into_iter().for_each(|blob| add(key, blob.digest, true));
+        }
+    }
+    let stored = replica.rows(BLOB_KEYS).into_iter().flat_map(|(key, row)| {
+        let (digest, shares) = (read_digest(BLOB_KEYS, &key).unwrap(), decode_row::<Vec<KeyShare>>(BLOB_KEYS, &row));
+        shares.unwrap().into_iter().map(move |share| ((digest, share.key), (share.links, share.references)))
+    });
+    assert_eq!(stored.collect::<BTreeMap<_, _>>(), expected);
 }
 
 /// Checks that every replication record belongs to an image, and that exactly the waiting records are in their region's

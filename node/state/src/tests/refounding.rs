@@ -7,11 +7,12 @@ use flotilla_base::{
 use flotilla_registry::{
     Encrypted,
     access::AccessKey,
-    document::{DocumentId, HttpAuthority},
+    document::{Document, DocumentId, Family, HttpAuthority},
+    kms::{KeyManager, KeyState, KmsKey},
     secret::Secret,
 };
 
-use super::recount;
+use super::{keys::put_new, recount};
 use crate::{BackupRow, BlobRecord, Op, Placement, Refounding, format::*, tests::support::*};
 
 const SECRET: &str = "ecr-pullthroughcache/hub";
@@ -43,7 +44,7 @@ fn cluster() -> World {
 fn refounding(root_key: Option<AccessKey>) -> Refounding {
     let mut node = node(9);
     node.region = "eu-west-1".into();
-    Refounding { cluster: ClusterId(8), node, root_key }
+    Refounding { cluster: ClusterId(8), node, root_key, cluster_key: None }
 }
 
 /// Copies the state table by table and applies the refounding, as the `consensus` crate does.
@@ -60,6 +61,24 @@ fn refounded(from: &Replica, refounding: &Refounding) -> Replica {
     }
     refounding.finish(&to.store, LogIndex(from.applied), b"record").unwrap();
     to
+}
+
+#[test]
+fn a_restore_deletes_no_key_and_without_the_keyring_keeps_only_external_ones() {
+    let mut world = cluster();
+    let doomed = KmsKey { state: KeyState::PendingDeletion { at: START }, ..key(1, KeyManager::Customer) };
+    for key in [key(0, KeyManager::Cluster), doomed, key(2, KeyManager::External)] {
+        world.ok(put_new(key));
+    }
+    let keys = |refounding: Refounding| -> Vec<Document> {
+        let all = refounded(&world.replica, &refounding).tables().all_documents(Family::KmsKey).unwrap();
+        all.into_iter().map(|record| record.document).collect()
+    };
+    let disabled = KmsKey { state: KeyState::Disabled, ..key(1, KeyManager::Customer) };
+    assert_eq!(keys(refounding(None))[1], disabled.into());
+    let new = KmsKey { description: "new".into(), ..key(0, KeyManager::Cluster) };
+    let keyless = Refounding { cluster_key: Some(new.clone()), ..refounding(Some(access_key())) };
+    assert_eq!(keys(keyless), [new.into(), key(2, KeyManager::External).into()]);
 }
 
 #[test]

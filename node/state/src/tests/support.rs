@@ -12,7 +12,8 @@ use flotilla_registry::{
     access::{AccessKey, PrincipalArn, Robot},
     cache_rule::{CacheRule, Origin},
     document::{Destination, Replication, ReplicationRule},
-    repository::RepositorySettings,
+    kms::{KeyId, KeyManager, KeyVersion, KmsKey, PrivateKeys},
+    repository::{Encryption, EncryptionKind, RepositorySettings},
     secret::{self, Secret, SecretVersion},
     template::{Scenario, Template},
 };
@@ -376,6 +377,15 @@ pub(crate) fn access_key() -> AccessKey {
         enabled: true,
         created_at: START,
     }
+}
+
+pub(crate) fn key(id: u128, manager: KeyManager) -> KmsKey {
+    let first = KeyVersion { public_key: [1; 32], created_at: START, is_on_demand: false };
+    KmsKey::new(KeyId(id), manager, first, PrivateKeys::Local(access_key().secret))
+}
+
+pub(crate) fn encryption(id: u128) -> Encryption {
+    Encryption { kind: EncryptionKind::Key { id: KeyId(id), is_dsse: false }, kms_key: Some("k".into()) }
 }
 
 pub(crate) fn robot(name: &str) -> Robot {

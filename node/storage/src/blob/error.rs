@@ -36,6 +36,9 @@ pub enum StorageError {
     /// A piece did not match its BLAKE3 hash. The blob was quarantined and is treated as absent.
     #[error("{digest} is damaged and was quarantined")]
     Quarantined { digest: Digest },
+    /// The blob is encrypted, and none of its keys is available. It is not damaged.
+    #[error("no key that opens {digest} is available")]
+    Locked { digest: Digest },
     #[error("cannot {operation} {}", path.display())]
     Io { operation: &'static str, path: PathBuf, source: Arc<io::Error> },
 }

@@ -5,6 +5,7 @@
 //! - `partial/` holds incomplete blobs, and `quarantine/` damaged ones. Both use the same file names, without
 //!   subfolders.
 //! - `uploads/<id>` holds an upload from a client.
+//! - In each of these folders, the name of an encrypted data file ends in `.enc`.
 
 use std::{
     collections::BTreeSet,
@@ -16,12 +17,14 @@ use std::{
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_runtime::{Disk, Stat};
 
-use super::{StorageError, UploadId};
+use super::{EncryptedFile, StorageError, UploadId};
 
 const PIECES: &str = "pieces";
+const ENCRYPTED: &str = "enc";
 
 pub(super) struct Layout {
     dir: PathBuf,
+    disk: Arc<dyn Disk>,
 }
 
 /// The paths of a blob's data file and of its file of piece hashes.
@@ -45,8 +48,23 @@ pub(super) fn io_error(operation: &'static str, path: &Path) -> impl FnOnce(io::
     move |source| StorageError::Io { operation, path, source: Arc::new(source) }
 }
 
+pub(super) fn is_encrypted(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == ENCRYPTED)
+}
+
+/// Returns the name of a data file without the mark of encryption.
+fn plain_name(path: &Path) -> Option<&str> {
+    if is_encrypted(path) { path.file_stem() } else { path.file_name() }?.to_str()
+}
+
+/// Examines a data file. The length in the result is that of its plain content.
+fn stat(disk: &dyn Disk, path: &Path) -> io::Result<Stat> {
+    let stat = disk.stat(path)?;
+    Ok(if is_encrypted(path) { Stat { len_bytes: EncryptedFile::plain_len(stat.len_bytes), ..stat } } else { stat })
+}
+
 fn examine(disk: &dyn Disk, path: &Path) -> Result<Stat, StorageError> {
-    disk.stat(path).map_err(io_error("examine", path))
+    stat(disk, path).map_err(io_error("examine", path))
 }
 
 fn name(digest: &Digest) -> String {
@@ -58,7 +76,7 @@ fn name(digest: &Digest) -> String {
 }
 
 pub(super) fn parse(path: &Path) -> Option<Digest> {
-    path.file_name()?.to_str()?.replacen('-', ":", 1).parse().ok()
+    plain_name(path)?.replacen('-', ":", 1).parse().ok()
 }
 
 /// Removes a file, and returns whether it existed.
@@ -74,15 +92,36 @@ pub(super) fn remove(disk: &dyn Disk, path: &Path) -> Result<bool, StorageError>
 }
 
 impl Paths {
-    fn new(folder: &Path, digest: &Digest) -> Self {
-        let data = folder.join(name(digest));
+    pub(super) fn of(data: PathBuf) -> Self {
         Self { pieces: data.with_extension(PIECES), data }
+    }
+
+    pub(super) fn is_encrypted(&self) -> bool {
+        is_encrypted(&self.data)
+    }
+
+    /// Returns the paths that the same blob has when it is encrypted, or when it is not.
+    pub(super) fn encrypted(self, is_encrypted: bool) -> Self {
+        Self { data: self.data.with_extension(if is_encrypted { ENCRYPTED } else { "" }), ..self }
+    }
+
+    /// Examines the data file. The length in the result is that of its plain content.
+    pub(super) fn stat(&self, disk: &dyn Disk) -> io::Result<Stat> {
+        stat(disk, &self.data)
     }
 }
 
 impl Layout {
-    pub(super) fn new(dir: PathBuf) -> Self {
-        Self { dir }
+    pub(super) fn new(dir: PathBuf, disk: Arc<dyn Disk>) -> Self {
+        Self { dir, disk }
+    }
+
+    /// Returns the paths for the data file `plain`, or for its encrypted form if only that exists. Does blocking I/O,
+    /// and so do the methods that call it.
+    fn find(&self, plain: PathBuf) -> Paths {
+        let is_missing = self.disk.stat(&plain).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let is_encrypted = is_missing && self.disk.stat(&plain.with_extension(ENCRYPTED)).is_ok();
+        Paths::of(plain).encrypted(is_encrypted)
     }
 
     pub(super) fn dir(&self) -> &Path {
@@ -94,7 +133,7 @@ impl Layout {
     }
 
     pub(super) fn complete(&self, digest: &Digest) -> Paths {
-        Paths::new(&self.shard(digest), digest)
+        self.find(self.shard(digest).join(name(digest)))
     }
 
     pub(super) fn partials(&self) -> PathBuf {
@@ -102,7 +141,16 @@ impl Layout {
     }
 
     pub(super) fn partial(&self, digest: &Digest) -> Paths {
-        Paths::new(&self.partials(), digest)
+        self.find(self.partials().join(name(digest)))
+    }
+
+    /// Returns the file in which a blob is converted or imported. The next start removes it.
+    pub(super) fn temporary(&self, digest: &Digest) -> PathBuf {
+        self.partials().join(name(digest)).with_extension("tmp")
+    }
+
+    pub(super) fn upload(&self, id: UploadId) -> Paths {
+        self.find(self.uploads().join(id.to_string()))
     }
 
     pub(super) fn uploads(&self) -> PathBuf {
@@ -113,8 +161,8 @@ impl Layout {
         self.dir.join("quarantine")
     }
 
-    pub(super) fn quarantined(&self, digest: &Digest) -> PathBuf {
-        self.quarantine().join(name(digest))
+    pub(super) fn quarantined(&self, digest: &Digest, is_encrypted: bool) -> PathBuf {
+        Paths::of(self.quarantine().join(name(digest))).encrypted(is_encrypted).data
     }
 
     /// Creates the folders, and lists the partial blobs, quarantined files and uploads. Removes files orphaned by a
@@ -132,10 +180,10 @@ impl Layout {
         }
         for path in disk.list(&self.quarantine()).map_err(io_error("list", &self.quarantine()))? {
             inventory.quarantined += 1;
-            inventory.quarantined_bytes += len(&path)?;
+            inventory.quarantined_bytes += disk.stat(&path).map_err(io_error("examine", &path))?.len_bytes;
         }
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
-            match path.file_name().and_then(|name| name.to_str()?.parse().ok()) {
+            match plain_name(&path).and_then(|name| name.parse().ok()) {
                 Some(id) => inventory.uploads.push((id, len(&path)?)),
                 // Any other file is a leftover, so delete it. An upload writes a file of piece hashes here just before
                 // it becomes a blob, and an interruption can leave that file behind.
@@ -172,7 +220,11 @@ impl Layout {
         let mut blobs = Vec::new();
         for path in &names {
             let wanted = match (path.extension().is_some_and(|extension| extension == PIECES), parse(path)) {
-                (true, _) => names.contains(&path.with_extension("")),
+                (true, _) => {
+                    names.contains(&path.with_extension("")) || names.contains(&path.with_extension(ENCRYPTED))
+                }
+                // A crash interrupted the blob's conversion.
+                _ if is_encrypted(path) && names.contains(&path.with_extension("")) => false,
                 (false, Some(digest)) if !need_pieces || names.contains(&path.with_extension(PIECES)) => {
                     blobs.push((digest, path.clone()));
                     true

@@ -64,7 +64,7 @@ impl BlobStore {
     pub async fn complete_lens(&self, digests: Vec<Digest>) -> Vec<Option<ByteLen>> {
         let inner = self.0.clone();
         let len_of = move |digest: &Digest| {
-            let stat = inner.host.disk.stat(&inner.layout.complete(digest).data).ok()?;
+            let stat = inner.layout.complete(digest).stat(&*inner.host.disk).ok()?;
             let table = inner.table();
             (!table.hidden.contains(digest) && !table.damaged.contains_key(digest)).then_some(ByteLen(stat.len_bytes))
         };
@@ -111,9 +111,9 @@ impl Inner {
     /// Sets a complete blob's modification time to now, and returns its length. The caller must hold the lock from
     /// `lock_stripe` for this blob.
     pub(super) fn touch(&self, digest: &Digest) -> Option<ByteLen> {
-        let path = self.layout.complete(digest).data;
-        let len_bytes = self.host.disk.stat(&path).ok()?.len_bytes;
-        if let Err(error) = self.host.disk.set_modified(&path, self.host.clock.now()) {
+        let paths = self.layout.complete(digest);
+        let len_bytes = paths.stat(&*self.host.disk).ok()?.len_bytes;
+        if let Err(error) = self.host.disk.set_modified(&paths.data, self.host.clock.now()) {
             tracing::debug!(%digest, %error, "failed to update the modification time of a blob");
         }
         Some(ByteLen(len_bytes))

@@ -45,7 +45,7 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -58,7 +58,7 @@ use tokio::{
 };
 
 use super::{
-    BlobReader, PartialWriter, StorageError,
+    BlobKeys, BlobReader, PartialWriter, StorageError,
     error::is_damage,
     eviction::{
         Watermarks,
@@ -156,6 +156,9 @@ pub(super) struct Inner {
     eviction_log: Mutex<EvictionLog>,
     damaged: Mutex<DamagedBlobs>,
     pub(super) damage_found: Notify,
+    pub(super) keys: OnceLock<Arc<dyn BlobKeys>>,
+    written: Mutex<Vec<Digest>>,
+    pub(super) blob_written: Notify,
     last_full_warning: Mutex<Option<Instant>>,
     started: Instant,
     /// The wall-clock time of `started`, for comparison with file modification times.
@@ -256,7 +259,7 @@ impl Inner {
         evictable: Arc<dyn Evictable>,
         metrics: Metrics,
     ) -> Result<Self, StorageError> {
-        let layout = Layout::new(config.dir.clone());
+        let layout = Layout::new(config.dir.clone(), host.disk.clone());
         let started_at = host.clock.now();
         let lru = SegmentedLru::new(seconds(config.reuse_after));
         let mut inventory = layout.open(&*host.disk)?;
@@ -282,6 +285,9 @@ impl Inner {
             eviction_log: Mutex::default(),
             damaged: Mutex::default(),
             damage_found: Notify::new(),
+            keys: OnceLock::new(),
+            written: Mutex::default(),
+            blob_written: Notify::new(),
             last_full_warning: Mutex::default(),
             started: Instant::now(),
             started_at,
@@ -324,6 +330,10 @@ impl Inner {
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedBlobs> {
         lock(&self.damaged)
+    }
+
+    pub(super) fn written(&self) -> MutexGuard<'_, Vec<Digest>> {
+        lock(&self.written)
     }
 
     pub(super) fn lock_stripe(&self, digest: &Digest) -> MutexGuard<'_, ()> {
@@ -394,14 +404,16 @@ impl Inner {
         if self.is_hidden(digest) || self.retry_quarantine(digest).unwrap_or(true) {
             return Ok(BlobLookup::Absent);
         }
-        let (file, len) = match disk.open(&paths.data).and_then(|file| Ok((file.clone(), file.len()?))) {
-            Ok(opened) => opened,
+        let unlocked = disk.open(&paths.data).and_then(|file| self.unlock(&paths.data, file));
+        let (len, file) = match unlocked.and_then(|file| file.map(|file| Ok((file.len()?, file))).transpose()) {
+            Ok(Some(opened)) => opened,
+            Ok(None) => return Ok(BlobLookup::Absent),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 self.check_file(digest);
                 return Ok(BlobLookup::Absent);
             }
             Err(error) if is_damage(&error) => {
-                let len_bytes = disk.stat(&paths.data).map_or(0, |stat| stat.len_bytes);
+                let len_bytes = paths.stat(disk).map_or(0, |stat| stat.len_bytes);
                 // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
                 let _ = self.move_to_quarantine(digest, len_bytes, "its file cannot be opened");
                 return Ok(BlobLookup::Absent);
@@ -482,7 +494,11 @@ impl Inner {
         let disk = &*self.host.disk;
         let paths = self.layout.complete(digest);
         self.check_file(digest);
-        let Ok(stat) = disk.stat(&paths.data) else { return Ok(None) };
+        let Ok(stat) = paths.stat(disk) else { return Ok(None) };
+        if !paths.is_encrypted() && self.uses_encryption() {
+            // An interrupted conversion may have left a second file.
+            layout::remove(disk, &paths.clone().encrypted(true).data)?;
+        }
         layout::remove(disk, &paths.data)?;
         self.table().damaged.remove(digest);
         self.count_removed(digest, stat.len_bytes);

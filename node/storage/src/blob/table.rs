@@ -52,6 +52,10 @@ impl BlobTable {
         self.open.remove(digest);
     }
 
+    pub(super) fn close_idle(&mut self) {
+        self.open.retain(|_, blob| blob.is_pinned() || !blob.is_complete());
+    }
+
     /// Returns the blobs that are being read or written.
     pub(super) fn busy(&self) -> HashSet<Digest> {
         self.open.values().filter(|blob| blob.is_pinned() || !blob.is_complete()).map(|blob| blob.digest).collect()

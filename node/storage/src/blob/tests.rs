@@ -12,6 +12,7 @@ use super::{integrity::pieces::PIECE_BYTES, *};
 mod background_scan;
 mod damage;
 mod disk_faults;
+mod encryption;
 mod eviction;
 mod followers;
 mod making_room;

@@ -15,8 +15,9 @@ mod session;
 mod sweep;
 mod workers;
 
-use std::{collections::BTreeMap, fmt, path::PathBuf, str::FromStr, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
+use flotilla_registry::kms::PublicKey;
 pub use session::Upload;
 use session::{Session, SessionState};
 use tokio::time::Instant;
@@ -102,19 +103,19 @@ impl Uploads {
 }
 
 impl BlobStore {
-    /// Starts an upload of unknown length.
+    /// Starts an upload of unknown length. It is encrypted for `recipients`, if there are any.
     ///
     /// # Errors
     /// - [`UploadError::TooMany`] if too many uploads are open.
     /// - [`UploadError::Full`] if there is no room, even after eviction.
     /// - A disk error if the upload's file cannot be created.
-    pub async fn start_upload(&self) -> Result<UploadId, UploadError> {
+    pub async fn start_upload(&self, recipients: Vec<PublicKey>) -> Result<UploadId, UploadError> {
         if self.0.uploads().sessions.len() >= MAX_SESSIONS {
             return Err(UploadError::TooMany);
         }
         let id = UploadId(self.0.host.entropy.u128());
         let inner = self.0.clone();
-        let session = self.0.host.blocking.run(move || inner.create_upload(id)).await?;
+        let session = self.0.host.blocking.run(move || inner.create_upload(id, &recipients)).await?;
         self.0.uploads().sessions.insert(id, Arc::new(session));
         self.sweep_uploads();
         Ok(id)
@@ -135,17 +136,13 @@ impl BlobStore {
 }
 
 impl Inner {
-    pub(super) fn upload_path(&self, id: UploadId) -> PathBuf {
-        self.layout.uploads().join(id.to_string())
-    }
-
-    fn create_upload(&self, id: UploadId) -> Result<Session, UploadError> {
+    fn create_upload(&self, id: UploadId, recipients: &[PublicKey]) -> Result<Session, UploadError> {
         // If the store is full, try to free some space first. The upload's size is not known yet, so ask for just one
         // byte.
         drop(self.make_room(None, 1, true)?);
-        let path = self.upload_path(id);
+        let path = self.layout.upload(id).encrypted(!recipients.is_empty()).data;
         let folder = self.layout.uploads();
-        let file = self.host.disk.create(&path).map_err(io_error("create", &path))?;
+        let file = self.create_data(&path, recipients).map_err(io_error("create", &path))?;
         self.host.disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
         Ok(Session::new(SessionState::new(&self.host, path, file)))
     }

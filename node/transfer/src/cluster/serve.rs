@@ -81,7 +81,13 @@ impl Serve<Have> for Transfer {
         for digest in &request {
             let found = self.core.blobs.peek(digest).await.map_err(|error| Fault::failed(&error))?;
             answers.push(match found {
-                BlobLookup::Absent => Holding::None,
+                // A copy whose keys are not available still counts, or the blob would be taken for lost.
+                BlobLookup::Absent => match self.core.blobs.locked_copy(digest).await {
+                    Some((len, root)) if !self.core.blobs.needs_new_copy(digest).await => {
+                        Holding::Complete { len, root }
+                    }
+                    _ => Holding::None,
+                },
                 BlobLookup::Complete(reader) => match reader.root() {
                     Some(root) => Holding::Complete { len: reader.len(), root },
                     None => Holding::None,

@@ -91,7 +91,7 @@ impl Transfer {
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
     pub async fn holds(&self, digest: &Digest) -> Result<bool, TransferError> {
-        Ok(self.core.blobs.is_complete(digest).await?)
+        Ok(self.core.blobs.is_complete(digest).await? && !self.core.blobs.needs_new_copy(digest).await)
     }
 
     /// Returns whether a replica of `len` bytes fits on this node.
@@ -179,7 +179,7 @@ impl Transfer {
     ) -> Result<(), TransferError> {
         let core = &self.core;
         for _ in 0..MAX_JOIN_ATTEMPTS {
-            if self.holds(digest).await? {
+            if core.blobs.is_complete(digest).await? && core.blobs.locked_copy(digest).await.is_none() {
                 return Ok(());
             }
             if let Some(mut flight) = core.fills.follow(digest)

@@ -261,8 +261,11 @@ impl Transfer {
 impl Serve<StoreCopy> for Transfer {
     async fn serve(self: Arc<Self>, _: Peer, request: StoreCopyRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
         // If this node already has the blob, verify it, because the requester will rely on this copy. A damaged copy is
-        // quarantined, and `store_locally` then fetches a new one.
-        self.core.blobs.verify(&request.digest).await.map_err(|error| Fault::failed(&error))?;
+        // quarantined, and `store_locally` then fetches a new one. It does the same for a locked copy.
+        match self.core.blobs.verify(&request.digest).await {
+            Ok(_) | Err(StorageError::Locked { .. }) => {}
+            Err(error) => return Err(Fault::failed(&error)),
+        }
         match self.store_locally(&request).await {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {

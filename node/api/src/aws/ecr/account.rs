@@ -1,7 +1,7 @@
 use flotilla_aws::{
     ecr::{
         GetAccountSetting, GetAccountSettingInput, GetAccountSettingOutput, PutAccountSetting, PutAccountSettingInput,
-        PutAccountSettingOutput,
+        PutAccountSettingOutput, setting,
     },
     validate::InvalidParameter,
 };
@@ -31,6 +31,9 @@ impl Handle for PutAccountSetting {
     }
 
     async fn handle(call: Call<'_>, input: PutAccountSettingInput) -> Result<PutAccountSettingOutput, Failure> {
+        if input.name == setting::AES256_ENCRYPTION && input.value == "ENABLED" {
+            call.services().keys.prepare(call.permit).await?;
+        }
         call.admin().cluster.put_setting(call.permit, &input.name, &input.value).await?;
         Ok(PutAccountSettingOutput { name: input.name, value: input.value })
     }

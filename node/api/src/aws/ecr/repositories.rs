@@ -12,7 +12,6 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     access::{Action, Resource},
     policy::Tags,
-    repository::{EncryptionKind, RepositorySettings},
 };
 use flotilla_service::NewRepository;
 
@@ -34,24 +33,14 @@ impl Handle for CreateRepository {
     }
 
     async fn handle(call: Call<'_>, input: CreateRepositoryInput) -> Result<CreateRepositoryOutput, Failure> {
-        let account = call.registry(input.registry_id.as_deref())?;
-        let mut encryption = shapes::encryption(input.encryption_configuration);
-        if encryption.kind != EncryptionKind::Aes256 && encryption.kms_key.is_none() {
-            // When KMS is requested without a key, AWS reports its default key, so do the same. The ARN is only a
-            // label: nothing is encrypted with it.
-            encryption.kms_key = Some(format!("arn:aws:kms:{}:{account}:alias/aws/ecr", call.region()));
-        }
-        let mode = input.image_tag_mutability.as_deref();
+        call.registry(input.registry_id.as_deref())?;
+        let filters = input.image_tag_mutability_exclusion_filters;
         let new = NewRepository {
             name: repository("repositoryName", &input.repository_name)?,
-            settings: RepositorySettings {
-                mutability: shapes::mutability(mode, input.image_tag_mutability_exclusion_filters),
-                scan_on_push: input.image_scanning_configuration.unwrap_or_default().scan_on_push,
-                encryption,
-                resource_tags: shapes::resource_tags(input.tags.unwrap_or_default())?,
-                policy: None,
-                lifecycle: None,
-            },
+            mutability: input.image_tag_mutability.map(|mode| shapes::mutability(Some(&mode), filters)),
+            scan_on_push: input.image_scanning_configuration.map(|scanning| scanning.scan_on_push),
+            encryption: input.encryption_configuration.map(|given| shapes::encryption(Some(given))),
+            resource_tags: shapes::resource_tags(input.tags.unwrap_or_default())?,
         };
         let repository = call.services().repositories.create(call.permit, new).await?;
         Ok(CreateRepositoryOutput { repository: call.repository_shape(&repository) })

@@ -5,8 +5,8 @@ use flotilla_aws::{
         CreateRepositoryCreationTemplateOutput, DeleteRepositoryCreationTemplate,
         DeleteRepositoryCreationTemplateInput, DeleteRepositoryCreationTemplateOutput,
         DescribeRepositoryCreationTemplates, DescribeRepositoryCreationTemplatesInput,
-        DescribeRepositoryCreationTemplatesOutput, ImageScanningConfiguration, RepositoryCreationTemplate,
-        UpdateRepositoryCreationTemplate, UpdateRepositoryCreationTemplateInput,
+        DescribeRepositoryCreationTemplatesOutput, EncryptionConfiguration, ImageScanningConfiguration,
+        RepositoryCreationTemplate, UpdateRepositoryCreationTemplate, UpdateRepositoryCreationTemplateInput,
         UpdateRepositoryCreationTemplateOutput,
     },
     validate::{self, InvalidParameter},
@@ -15,9 +15,10 @@ use flotilla_base::Timestamp;
 use flotilla_registry::{
     Prefix, Refusal,
     access::{Action, Resource},
-    repository::{Mutability, RepositorySettings},
+    repository::{Encryption, Mutability, RepositorySettings},
     template::{Scenario, Template},
 };
+use flotilla_service::ServiceError;
 use flotilla_state::{TemplateSettingsUpdate, TemplateUpdate};
 
 use super::policies::check_repository_policy;
@@ -50,7 +51,11 @@ impl Handle for CreateRepositoryCreationTemplate {
             settings: RepositorySettings {
                 mutability: mutability(mode, input.image_tag_mutability_exclusion_filters),
                 scan_on_push: input.image_scanning_configuration.is_some_and(|scanning| scanning.scan_on_push),
-                encryption: encryption(input.encryption_configuration),
+                encryption: call
+                    .services()
+                    .keys
+                    .assign(call.permit, encryption(input.encryption_configuration))
+                    .await?,
                 resource_tags: shapes::resource_tags(input.resource_tags.unwrap_or_default())?,
                 policy,
                 lifecycle,
@@ -129,7 +134,7 @@ impl Handle for UpdateRepositoryCreationTemplate {
                     (None, None) => None,
                     (Some(_), filters) => Some(mutability(mode, filters)),
                 },
-                encryption: input.encryption_configuration.map(|configuration| encryption(Some(configuration))),
+                encryption: updated_encryption(call, &prefix, input.encryption_configuration).await?,
                 resource_tags: input.resource_tags.map(shapes::resource_tags).transpose()?,
                 policy,
                 lifecycle,
@@ -169,6 +174,26 @@ impl Handle for DeleteRepositoryCreationTemplate {
     }
 }
 
+/// Resolves the key that an update gives. Tools send every setting again, so a key that the template already names is
+/// left as it is if it cannot be used.
+async fn updated_encryption(
+    call: Call<'_>,
+    prefix: &Prefix,
+    given: Option<EncryptionConfiguration>,
+) -> Result<Option<Encryption>, Failure> {
+    let Some(wanted) = given.map(|given| encryption(Some(given))) else { return Ok(None) };
+    match call.services().keys.assign(call.permit, wanted.clone()).await {
+        Err(error @ ServiceError::KeyUnusable(_)) => {
+            let named = std::slice::from_ref(prefix);
+            let stored = call.services().templates.describe(call.permit, Some(named), None, 1).await?;
+            let is_same =
+                |stored: &Template| encryption_shape(&stored.settings.encryption) == encryption_shape(&wanted);
+            if stored.iter().any(is_same) { Ok(None) } else { Err(error.into()) }
+        }
+        assigned => Ok(Some(assigned?)),
+    }
+}
+
 /// Builds a template's tag mutability setting for an update that gives only `filters`, the tags to exempt. The mode
 /// (mutable or immutable) is taken from the stored template.
 async fn with_stored_mode(call: Call<'_>, prefix: &Prefix, filters: Filters) -> Result<Mutability, Failure> {
@@ -204,6 +229,7 @@ fn scenarios(names: &[String]) -> Vec<Scenario> {
         let scenario = match name.as_str() {
             "REPLICATION" => Scenario::Replication,
             "CREATE_ON_PUSH" => Scenario::CreateOnPush,
+            "CREATE_REPOSITORY" => Scenario::CreateRepository,
             _ => Scenario::PullThroughCache,
         };
         if !scenarios.contains(&scenario) {
@@ -220,6 +246,7 @@ fn shape(template: Template) -> RepositoryCreationTemplate {
         Scenario::PullThroughCache => "PULL_THROUGH_CACHE",
         Scenario::Replication => "REPLICATION",
         Scenario::CreateOnPush => "CREATE_ON_PUSH",
+        Scenario::CreateRepository => "CREATE_REPOSITORY",
     });
     let tags = shapes::resource_tags_shape(&settings.resource_tags);
     RepositoryCreationTemplate {

@@ -11,12 +11,13 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Repository,
     access::{Action, Resource},
+    kms::KeyId,
 };
 
 use super::super::{
     Call, Failure, Handle,
     page::{Page, invalid_token, token},
-    shapes,
+    repository, shapes,
 };
 
 impl Handle for DescribeRepositorySettings {
@@ -33,16 +34,40 @@ impl Handle for DescribeRepositorySettings {
         let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
         let after: Option<Name> =
             page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
-        let (found, next) = call.services().repositories.list(call.permit, after.as_ref(), page.limit()).await?;
-        let shape = |repository: &Repository| RepositorySettings {
-            repository: call.repository_shape(repository),
-            tags: shapes::resource_tags_shape(&repository.settings.resource_tags),
-            repository_policy: repository.settings.policy.clone(),
-            lifecycle_policy: repository.settings.lifecycle.clone(),
+        let (services, mut repository_settings) = (call.services(), Vec::new());
+        let (found, next) = match &input.repository_name {
+            Some(name) => {
+                // A listing shows only the repositories that the caller may describe.
+                let name = repository("repositoryName", name)?;
+                let on = Resource::Repository(name.clone());
+                services.access.allow(call.permit.caller(), Action("ecr:DescribeRepositories"), &on).await?;
+                (vec![services.repositories.get(call.permit, &name).await?], None)
+            }
+            None => services.repositories.list(call.permit, after.as_ref(), page.limit()).await?,
         };
+        for repository in found {
+            repository_settings.push(shape(call, repository).await);
+        }
         Ok(DescribeRepositorySettingsOutput {
-            repository_settings: found.iter().map(shape).collect(),
+            repository_settings,
             next_token: next.map(|name| token::<Self>(call, name.as_str())).transpose()?,
         })
+    }
+}
+
+async fn shape(call: Call<'_>, repository: Repository) -> RepositorySettings {
+    let keys = &call.services().keys;
+    let (encrypted_with, key_problem) = match keys.effective_key(&repository) {
+        None => ("NONE", None),
+        Some(KeyId::CLUSTER) => ("CLUSTER_KEY", None),
+        Some(key) => ("KMS_KEY", keys.check(key).await.err().map(|error| error.to_string())),
+    };
+    RepositorySettings {
+        repository: call.repository_shape(&repository),
+        tags: shapes::resource_tags_shape(&repository.settings.resource_tags),
+        repository_policy: repository.settings.policy,
+        lifecycle_policy: repository.settings.lifecycle,
+        encrypted_with: Some(encrypted_with.to_owned()),
+        key_problem,
     }
 }

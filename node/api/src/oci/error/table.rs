@@ -56,6 +56,13 @@ impl OciError {
             E::Vulnerable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
                 .reason("vulnerable")
                 .hint("flotilla image scan lists the findings; flotilla repository gate can accept them"),
+            E::KeyUnusable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
+                .reason("kms-key")
+                .hint("aws kms describe-key shows the key's state; aws kms enable-key enables it"),
+            E::KeyUnreachable(why) => Self::new(StatusCode::SERVICE_UNAVAILABLE, ErrorCode::Unavailable, why.clone())
+                .retry_after(Duration::from_secs(5))
+                .reason("kms-unreachable")
+                .hint("the repository opens again as soon as the service in kms.endpoint answers"),
             E::Unmapped(unmapped) => from_unmapped(unmapped),
             E::Busy { retry_after } => {
                 Self::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, "too many requests, retry later")

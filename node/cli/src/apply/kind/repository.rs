@@ -52,7 +52,7 @@ struct Repositories;
 impl ResourceHandler for Repositories {
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>> {
         Box::pin(async {
-            let input = DescribeRepositorySettingsInput { max_results: Some(1000), next_token: None };
+            let input = DescribeRepositorySettingsInput { max_results: Some(1000), ..Default::default() };
             let all = session.call_all::<DescribeRepositorySettings>(input).await?.repository_settings;
             Ok(all.iter().map(live).collect())
         })

@@ -139,6 +139,7 @@ pub(super) fn decision_letter(decision: &PolicyDecision) -> char {
         PolicyDecision::Denied(_) => 'D',
         PolicyDecision::Allowed(_) => 'A',
         PolicyDecision::OutsideSession => 'S',
+        PolicyDecision::OutsideKeyPolicy => 'K',
         PolicyDecision::NoMatch => '-',
     }
 }

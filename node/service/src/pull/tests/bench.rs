@@ -179,6 +179,7 @@ impl Bench {
         };
         let others = Arc::new(LoopbackNetwork::default());
         let parts = Parts {
+            keys: crate::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node,
             host,
             view,

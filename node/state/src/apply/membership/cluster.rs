@@ -1,7 +1,12 @@
 //! Cluster-wide operations: founding, the cluster version, node records, access keys and account settings.
 
 use flotilla_base::Epoch;
-use flotilla_registry::{NodeRecord, Refusal, RepositoryCreation, Settings, access::AccessKey};
+use flotilla_registry::{
+    NodeRecord, Refusal, RepositoryCreation, Settings,
+    access::AccessKey,
+    document::DocumentId,
+    kms::{KeyId, KmsKey},
+};
 
 use crate::{
     ClusterNode, Founding, Outcome,
@@ -91,6 +96,7 @@ impl Applier<'_, '_> {
 
     pub(in crate::apply) fn put_account_setting(&mut self, name: String, value: String) -> Result<Outcome, OpError> {
         let mut settings = self.tables().settings()?;
+        let cluster_key = DocumentId::of::<KmsKey>(KeyId::CLUSTER.to_string());
         match (name.as_str(), value.as_str()) {
             ("PULL_THROUGH_REPOSITORY_CREATION", "DEFAULTS") => {
                 settings.repository_creation = RepositoryCreation::Defaults;
@@ -100,6 +106,14 @@ impl Applier<'_, '_> {
             }
             (IMPORT_PERMISSION | Settings::OFFLINE, _) if self.meta.cluster_version < 5 => {
                 return Err(Refusal::TooEarly.into());
+            }
+            // Without the cluster's key, the setting would claim what is not true. No such key exists below cluster
+            // version 9, so the refusal is the same as on nodes that do not know the setting.
+            (Settings::AES256, "ENABLED") if self.tables().document(&cluster_key)?.is_some() => {
+                settings.account_settings.insert(name, value);
+            }
+            (Settings::AES256, "DISABLED") if self.meta.encrypts() => {
+                settings.account_settings.insert(name, value);
             }
             (known, allowed) if ACCOUNT_SETTINGS.iter().any(|(n, v)| *n == known && v.contains(&allowed)) => {
                 settings.account_settings.insert(name, value);

@@ -345,7 +345,11 @@ impl Inner {
 
     /// Deletes a partial blob that has no writer, and returns whether it did. If `before` is given, deletes the blob
     /// only if its last write was before that time.
-    fn remove_partial(&self, digest: &Digest, before: Option<Timestamp>) -> Result<bool, StorageError> {
+    pub(in crate::blob) fn remove_partial(
+        &self,
+        digest: &Digest,
+        before: Option<Timestamp>,
+    ) -> Result<bool, StorageError> {
         let _stripe = self.lock_stripe(digest);
         let (disk, paths) = (&*self.host.disk, self.layout.partial(digest));
         // The range starts at 1, because a modification time of 0 means "unknown" rather than "very old".

@@ -72,6 +72,7 @@ impl Inner {
         if is_repeat_request {
             self.write_mark(&blob.digest);
         }
+        self.note_written(&blob.digest);
     }
 
     /// Records that a complete blob was opened for reading, which postpones its eviction. Several reads in quick

@@ -92,7 +92,7 @@ impl Inner {
         let open = self.table().get(digest).filter(|blob| blob.is_complete()).cloned();
         let indexed = self.lru().entry(digest).map(|indexed| indexed.len);
         let Some(len) = open.as_ref().map(|blob| blob.len).or(indexed) else { return };
-        let cause = match self.host.disk.stat(&self.layout.complete(digest).data) {
+        let cause = match self.layout.complete(digest).stat(&*self.host.disk) {
             Ok(stat) if stat.len_bytes != len => "the length of its file has changed",
             Err(error) if error.kind() == ErrorKind::NotFound => "its file is missing",
             _ => return,
@@ -124,9 +124,13 @@ impl Inner {
         let is_repaired = |path: &Path| layout::parse(path).is_some_and(|digest| self.lru().entry(&digest).is_some());
         let repaired =
             disk.list(&self.layout.quarantine()).unwrap_or_default().into_iter().find(|path| is_repaired(path));
-        let Some(stat) = repaired.and_then(|path| disk.stat(&path).ok().filter(|_| disk.remove(&path).is_ok())) else {
-            return false;
-        };
+        repaired.is_some_and(|path| self.remove_quarantined(&path))
+    }
+
+    /// Deletes a file from the quarantine, and returns whether that succeeded.
+    pub(in crate::blob) fn remove_quarantined(&self, path: &Path) -> bool {
+        let disk = &*self.host.disk;
+        let Some(stat) = disk.stat(path).ok().filter(|_| disk.remove(path).is_ok()) else { return false };
         let mut space = self.space();
         space.quarantined = space.quarantined.saturating_sub(1);
         space.quarantined_bytes = space.quarantined_bytes.saturating_sub(stat.len_bytes);
@@ -170,10 +174,13 @@ impl Inner {
         cause: &str,
     ) -> Result<(), StorageError> {
         let disk = &*self.host.disk;
-        let (from, to) = (self.layout.complete(digest), self.layout.quarantined(digest));
+        let from = self.layout.complete(digest);
+        let to = self.layout.quarantined(digest, from.is_encrypted());
         let earlier = disk.stat(&to).ok();
         let found = disk.stat(&from.data).ok();
-        let keep = found.is_some() && (earlier.is_some() || self.make_room_in_quarantine());
+        // A blob that is damaged before it could be encrypted must not stay behind as a plain file.
+        let may_keep = found.is_some() && (from.is_encrypted() || self.recipients(digest).is_empty());
+        let keep = may_keep && (earlier.is_some() || self.make_room_in_quarantine());
         let moved = if keep { disk.rename(&from.data, &to) } else { disk.remove(&from.data) };
         // The file may have been deleted from outside the store.
         let gone = disk.stat(&from.data).is_err_and(|error| error.kind() == ErrorKind::NotFound);

@@ -27,7 +27,8 @@ impl BlobStore {
     /// order. Cancel safe.
     ///
     /// # Errors
-    /// Fails on disk errors that do not indicate damage, such as too many open files.
+    /// [`StorageError::Locked`] if the blob's keys are not available. Also fails on disk errors that do not indicate
+    /// damage, such as too many open files.
     pub async fn verify(&self, digest: &Digest) -> Result<bool, StorageError> {
         self.verify_with(digest, None).await
     }
@@ -76,7 +77,9 @@ impl BlobStore {
     async fn verify_with(&self, digest: &Digest, throttle: Option<&Throttle>) -> Result<bool, StorageError> {
         let was_open = self.0.table().get(digest).is_some();
         // Holding the reader keeps the blob from being evicted meanwhile.
-        let BlobLookup::Complete(reader) = self.peek(digest).await? else { return Ok(false) };
+        let BlobLookup::Complete(reader) = self.peek(digest).await? else {
+            return self.locked_copy(digest).await.map_or(Ok(false), |_| Err(StorageError::Locked { digest: *digest }));
+        };
         let blob = reader.blob().clone();
         let is_intact = self.read_through(&blob, throttle, was_open).await;
         drop(reader);
@@ -142,12 +145,22 @@ impl BlobStore {
 impl Inner {
     /// Reopens a blob's file by path, because the existing descriptor would still read a file that was deleted or
     /// replaced. Returns `None` if the blob is no longer stored.
-    fn reopen_file(&self, blob: &OpenBlob) -> Result<Option<Arc<dyn File>>, StorageError> {
-        let _stripe = self.lock_stripe(&blob.digest);
+    fn reopen_file(&self, blob: &Arc<OpenBlob>) -> Result<Option<Arc<dyn File>>, StorageError> {
+        let stripe = self.lock_stripe(&blob.digest);
         self.check_file(&blob.digest);
         let path = self.layout.complete(&blob.digest).data;
-        match self.host.disk.open_to_read(&path) {
-            Ok(file) => Ok(Some(file)),
+        match self.host.disk.open_to_read(&path).and_then(|file| self.unlock(&path, file)) {
+            Ok(Some(file)) => Ok(Some(file)),
+            Ok(None) => {
+                // While the blob is in the table, a new copy cannot replace it.
+                self.table().remove_if_current(blob);
+                Err(StorageError::Locked { digest: blob.digest })
+            }
+            Err(error) if error.kind() == ErrorKind::InvalidData => {
+                drop(stripe);
+                self.quarantine(blob, &error.to_string());
+                Ok(None)
+            }
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(io_error("open", &path)(error)),
         }
@@ -158,7 +171,10 @@ impl Inner {
     fn repair_outboard(&self, blob: &Arc<OpenBlob>) -> Result<bool, StorageError> {
         let _stripe = self.lock_stripe(&blob.digest);
         let is_current = self.table().get(&blob.digest).is_some_and(|current| Arc::ptr_eq(current, blob));
-        let Some(hashes) = blob.pieces.get().filter(|_| is_current) else { return Ok(false) };
+        // The table also drops a blob when it is converted.
+        let is_stored =
+            || blob.failure().is_none() && self.layout.complete(&blob.digest).stat(&*self.host.disk).is_ok();
+        let Some(hashes) = blob.pieces.get().filter(|_| is_current || is_stored()) else { return Ok(false) };
         let outboard = pieces::outboard(blob.len, hashes);
         if read_pieces(&*self.host.disk, &self.layout.complete(&blob.digest))?.as_ref() != Some(&outboard) {
             self.write_outboard(&blob.digest, &outboard);

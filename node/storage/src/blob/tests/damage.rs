@@ -120,7 +120,7 @@ async fn an_upload_replaces_a_damaged_copy() {
     let (disk, bytes) = (MemoryDisk::default(), content(LEN, 7));
     let (store, digest) = (warm(&disk, &bytes).await, sha256(&bytes));
     disk.corrupt(&data_path(&digest), P);
-    let mut upload = store.upload(store.start_upload().await.unwrap()).await.unwrap();
+    let mut upload = store.upload(store.start_upload(Vec::new()).await.unwrap()).await.unwrap();
     upload.write(bytes.clone()).await.unwrap();
     upload.publish(&digest).await.unwrap();
     assert_eq!(read(open_complete(&open(&disk.crash(None)).await, &digest).await).await.unwrap(), bytes);

@@ -14,7 +14,7 @@ async fn send(store: &BlobStore, id: UploadId, bytes: &Bytes) -> Result<Upload, 
 }
 
 async fn push(store: &BlobStore, bytes: &Bytes) -> Result<ByteLen, UploadError> {
-    let id = store.start_upload().await?;
+    let id = store.start_upload(Vec::new()).await?;
     send(store, id, bytes).await?.publish(&sha256(bytes)).await
 }
 
@@ -23,7 +23,7 @@ async fn an_upload_resumes_after_a_restart_and_becomes_a_blob() {
     for len in [0, 1, P - 1, P, P + 1, 3 * P + 77] {
         let disk = MemoryDisk::default();
         let (store, bytes) = (open(&disk).await, content(len, 5));
-        let id = store.start_upload().await.unwrap();
+        let id = store.start_upload(Vec::new()).await.unwrap();
         let half = bytes.slice(..len / 2);
         drop(send(&store, id, &half).await.unwrap());
         let store = open(&disk.crash(None)).await;
@@ -40,17 +40,17 @@ async fn an_upload_resumes_after_a_restart_and_becomes_a_blob() {
 async fn a_wrong_digest_leaves_nothing_and_sha512_digests_are_accepted() {
     let disk = MemoryDisk::default();
     let (store, bytes) = (open(&disk).await, content(P + 9, 1));
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     let upload = send(&store, id, &bytes).await.unwrap();
     assert!(matches!(upload.publish(&sha256(b"other")).await, Err(UploadError::Mismatch)));
     assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     send(&store, id, &bytes).await.unwrap().cancel().await;
     assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
 
     let wide = digest::digest(&digest::SHA512, &bytes);
     let wide = Digest::from_hash(Algorithm::Sha512, wide.as_ref()).unwrap();
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     send(&store, id, &bytes).await.unwrap().publish(&wide).await.unwrap();
     assert_eq!(read(open_complete(&open(&disk).await, &wide).await).await.unwrap(), bytes);
 }
@@ -61,7 +61,7 @@ async fn concurrent_uploads_of_one_blob_leave_one_copy() {
     let (store, bytes) = (open(&disk).await, content(2 * P, 1));
     let mut uploads = Vec::new();
     for _ in 0..5 {
-        let id = store.start_upload().await.unwrap();
+        let id = store.start_upload(Vec::new()).await.unwrap();
         uploads.push(send(&store, id, &bytes).await.unwrap());
     }
     let digest = sha256(&bytes);
@@ -106,7 +106,7 @@ async fn power_loss_at_any_step_loses_no_acknowledged_bytes() {
     let run_upload = async |disk: &MemoryDisk| -> (Option<UploadId>, u64, bool) {
         let opened = BlobStore::open(host(disk), config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await;
         let Ok(store) = opened else { return (None, 0, false) };
-        let Ok(id) = store.start_upload().await else { return (None, 0, false) };
+        let Ok(id) = store.start_upload(Vec::new()).await else { return (None, 0, false) };
         let mut acknowledged = 0;
         for upto in [P / 2, P, bytes.len()] {
             match send(&store, id, &bytes.slice(..upto)).await {
@@ -147,7 +147,7 @@ async fn power_loss_at_any_step_loses_no_acknowledged_bytes() {
 async fn an_idle_upload_expires() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     drop(send(&store, id, &content(P, 1)).await.unwrap());
     tokio::time::sleep(Duration::from_secs(3_500)).await;
     drop(store.upload(id).await.expect("somebody may still go on"));
@@ -160,7 +160,7 @@ async fn an_idle_upload_expires() {
 async fn an_upload_left_by_an_earlier_process_expires() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     drop(send(&store, id, &content(P, 1)).await.unwrap());
     let disk = disk.crash(None);
     let store = open(&disk).await;
@@ -178,7 +178,7 @@ async fn a_full_disk_aborts_the_upload_and_keeps_stored_blobs() {
     push(&store, &kept).await.unwrap();
     // The open reader keeps this blob from being evicted.
     let reader = open_complete(&store, &sha256(&kept)).await;
-    let id = store.start_upload().await.unwrap();
+    let id = store.start_upload(Vec::new()).await.unwrap();
     drop(send(&store, id, &wanted.slice(..4 * P)).await.unwrap());
     // Simulate another program filling the disk.
     disk.set_size(9 << 20);

@@ -20,7 +20,7 @@ use super::{
         store::Inner,
         write::resume,
     },
-    UploadError, UploadId,
+    UploadError,
     reservation::UploadReservation,
     workers::UploadWorkers,
 };
@@ -40,19 +40,20 @@ struct UploadCommit {
 
 pub(super) async fn commit(
     inner: &Arc<Inner>,
-    id: UploadId,
     workers: UploadWorkers,
     digest: Digest,
     reservation: Arc<Mutex<UploadReservation>>,
 ) -> Result<ByteLen, UploadError> {
-    let data = inner.upload_path(id);
-    let from = Paths { pieces: data.with_extension("pieces"), data };
+    let from = Paths::of(workers.disk.path.clone());
     let mut pending = UploadCommit { inner: inner.clone(), from, workers, digest, hashes: Vec::new(), reservation };
     let blocking = inner.host.blocking;
     pending = blocking.run(move || pending.check().map(|()| pending)).await?;
     // If the blob is already stored, verify that copy first. The commit below keeps an existing copy and discards the
-    // upload. Verifying removes a damaged copy, so that the upload can take its place.
-    BlobStore(inner.clone()).verify(&digest).await?;
+    // upload. Verifying removes a damaged copy, so that the upload can take its place. It replaces a locked one too.
+    match BlobStore(inner.clone()).verify(&digest).await {
+        Ok(_) | Err(StorageError::Locked { .. }) => {}
+        Err(error) => return Err(error.into()),
+    }
     let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         let outcome;

@@ -166,7 +166,7 @@ impl Upload {
 
     async fn commit(&mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
         let work = self.flush().await?;
-        let outcome = super::commit::commit(&self.inner, self.id, work, *digest, self.state.reservation.clone()).await;
+        let outcome = super::commit::commit(&self.inner, work, *digest, self.state.reservation.clone()).await;
         match &outcome {
             Ok(_) => {
                 self.state.ended = true;
@@ -193,9 +193,8 @@ impl Upload {
             queues.close();
         }
         self.inner.forget_upload(self.id);
-        let (inner, path, reservation) =
-            (self.inner.clone(), self.inner.upload_path(self.id), self.state.reservation.clone());
-        self.inner.host.blocking.run(move || inner.remove_upload(&path, &reservation)).await;
+        let (inner, id, reservation) = (self.inner.clone(), self.id, self.state.reservation.clone());
+        self.inner.host.blocking.run(move || inner.remove_upload(&inner.layout.upload(id).data, &reservation)).await;
     }
 
     async fn fail(&mut self, error: StorageError) -> UploadError {
@@ -226,9 +225,12 @@ impl Upload {
     }
 
     async fn resume(&mut self) -> Result<(), UploadError> {
-        let (inner, path) = (self.inner.clone(), self.inner.upload_path(self.id));
+        let (inner, id) = (self.inner.clone(), self.id);
         let taken = self.inner.host.blocking.run(move || {
-            let file = inner.host.disk.open(&path).map_err(io_error("open", &path))?;
+            let path = inner.layout.upload(id).data;
+            let locked = || std::io::Error::other("its key is not available");
+            let file = inner.open_to_append(&path).and_then(|file| file.ok_or_else(locked));
+            let file = file.map_err(io_error("open", &path))?;
             UploadWorkers::resume(&inner.host, file, &path)
         });
         match taken.await {

@@ -42,7 +42,7 @@ pub(super) struct UploadWorkers {
 pub(super) struct UploadDiskWorker {
     host: Host,
     pub(super) file: Arc<dyn File>,
-    path: PathBuf,
+    pub(super) path: PathBuf,
     background_sync: Arc<BackgroundSync>,
     pub(super) offset: u64,
     /// The offset at which the last background sync was started.

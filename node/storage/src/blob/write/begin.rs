@@ -4,12 +4,13 @@
 use std::sync::Arc;
 
 use flotilla_oci::Digest;
+use flotilla_registry::kms::PublicKey;
 use tokio::sync::watch;
 
 use super::{resume, writer::WriteGuard};
 use crate::blob::{
     PartialWriter, StorageError,
-    layout::{Paths, io_error},
+    layout::{self, Paths, io_error},
     open_blob::OpenBlob,
     store::Inner,
 };
@@ -26,7 +27,8 @@ impl Inner {
         let usage = room.usage;
         let stripe = self.lock_stripe(&digest);
         self.check_absent(&digest)?;
-        let paths = self.layout.partial(&digest);
+        let recipients = self.recipients(&digest);
+        let paths = self.layout.partial(&digest).encrypted(!recipients.is_empty());
         let earlier_partial = {
             let mut space = self.space();
             space.free_bytes = usage.free_bytes;
@@ -41,7 +43,7 @@ impl Inner {
             space.idle_partials.remove(&digest)
         };
         drop(room);
-        let opened = self.open_partial(&paths, earlier_partial.is_some());
+        let opened = self.open_partial(&paths, &recipients, earlier_partial.is_some());
         let (data, journal, content) = match opened {
             Ok(opened) => opened,
             Err(error) => {
@@ -85,16 +87,21 @@ impl Inner {
     fn open_partial(
         &self,
         paths: &Paths,
+        recipients: &[PublicKey],
         earlier_partial: bool,
     ) -> Result<(Arc<dyn flotilla_runtime::File>, Arc<dyn flotilla_runtime::File>, Vec<u8>), StorageError> {
         let disk = &*self.host.disk;
         if earlier_partial
             && let Some(content) = resume::read_pieces(disk, paths)?
-            && let (Ok(data), Ok(journal)) = (disk.open(&paths.data), disk.open(&paths.pieces))
+            && let (Ok(Some(data)), Ok(journal)) = (self.open_to_append(&paths.data), disk.open(&paths.pieces))
         {
             return Ok((data, journal, content));
         }
-        let data = disk.create(&paths.data).map_err(io_error("create", &paths.data))?;
+        if earlier_partial {
+            // The earlier download may have been encrypted while this one is not, or the reverse.
+            layout::remove(disk, &paths.clone().encrypted(recipients.is_empty()).data)?;
+        }
+        let data = self.create_data(&paths.data, recipients).map_err(io_error("create", &paths.data))?;
         let journal = disk.create(&paths.pieces).map_err(io_error("create", &paths.pieces))?;
         let folder = self.layout.partials();
         // Sync the folder, so that the new files survive a power loss. Otherwise an interrupted download could not be
@@ -103,8 +110,8 @@ impl Inner {
         Ok((data, journal, Vec::new()))
     }
 
-    /// Checks that the blob is absent and may be written. The caller must hold the lock from `lock_stripe` for this
-    /// digest.
+    /// Checks that the blob is absent or locked, and may be written. The caller must hold the lock from `lock_stripe`
+    /// for this digest.
     ///
     /// # Errors
     /// Fails if the blob is already complete, is being written, or is about to be deleted.
@@ -120,9 +127,10 @@ impl Inner {
             _ => {}
         }
         self.retry_quarantine(&digest)?;
-        match self.host.disk.stat(&self.layout.complete(&digest).data) {
-            Ok(_) => Err(StorageError::AlreadyComplete { digest }),
-            Err(_) => Ok(()),
+        let paths = self.layout.complete(&digest);
+        match self.host.disk.stat(&paths.data) {
+            Ok(_) if !self.is_locked(&paths) => Err(StorageError::AlreadyComplete { digest }),
+            _ => Ok(()),
         }
     }
 

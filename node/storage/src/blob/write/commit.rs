@@ -69,7 +69,7 @@ impl WriteGuard {
 
 impl Inner {
     /// Moves a finished blob to its final path. Renames its data file and its file of piece hashes, and syncs their
-    /// folder.
+    /// folder. A locked copy of the blob is replaced.
     ///
     /// Both files must already be synced. The caller must hold the lock for this digest (`lock_stripe`).
     ///
@@ -77,14 +77,22 @@ impl Inner {
     /// Fails on a disk error, after removing any file that was already renamed.
     pub(in crate::blob) fn rename_into_place(&self, from: &Paths, digest: &Digest) -> Result<(), StorageError> {
         let disk = &*self.host.disk;
-        let (to, shard) = (self.layout.complete(digest), self.layout.shard(digest));
+        let (old, shard) = (self.layout.complete(digest), self.layout.shard(digest));
+        let (to, replaced) = (old.clone().encrypted(from.is_encrypted()), old.stat(disk).ok());
         let placed = (|| {
             disk.create_dir(&shard).map_err(io_error("create", &shard))?;
             disk.rename(&from.pieces, &to.pieces).map_err(io_error("rename", &from.pieces))?;
             disk.rename(&from.data, &to.data).map_err(io_error("rename", &from.data))?;
             disk.sync_dir(&shard).map_err(io_error("sync", &shard))
         })();
-        if placed.is_err() {
+        if let (Ok(()), Some(replaced)) = (&placed, replaced) {
+            self.count_removed(digest, replaced.len_bytes);
+            if old != to {
+                // If this fails, the next start removes the file.
+                let _ = layout::remove(disk, &old.data);
+            }
+        }
+        if placed.is_err() && replaced.is_none() {
             // The blob was never reported as complete, so it is safe to remove its files. The next download starts
             // over.
             for path in [&to.data, &to.pieces] {

@@ -58,8 +58,11 @@ pub(in crate::blob) fn hash_prefix(
     let mut buffer = vec![0; PIECE_BYTES.min(len) as usize];
     while prefix.bytes < len {
         let piece = &mut buffer[..(pieces::end_of(prefix.bytes, len) - prefix.bytes) as usize];
-        if read_at(file, prefix.bytes, piece)? < piece.len() {
-            break;
+        match read_at(file, prefix.bytes, piece) {
+            Ok(read) if read == piece.len() => {}
+            // `InvalidData` means that a frame of an encrypted file is damaged.
+            Err(error) if error.kind() != std::io::ErrorKind::InvalidData => return Err(error),
+            _ => break,
         }
         let Some(hash) = PieceHasher::hash_piece(prefix.bytes, len, piece) else { break };
         if expected.is_some_and(|expected| expected.get(prefix.hashes.len()) != Some(&hash)) {

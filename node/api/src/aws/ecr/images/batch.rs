@@ -80,6 +80,12 @@ impl Handle for BatchGetImage {
             let (permit, target) = allowed.await?;
             let found = match call.services().images.get(permit, &target, &id).await {
                 Ok(found) => found,
+                Err(ServiceError::KeyUnusable(failure_reason) | ServiceError::KeyUnreachable(failure_reason)) => {
+                    output
+                        .failures
+                        .push(ImageFailure { failure_reason, ..failed(requested, (failure::KMS_ERROR, "")) });
+                    continue;
+                }
                 Err(error) => {
                     output.failures.push(failed(requested, classify_error(&id, error)?));
                     continue;

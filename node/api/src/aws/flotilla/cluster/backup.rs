@@ -3,7 +3,7 @@
 use flotilla_admin::BackupBlob;
 use flotilla_aws::{
     flotilla::{
-        BackupBlobStatus, BackupPart, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
+        BackupBlobStatus, Base64, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
         ReadBackupBlobInput, ReadBackupBlobOutput, ReadBackupInput, ReadBackupOutput,
     },
     validate::InvalidParameter,
@@ -31,7 +31,7 @@ impl Handle for CreateBackup {
             taken_at: new.meta.time.seconds(),
             cluster_id: new.meta.cluster.unwrap_or_default().to_string(),
             account_id: call.app.account_id(),
-            keys: new.keys.map(BackupPart),
+            keys: new.keys.map(Base64),
         })
     }
 }
@@ -45,7 +45,7 @@ impl Handle for ReadBackup {
 
     async fn handle(call: Call<'_>, input: ReadBackupInput) -> Result<ReadBackupOutput, Failure> {
         let part = call.admin().backups.read(call.permit, &input.backup_id, input.first_byte).await?;
-        Ok(ReadBackupOutput { part: BackupPart(part) })
+        Ok(ReadBackupOutput { part: Base64(part) })
     }
 }
 
@@ -60,10 +60,10 @@ impl Handle for ReadBackupBlob {
         let digest = input.layer_digest.parse::<Digest>();
         let digest = digest.map_err(|error| InvalidParameter::new("layerDigest", error.to_string()))?;
         let without = |status| ReadBackupBlobOutput { status, ..ReadBackupBlobOutput::default() };
-        Ok(match call.admin().backups.read_blob(call.permit, &digest, input.first_byte).await? {
+        Ok(match call.admin().backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await? {
             BackupBlob::Stored { len, part } => {
                 let status = BackupBlobStatus::Held;
-                ReadBackupBlobOutput { status, unreadable: false, size_in_bytes: len.0, part: BackupPart(part) }
+                ReadBackupBlobOutput { status, unreadable: false, size_in_bytes: len.0, part: Base64(part) }
             }
             BackupBlob::Absent => without(BackupBlobStatus::Absent),
             BackupBlob::Unreadable => ReadBackupBlobOutput { unreadable: true, ..without(BackupBlobStatus::Absent) },

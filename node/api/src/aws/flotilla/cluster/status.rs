@@ -1,10 +1,10 @@
 //! The status summary of this node and of the cluster.
 
-use flotilla_admin::{CopyProgress, NodeRole, NodeView, UpstreamHealth};
+use flotilla_admin::{ConversionReport, CopyProgress, NodeRole, NodeView, UpstreamHealth};
 use flotilla_aws::{
     flotilla::{
-        ClusterStatus, ContentSize, Counts, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, RaftStatus,
-        StateHash, StorageStatus, UpstreamContact, UpstreamStatus,
+        ClusterStatus, ContentSize, Conversion, Counts, EncryptionStatus, GetStatus, GetStatusInput, GetStatusOutput,
+        MoveProgress, RaftStatus, StateHash, StorageStatus, UpstreamContact, UpstreamStatus,
     },
     validate::InvalidParameter,
 };
@@ -26,7 +26,8 @@ impl Handle for GetStatus {
     async fn handle(call: Call<'_>, input: GetStatusInput) -> Result<GetStatusOutput, Failure> {
         let cluster = &call.admin().cluster;
         let status = cluster.status(call.permit)?;
-        let overview = cluster.overview(call.permit).await;
+        let (overview, (conversions, silent_nodes)) =
+            tokio::join!(cluster.overview(call.permit), cluster.conversions(call.permit));
         let is_this_node = |node: &&NodeView| node.record.id == status.node.node;
         let role = overview.nodes.iter().find(is_this_node).map(|node| node.role);
         let state = match (status.raft.is_leader, status.raft.leader, role) {
@@ -51,7 +52,10 @@ impl Handle for GetStatus {
             false => Largest::default(),
         };
         let mut scanning = call.services().scans.overview(call.permit)?;
-        let warnings = [overview.warnings, std::mem::take(&mut scanning.warnings)].concat();
+        let keys = call.services().keys.overview(call.permit, input.largest).await?;
+        let warnings =
+            [overview.warnings, std::mem::take(&mut scanning.warnings), keys.warnings, silent_nodes].concat();
+        let conversions = conversions.into_iter().map(conversion_shape).collect();
         Ok(GetStatusOutput {
             version: status.node.version.to_owned(),
             node_id: status.node.node.to_string(),
@@ -102,11 +106,17 @@ impl Handle for GetStatus {
             nodes: overview.nodes.into_iter().map(node_shape).collect(),
             integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
             scanning: Some(scans::status_shape(scanning)),
+            encryption: Some(EncryptionStatus { aes256: keys.aes256, keys: keys.keys, conversions }),
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
         })
     }
+}
+
+fn conversion_shape((node_name, report): (String, ConversionReport)) -> Conversion {
+    let ConversionReport { bytes_done, bytes_total, blobs_waiting } = report;
+    Conversion { node_name, bytes_done, bytes_total, blobs_waiting }
 }
 
 fn progress_shape(moving: CopyProgress) -> MoveProgress {

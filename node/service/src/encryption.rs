@@ -1,0 +1,11 @@
+//! Encryption at rest. [`Keys`] manages the keys, [`DataKeys`] supplies them to the blob store and closes the
+//! repositories whose key cannot be used, and [`ExternalKeys`] talks to an external key service. See
+//! `docs/design/encryption.md`.
+
+mod data_keys;
+mod external;
+mod keys;
+
+pub use data_keys::DataKeys;
+pub use external::{ExternalKeys, KmsConfig};
+pub use keys::{EncryptionOverview, Keys, new_local_key};

@@ -1,0 +1,118 @@
+//! Calls an external key service that speaks the API of AWS KMS.
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_aws::{
+    ErrorBody, Operation, json,
+    sigv4::{Credentials, sign},
+};
+use flotilla_base::{Secret, causes};
+use http::{Method, Request, StatusCode, header};
+use url::Url;
+
+use crate::{
+    net::{
+        destinations::NamedBy,
+        http_client::{ClientProfile, OutgoingRequest},
+        origin::Origin,
+    },
+    session::SharedState,
+};
+
+/// Time limit for one call, including its reply.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum size of a reply. An encrypted data key has at most 6 KiB.
+const REPLY_LIMIT_BYTES: usize = 16 << 10;
+/// Maximum length of the service's own text in an error.
+const MAX_MESSAGE_CHARS: usize = 300;
+
+/// The error codes that say that the key must not be used. Any other failure says nothing about the key.
+const REFUSALS: [&str; 7] = [
+    "AccessDeniedException",
+    "DisabledException",
+    "IncorrectKeyException",
+    "InvalidCiphertextException",
+    "InvalidKeyUsageException",
+    "KMSInvalidStateException",
+    "NotFoundException",
+];
+
+/// A client for one key service.
+pub struct KeyService {
+    shared: Arc<SharedState>,
+    profile: ClientProfile,
+    url: Url,
+    origin: Origin,
+    region: String,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KeyServiceError {
+    /// The key is disabled, deleted or forbidden.
+    #[error("the key service refuses it: {0}")]
+    Refused(String),
+    #[error("the key service is unreachable: {0}")]
+    Unreachable(String),
+}
+
+impl KeyService {
+    pub(crate) fn new(
+        shared: Arc<SharedState>,
+        profile: ClientProfile,
+        endpoint: &str,
+        region: &str,
+    ) -> Result<Self, &'static str> {
+        let url = Url::parse(endpoint).map_err(|_| "is not a URL")?;
+        let origin = Origin::of(&url).ok_or("must begin with https://")?;
+        if !origin.https && !shared.http.lists(&origin) {
+            return Err("may use http:// only for a host in upstream.allow_hosts, because the replies contain keys");
+        }
+        Ok(Self { shared, profile, url, origin, region: region.to_owned() })
+    }
+
+    /// Makes one call. Cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the service refuses the call, or does not answer it properly in time.
+    pub async fn call<O: Operation>(&self, keys: &Credentials, input: &O::Input) -> Result<O::Output, KeyServiceError> {
+        let unreachable = |why: String| KeyServiceError::Unreachable(format!("{}: {why}", self.origin.authority()));
+        let sent = tokio::time::timeout(CALL_TIMEOUT, self.send(keys, O::target(), json::encode(input))).await;
+        let timed_out = |_| Err(format!("no answer within {} s", CALL_TIMEOUT.as_secs()));
+        let (status, reply) = sent.unwrap_or_else(timed_out).map_err(unreachable)?;
+        if status == StatusCode::OK {
+            // The decoder's message could quote a key.
+            return json::decode(reply.expose()).map_err(|_| unreachable("its reply is malformed".to_owned()));
+        }
+        // Some services send both spellings of the message, which `ErrorBody` would reject as a duplicate.
+        let body: serde_json::Value = serde_json::from_slice(reply.expose()).unwrap_or_default();
+        let member = |name: &str| body[name].as_str().map(str::to_owned);
+        let (code, message) = (member("__type"), member("message").or_else(|| member("Message")));
+        let error = ErrorBody { code: code.unwrap_or_default(), message: message.unwrap_or_default() };
+        let text = format!("{} {}", error.bare_code(), error.message);
+        let text: String = text.trim().chars().filter(|c| !c.is_control()).take(MAX_MESSAGE_CHARS).collect();
+        match status.is_client_error() && REFUSALS.contains(&error.bare_code()) {
+            true => Err(KeyServiceError::Refused(text)),
+            false => Err(unreachable(format!("it answered {} {text}", status.as_u16()))),
+        }
+    }
+
+    async fn send(&self, keys: &Credentials, target: String, body: Vec<u8>) -> Result<(StatusCode, Secret), String> {
+        let request = Request::post(self.url.as_str())
+            .header(header::CONTENT_TYPE, "application/x-amz-json-1.1")
+            .header(header::HOST, self.origin.authority())
+            .header("x-amz-target", target);
+        let (mut head, ()) = request.body(()).map_err(|error| causes(&error))?.into_parts();
+        sign(&mut head, &body, keys, &self.region, "kms", self.shared.clock.now()).map_err(|error| causes(&error))?;
+        let (url, origin, headers) = (&self.url, &self.origin, head.headers);
+        let outgoing = OutgoingRequest { method: Method::POST, url, origin, named_by: NamedBy::Operator, headers };
+        let sent = self.shared.http.send(&self.profile, outgoing, body.into()).await;
+        let (mut response, mut reply) = (sent.map_err(|error| causes(&error))?, Vec::new());
+        while let Some(chunk) = response.body.chunk().await {
+            reply.extend(chunk.map_err(|error| causes(&error))?);
+            if reply.len() > REPLY_LIMIT_BYTES {
+                return Err("its reply is too long".to_owned());
+            }
+        }
+        Ok((response.status, Secret::new(reply)))
+    }
+}
