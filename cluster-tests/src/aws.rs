@@ -9,7 +9,7 @@ use std::{
 };
 
 use aws_lc_rs::{digest, hmac};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::{Client, Flotilla};
 
@@ -113,6 +113,25 @@ impl Aws {
     pub fn secrets(&self, operation: &str, input: &Value) -> Value {
         let called = self.call_with_retries("secretsmanager", &format!("secretsmanager.{operation}"), input);
         called.unwrap_or_else(|error| panic!("{operation}: {error}"))
+    }
+
+    /// Calls a KMS operation, retrying on 503.
+    ///
+    /// # Panics
+    /// If the call fails.
+    #[track_caller]
+    pub fn kms(&self, operation: &str, input: &Value) -> Value {
+        let called = self.call_with_retries("kms", &format!("TrentService.{operation}"), input);
+        called.unwrap_or_else(|error| panic!("{operation} {input}: {error}"))
+    }
+
+    /// Creates a KMS key with the default policy, and returns its ARN.
+    ///
+    /// # Panics
+    /// If the call fails.
+    #[track_caller]
+    pub fn create_key(&self) -> String {
+        self.kms("CreateKey", &json!({}))["KeyMetadata"]["Arn"].as_str().expect("a key has an ARN").to_owned()
     }
 
     /// Calls a Secrets Manager operation that must fail, and returns its error code.

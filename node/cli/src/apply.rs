@@ -20,6 +20,7 @@ mod resource;
 mod short_form;
 mod show;
 mod source;
+mod supplied;
 mod template;
 #[cfg(test)]
 mod tests;

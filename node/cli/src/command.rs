@@ -33,7 +33,7 @@ pub enum ClientCommand {
     #[command(subcommand)]
     Secret(SecretCommand),
 
-    /// Repository creation templates: settings of the repositories that pulls and pushes create
+    /// Repository creation templates: settings of new repositories
     #[command(subcommand)]
     Template(TemplateCommand),
 

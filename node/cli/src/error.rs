@@ -110,6 +110,10 @@ impl CliError {
         self.service_code().is_some_and(|code| code.contains("Exists"))
     }
 
+    pub(crate) fn is_access_denied(&self) -> bool {
+        self.service_code() == Some(ErrorCode::ACCESS_DENIED.0)
+    }
+
     /// Returns whether the same call may succeed later, for example after a node has restarted or a rate limit has
     /// recovered.
     pub fn is_transient(&self) -> bool {

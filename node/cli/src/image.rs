@@ -1,7 +1,8 @@
-//! `flotilla image`: lists, scans, blocks and restores images, and copies them to and from archives.
+//! `flotilla image`: lists, scans, blocks, deletes and restores images, and copies them to and from archives.
 
 mod archive;
 mod blocks;
+mod delete;
 mod deleted;
 mod digest;
 mod docker;
@@ -83,6 +84,17 @@ pub enum ImageCommand {
     },
     /// List what is blocked, by whom and why
     Blocks,
+    /// Delete images
+    #[command(after_long_help = "Examples:\n  \
+        flotilla image delete team/app:v1 team/app:v2\n  \
+        flotilla image delete team/app@sha256:…\n\n\
+        Deleting by tag removes the tag, and the image too if that was its last tag. Deleting by digest removes the \
+        image with all its tags. If a cache rule covers the repository, the next pull fetches the image again.")]
+    Delete {
+        /// The images, each with a tag or a digest
+        #[arg(value_name = "REPOSITORY:TAG|REPOSITORY@DIGEST", required = true)]
+        images: Vec<String>,
+    },
     /// List deleted images that can be restored
     Deleted {
         /// Name of the repository
@@ -118,6 +130,7 @@ pub(crate) async fn run(
         ImageCommand::Block { image, reason } => blocks::block(&image, reason, session).await,
         ImageCommand::Unblock { image } => blocks::unblock(&image, session).await,
         ImageCommand::Blocks => blocks::list(session).await,
+        ImageCommand::Delete { images } => delete::run(&images, session).await,
         ImageCommand::Deleted { repository } => deleted::list(repository, session).await,
         ImageCommand::Restore { image, tag } => deleted::restore(&image, tag, session).await,
     }

@@ -10,4 +10,5 @@ pub(crate) mod quota;
 pub(crate) mod replication;
 pub(crate) mod repository;
 pub(crate) mod rule;
+mod setting_options;
 pub(crate) mod template;

@@ -184,9 +184,9 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn listings_follow_pages_to_their_end() {
         let node = FakeNode::start(&[
-            (200, r#"{"repositories": [{"repositoryName": "a"}], "nextToken": "1"}"#),
-            (200, r#"{"repositories": [{"repositoryName": "b"}], "nextToken": "2"}"#),
-            (200, r#"{"repositories": [{"repositoryName": "c"}]}"#),
+            (200, r#"{"repositorySettings": [{"repositoryName": "a"}], "nextToken": "1"}"#),
+            (200, r#"{"repositorySettings": [{"repositoryName": "b"}], "nextToken": "2"}"#),
+            (200, r#"{"repositorySettings": [{"repositoryName": "c"}]}"#),
         ])
         .await;
         let report = execute_line(&node, &["repository", "list", "--json"]).await.unwrap();
@@ -203,7 +203,7 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn a_page_that_repeats_ends_the_listing() {
-        let page = (200, r#"{"repositories": [], "nextToken": "1"}"#);
+        let page = (200, r#"{"repositorySettings": [], "nextToken": "1"}"#);
         let node = FakeNode::start(&[page, page, page]).await;
         assert!(matches!(execute_line(&node, &["repository", "list"]).await, Err(CliError::Pages)));
     }

@@ -122,16 +122,20 @@ pub(crate) trait Paged: Operation {
     fn append(all: &mut Self::Output, page: Self::Output);
 }
 
-/// Implements [`Paged`] for an operation that uses `next_token` and returns its items in the field `$items`.
+/// Implements [`Paged`] for an operation that uses `next_token` and returns its items in the field `$items`. An
+/// operation with other names for the token gives those of its input and its output.
 macro_rules! paged {
     ($operation:ty, $items:ident) => {
+        $crate::session::paged!($operation, $items, next_token, next_token);
+    };
+    ($operation:ty, $items:ident, $token:ident, $next_token:ident) => {
         impl $crate::session::Paged for $operation {
             fn token(input: &mut Self::Input) -> &mut Option<String> {
-                &mut input.next_token
+                &mut input.$token
             }
 
             fn next_token(output: &mut Self::Output) -> &mut Option<String> {
-                &mut output.next_token
+                &mut output.$next_token
             }
 
             fn append(all: &mut Self::Output, page: Self::Output) {

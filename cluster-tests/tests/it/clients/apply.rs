@@ -7,12 +7,16 @@ use std::{
 };
 
 use cluster_tests::{
-    Image,
+    Flotilla, Image,
+    aws::Aws,
     clients::{Docker, find, required, run},
 };
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use crate::support::common::{client, pull, with_image};
+use crate::support::{
+    common::{client, pull, with_image},
+    push,
+};
 
 /// Timeout for each npm or CDK command. It is well below the test runner's limit, which leaves room for a busy machine.
 const NPM_TIMEOUT_SECONDS: &str = "240";
@@ -142,8 +146,134 @@ fn applying_every_resource_type_is_idempotent() {
     };
     write("MUTABLE", "a");
     assert!(apply_own()["outputs"]["Arn"].as_str().unwrap().contains(":repository/own-app-"));
-    assert_eq!((&apply_own()["changes"], &apply_own()["unchanged"]), (&serde_json::json!([]), &1.into()));
+    assert_eq!((&apply_own()["changes"], &apply_own()["unchanged"]), (&json!([]), &1.into()));
     write("IMMUTABLE", "b");
     assert_eq!(apply_own()["changes"][0]["action"], "update");
-    assert_eq!(apply_own()["changes"], serde_json::json!([]));
+    assert_eq!(apply_own()["changes"], json!([]));
+}
+
+/// A key and its alias as the CDK synthesizes them, with repositories that name the key in each possible way.
+const ENCRYPTED: &str = "
+Resources:
+  Key:
+    Type: AWS::KMS::Key
+    Properties:
+      Description: images
+      EnableKeyRotation: true
+      PendingWindowInDays: 7
+      Tags: [{Key: team, Value: infra}]
+      KeyPolicy:
+        Version: '2012-10-17'
+        Statement:
+          - Effect: Allow
+            Action: 'kms:*'
+            Resource: '*'
+            Principal: {AWS: !Join ['', ['arn:', !Ref AWS::Partition, ':iam::', !Ref AWS::AccountId, ':root']]}
+  Alias: {Type: AWS::KMS::Alias, Properties: {AliasName: alias/images, TargetKeyId: !GetAtt Key.Arn}}
+  ByArn:
+    Type: AWS::ECR::Repository
+    Properties: {RepositoryName: by-arn, EncryptionConfiguration: {EncryptionType: KMS, KmsKey: !GetAtt Key.Arn}}
+  ById:
+    Type: AWS::ECR::Repository
+    Properties: {RepositoryName: by-id, EncryptionConfiguration: {EncryptionType: KMS, KmsKey: !Ref Key}}
+  ByAlias:
+    Type: AWS::ECR::Repository
+    Properties: {RepositoryName: by-alias, EncryptionConfiguration: {EncryptionType: KMS, KmsKey: !Ref Alias}}
+  Hub:
+    Type: AWS::ECR::RepositoryCreationTemplate
+    Properties:
+      Prefix: docker-hub
+      AppliedFor: [PULL_THROUGH_CACHE]
+      EncryptionConfiguration: {EncryptionType: KMS, KmsKey: !Ref Alias}
+Outputs: {Arn: {Value: !GetAtt Key.Arn}}
+";
+
+fn run_json(flotilla: &Flotilla, arguments: &[&str]) -> Value {
+    serde_json::from_str(&flotilla.run(&[arguments, &["--json"]].concat())).unwrap()
+}
+
+/// Applies `template` with `--prune`, and returns the report of its stack.
+fn apply_text(flotilla: &Flotilla, template: &str) -> Value {
+    let file = flotilla.folder().join("stack.yaml");
+    fs::write(&file, template).unwrap();
+    run_json(flotilla, &["apply", "-f", file.to_str().unwrap(), "--prune"])["stacks"][0].take()
+}
+
+#[test]
+fn a_key_with_its_alias_and_repositories_is_applied_changed_and_pruned() {
+    let (_hub, flotilla) = with_image(&Image::oci(722, &[1]));
+    let arn = apply_text(&flotilla, ENCRYPTED)["outputs"]["Arn"].take();
+    assert_eq!(apply_text(&flotilla, ENCRYPTED)["unchanged"], 6);
+    for name in ["by-arn", "by-id", "by-alias"] {
+        let shown = run_json(&flotilla, &["repository", "show", name]);
+        assert_eq!((&shown["encryptedWith"], &shown["encryptionConfiguration"]["kmsKey"]), (&json!("KMS_KEY"), &arn));
+    }
+    let status = flotilla.run(&["status"]);
+    assert!(status.contains("AES256 is off") && status.contains("1 KMS key\n"), "{status}");
+
+    let disabled = ENCRYPTED
+        .replace("Description: images", "Enabled: false\n      RotationPeriodInDays: 90")
+        .replace("Key: team", "Key: owner")
+        .replace("Effect: Allow", "Effect: Allow\n            Sid: Account");
+    assert_eq!(apply_text(&flotilla, &disabled)["unchanged"], 5);
+    assert_eq!(apply_text(&flotilla, &disabled)["unchanged"], 6);
+    assert!(flotilla.run(&["repository", "list"]).contains("KMS (key unusable)"));
+
+    // A deletion that was scheduled by hand is drift.
+    let aws = Aws::root(&flotilla);
+    let kms = |operation: &str| aws.kms(operation, &json!({"KeyId": arn}));
+    kms("ScheduleKeyDeletion");
+    apply_text(&flotilla, ENCRYPTED);
+    assert_eq!(apply_text(&flotilla, ENCRYPTED)["unchanged"], 6);
+    assert_eq!(kms("DescribeKey")["KeyMetadata"]["KeyState"], "Enabled");
+
+    apply_text(&flotilla, "Resources: {}");
+    let key = kms("DescribeKey")["KeyMetadata"].take();
+    let days = (key["DeletionDate"].as_f64().unwrap() - key["CreationDate"].as_f64().unwrap()) / 86_400.0;
+    assert!(key["KeyState"] == "PendingDeletion" && (7.0..8.0).contains(&days), "{key}");
+    assert_eq!(kms("ListAliases")["Aliases"], json!([]));
+    assert_eq!(run_json(&flotilla, &["repository", "list"])["repositories"], json!([]));
+}
+
+#[test]
+fn a_creation_template_supplies_the_settings_that_apply_and_create_leave_out() {
+    let image = Image::oci(723, &[1000]);
+    let (_hub, flotilla) = with_image(&image);
+    let run = |line: &str| flotilla.run(&line.split_whitespace().collect::<Vec<_>>());
+    let policy = flotilla.folder().join("lifecycle.json");
+    let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": 5});
+    let rules = json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]});
+    fs::write(&policy, rules.to_string()).unwrap();
+    run(&format!(
+        "template add team --applied-for create-repository --mutability immutable --exclude-tag latest --scan-on-push \
+         --encryption KMS --tag team=infra --lifecycle-policy {}",
+        policy.display()
+    ));
+    let file = |name: &str| {
+        let properties = format!("{{RepositoryName: {name}, Tags: [{{Key: own, Value: a}}]}}");
+        format!("Resources: {{App: {{Type: AWS::ECR::Repository, Properties: {properties}}}}}")
+    };
+    let assert_supplied = |name: &str| {
+        let shown = run(&format!("repository show {name}")).split_whitespace().collect::<Vec<_>>().join(" ");
+        let settings = ["IMMUTABLE_WITH", "push yes", "yes, with the KMS key arn:", "own=a, team=infra", "countNumber"];
+        assert!(settings.iter().all(|setting| shown.contains(setting)), "{shown}");
+    };
+    assert_eq!(run("repository create team/hand --tag own=a"), "created team/hand\n");
+    assert_eq!(apply_text(&flotilla, &file("team/hand"))["unchanged"], 1);
+    assert_supplied("team/hand");
+
+    apply_text(&flotilla, &file("team/app"));
+    run("template remove team");
+    assert_eq!(apply_text(&flotilla, &file("team/app"))["unchanged"], 1);
+    assert_supplied("team/app");
+
+    let root = push::signed_in(flotilla.client(), &Aws::root(&flotilla));
+    for tag in ["v1", "v2"] {
+        push::image(&root, "team/app", tag, &image);
+    }
+    assert_eq!(run("image delete team/app:v1"), format!("deleted team/app:v1@{}\n", image.digest()));
+    assert!(run(&format!("image delete team/app@{}", image.digest())).contains("team/app:v2@"));
+    let missing = flotilla.command(&["image", "delete", "team/app:v2"]).output().unwrap();
+    assert_eq!(missing.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&missing.stderr).contains("cannot delete team/app:v2"));
 }

@@ -18,8 +18,9 @@ use super::{
     kind::{DesiredResource, Pending, ResourceKind, Update},
     plan::{Action, Orphan, OrphanAction, PlanStep, ResourceId, StackPlan, id},
     property::Properties,
-    resource::evaluate_resource,
+    resource::{evaluate_resource, stand_in},
     source::Stack,
+    supplied,
 };
 use crate::{
     error::CliError,
@@ -70,14 +71,16 @@ impl Executor<'_> {
     async fn try_apply_stack(&mut self, plan: &mut StackPlan, done: &mut StackOutcome) -> Result<(), CliError> {
         // Record the resources before creating them, so that after a crash they are still known to belong to this
         // stack.
-        let intended = merged(&plan.known, plan.groups.iter().flatten().map(|step| &step.resource));
-        self.record_resources(plan, &intended).await?;
+        self.record_resources(plan, &intended(plan)).await?;
         let mut failure = None;
         for at in 0..plan.groups.len() {
             if failure.is_none() {
                 failure = self.apply_group(plan, at, done).await;
+                // Record the ids that the node has assigned before anything else uses them.
+                failure = failure.or(self.record_resources(plan, &intended(plan)).await.err());
             }
         }
+        failure = failure.or(supplied::learn(plan, done, self.session).await.err());
         if failure.is_none() {
             failure = self.delete(&plan.orphans, done).await;
         }
@@ -91,7 +94,7 @@ impl Executor<'_> {
         let is_kept = |resource: &&StackResource| {
             !done.is_deleted(resource) && !was_not_created(plan, done, resource) && !is_released(resource)
         };
-        let kept: Vec<StackResource> = intended.iter().filter(is_kept).cloned().collect();
+        let kept: Vec<StackResource> = intended(plan).iter().filter(is_kept).cloned().collect();
         let remembered = self.record_resources(plan, &kept).await;
         if let Some(failure) = failure {
             return Err(failure);
@@ -105,6 +108,7 @@ impl Executor<'_> {
     }
 
     async fn record_resources(&self, plan: &mut StackPlan, resources: &[StackResource]) -> Result<(), CliError> {
+        let resources = [resources, &supplied::entries(&plan.supplied, resources)].concat();
         if plan.known == resources {
             return Ok(());
         }
@@ -113,10 +117,10 @@ impl Executor<'_> {
             self.session.call::<DeleteStack>(&DeleteStackInput { stack_name, version }).await?;
             plan.version = 0;
         } else {
-            let input = PutStackInput { stack_name, version, resources: resources.to_vec() };
+            let input = PutStackInput { stack_name, version, resources: resources.clone() };
             plan.version = self.session.call::<PutStack>(&input).await?.version;
         }
-        plan.known = resources.to_vec();
+        plan.known = resources;
         Ok(())
     }
 
@@ -135,9 +139,13 @@ impl Executor<'_> {
         let jobs = jobs.map(|(step, changed)| Job::of(step.kind, &step.resource, change(session, step, changed)));
         let results = self.run(jobs.collect()).await;
         let mut failure = None;
-        for (step, result) in steps.into_iter().zip(results) {
+        let steps = plan.groups[at].iter_mut().filter(|step| step.action != Action::Keep);
+        for (step, result) in steps.zip(results) {
             match result {
                 Some(Ok(attributes)) => {
+                    if let Some(id) = attributes.get("Ref").filter(|_| step.kind.has_assigned_ids()) {
+                        step.resource.physical_id.clone_from(id);
+                    }
                     if let Some(resource_attributes) = plan.resource_attributes.get_mut(&step.resource.logical_id) {
                         resource_attributes.known.extend(attributes);
                     }
@@ -276,8 +284,9 @@ fn evaluate(plan: &StackPlan, step: &PlanStep, scope: &Scope<'_>) -> Result<Prop
     let kind = kind.ok_or(TemplateError::StillUnknown).map_err(within)?;
     let resource = evaluate_resource(scope, name, kind).map_err(within)?;
     let things = kind.handler.expand(scope.context, resource).map_err(within)?;
-    let is_step_resource =
-        |thing: &DesiredResource| (thing.kind.name, &thing.id) == (step.kind.name, &step.resource.physical_id);
+    let is_step_resource = |thing: &DesiredResource| {
+        thing.kind.name == step.kind.name && (thing.id == step.resource.physical_id || kind.has_assigned_ids())
+    };
     match things.into_iter().find(is_step_resource) {
         Some(thing) if thing.wanted.values().all(is_known) => Ok(thing.wanted),
         _ => Err(within(TemplateError::StillUnknown)),
@@ -312,10 +321,20 @@ fn was_not_created(plan: &StackPlan, done: &StackOutcome, resource: &StackResour
     created.any(|step| step.resource == *resource) && !done.changed.contains(&id) && !done.maybe_changed.contains(&id)
 }
 
-/// Merges `current` into `known`. An entry of `current` replaces a known entry with the same id.
-fn merged<'a>(known: &[StackResource], current: impl Iterator<Item = &'a StackResource>) -> Vec<StackResource> {
-    let mut all: BTreeMap<ResourceId, StackResource> = known.iter().map(|known| (id(known), known.clone())).collect();
-    all.extend(current.map(|current| (id(current), current.clone())));
+/// Merges the planned resources into the recorded ones. A planned resource replaces a recorded one with the same id,
+/// and is left out while the node has not assigned its id.
+fn intended(plan: &StackPlan) -> Vec<StackResource> {
+    let known = plan.known.iter().filter(|known| !supplied::is_entry(known));
+    let mut all: BTreeMap<ResourceId, StackResource> = known.map(|known| (id(known), known.clone())).collect();
+    for PlanStep { kind, resource, .. } in plan.groups.iter().flatten() {
+        // A resource that had to be created again has a new id.
+        if kind.has_assigned_ids() {
+            all.retain(|_, known| known.resource_type != kind.name || known.logical_id != resource.logical_id);
+        }
+        if resource.physical_id != stand_in(&resource.logical_id) {
+            all.insert(id(resource), resource.clone());
+        }
+    }
     all.into_values().collect()
 }
 

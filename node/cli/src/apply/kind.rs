@@ -1,16 +1,18 @@
 //! The resource types that `flotilla apply` supports. Each submodule declares the properties of a type and implements
 //! the API calls that read and change it.
 
+mod alias;
 mod cache_rule;
-mod creation_template;
+pub(super) mod creation_template;
 mod exclusion;
 mod holder;
+pub(super) mod key;
 mod managed_policy;
 mod password;
 mod policy;
 mod principal;
 mod registry;
-mod repository;
+pub(super) mod repository;
 mod secret;
 
 use std::collections::BTreeMap;
@@ -58,13 +60,15 @@ pub(super) enum Identity {
     Generated(&'static str, &'static str),
     /// A registry has only one such resource, and its id is the registry's id.
     Registry,
+    /// The node assigns the id when it creates the resource. The stack's record maps the logical id to it.
+    Assigned,
 }
 
 impl Identity {
     pub(super) fn property(&self) -> Option<&'static str> {
         match self {
             Self::Named(property) | Self::Generated(property, _) => Some(property),
-            Self::Registry => None,
+            Self::Registry | Self::Assigned => None,
         }
     }
 }
@@ -76,6 +80,8 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &principal::USER,
     &principal::ROLE,
     &policy::KIND,
+    &key::KIND,
+    &alias::KIND,
     &secret::KIND,
     &repository::KIND,
     &creation_template::KIND,
@@ -108,7 +114,8 @@ pub(super) trait ResourceHandler: Sync {
     fn list<'a>(&'a self, session: &'a Session) -> Pending<'a, BTreeMap<String, LiveResource>>;
 
     /// Fetches the properties of an existing resource that `list` does not return, and adds them to the resource. Only
-    /// properties that must be compared with the template are fetched.
+    /// properties that must be compared with the template are fetched. A value that the template only spells
+    /// differently gets the template's spelling.
     fn fetch_details<'a>(&'a self, _: &'a Session, _: &'a Properties, _: &'a mut LiveResource) -> Pending<'a, ()> {
         Box::pin(async { Ok(()) })
     }
@@ -195,6 +202,10 @@ impl ResourceKind {
 
     pub(super) fn has_child_kind(&self, name: &str) -> bool {
         self.handler.child_kind().is_some_and(|part| part.name == name)
+    }
+
+    pub(super) fn has_assigned_ids(&self) -> bool {
+        matches!(self.identity, Identity::Assigned)
     }
 
     pub(super) fn order(&self) -> usize {

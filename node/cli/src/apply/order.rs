@@ -4,7 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
-use super::{TemplateError, evaluate::references, template::Template};
+use super::{
+    TemplateError,
+    evaluate::references,
+    kind::{creation_template, repository},
+    supplied::SCENARIO,
+    template::{Resource, Template},
+};
 
 /// Splits the `enabled` resources into groups. A resource depends only on resources in earlier groups.
 ///
@@ -26,9 +32,17 @@ pub(super) fn groups<'a>(
     let mut waiting: BTreeMap<&str, BTreeSet<&str>> = enabled.iter().map(needs).collect();
     let mut groups = Vec::new();
     while !waiting.is_empty() {
-        let ready: Vec<&str> = waiting.iter().filter(|(_, needs)| needs.is_empty()).map(|(name, _)| *name).collect();
+        let mut ready: Vec<&str> =
+            waiting.iter().filter(|(_, needs)| needs.is_empty()).map(|(name, _)| *name).collect();
         if ready.is_empty() {
             return Err(TemplateError::DependencyCycle(waiting.into_keys().map(str::to_owned).collect()));
+        }
+        // A creation template only reaches the repositories that are created after it. So repositories wait for it,
+        // unless nothing else can go first.
+        let is = |name: &str, test: fn(&Resource) -> bool| template.resources.get(name).is_some_and(test);
+        let is_repository = |name: &str| is(name, |resource| resource.kind == repository::KIND.name);
+        if waiting.keys().any(|name| is(name, may_supply_settings)) && !ready.iter().all(|name| is_repository(name)) {
+            ready.retain(|name| !is_repository(name));
         }
         waiting.retain(|name, _| !ready.contains(name));
         for needs in waiting.values_mut() {
@@ -37,6 +51,14 @@ pub(super) fn groups<'a>(
         groups.push(ready);
     }
     Ok(groups)
+}
+
+/// Returns whether the resource is a creation template that applies to `CreateRepository`, or may do so once its
+/// functions are evaluated.
+fn may_supply_settings(resource: &Resource) -> bool {
+    let is_other = |scenario: &Value| scenario.as_str().is_some_and(|scenario| scenario != SCENARIO);
+    let has_only_others = |scenarios: &Value| scenarios.as_array().is_some_and(|all| all.iter().all(is_other));
+    resource.kind == creation_template::KIND.name && !resource.properties.get("AppliedFor").is_none_or(has_only_others)
 }
 
 #[cfg(test)]

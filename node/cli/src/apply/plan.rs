@@ -14,6 +14,7 @@ use super::{
     property::{Change, Difference, Properties, differences},
     resource::evaluate_resource,
     source::Stack,
+    supplied::{self, Supplied},
     template::Resource,
     validate::validate,
 };
@@ -31,6 +32,7 @@ pub(super) struct StackPlan {
     /// apply is detected.
     pub(super) version: u64,
     pub(super) known: Vec<StackResource>,
+    pub(super) supplied: Supplied,
     /// The steps in dependency order. Steps in the same group do not depend on each other.
     pub(super) groups: Vec<Vec<PlanStep>>,
     pub(super) orphans: Vec<Orphan>,
@@ -134,6 +136,7 @@ pub(super) async fn plan(
             Some(step.kind.handler.fetch_details(session, &step.wanted, live))
         });
         stream::iter(complete.collect::<Vec<_>>()).buffer_unordered(MAX_CONCURRENT_CALLS).try_collect::<()>().await?;
+        supplied::hide(plan, &context.account, session).await?;
         plan.groups.iter_mut().flatten().for_each(|step| planner.compare(step));
         hide_no_echo_values(plan, context);
     }
@@ -307,7 +310,7 @@ impl Planner<'_> {
         let resource_attributes = scope.resources;
         self.imports.extend(exports);
         let orphans = gone(&known, &groups, enabled, self.options.prune);
-        Ok(StackPlan { stack, version, known, groups, orphans, resource_attributes })
+        Ok(StackPlan { stack, version, supplied: supplied::read(&known), known, groups, orphans, resource_attributes })
     }
 
     fn compare(&mut self, step: &mut PlanStep) {
@@ -369,6 +372,10 @@ fn steps(
     let desired = evaluate_resource(scope, name, kind)?;
     let mut attributes = kind.handler.predict_attributes(scope.context, &desired);
     let step = |DesiredResource { kind, id, wanted }: DesiredResource| {
+        let is_assigned = |known: &&StackResource| {
+            kind.has_assigned_ids() && known.resource_type == kind.name && known.logical_id == name
+        };
+        let id = known.iter().find(is_assigned).map_or(id, |known| known.physical_id.clone());
         let live = cluster.get(kind.name).and_then(|live| live.get(&id)).cloned();
         let before = known.iter().find(|known| known.resource_type == kind.name && known.physical_id == id);
         let adopts = live.as_ref().is_some_and(|live| !kind.handler.is_unset(live)) && before.is_none();
@@ -408,7 +415,7 @@ fn gone(
         (true, true) => OrphanAction::Release,
         (true, false) => OrphanAction::Delete,
     };
-    let gone = known.iter().filter(|known| !is_wanted(known));
+    let gone = known.iter().filter(|known| !is_wanted(known) && !supplied::is_entry(known));
     gone.map(|known| Orphan { resource: known.clone(), action: fate(known) }).collect()
 }
 

@@ -55,6 +55,17 @@ pub(super) enum Default {
     Anything,
 }
 
+impl Default {
+    /// Returns the value that an omitted property must have, or `None` if it may have any.
+    pub(super) fn value(&self) -> Option<Value> {
+        match self {
+            Self::Nothing => Some(Value::Null),
+            Self::Json(json) => Some(serde_json::from_str(json).unwrap_or_default()),
+            Self::Anything => None,
+        }
+    }
+}
+
 /// A set of `Key` and `Value` pairs.
 pub(super) const TAGS: Shape = Shape::Set(&Shape::Record(&[("Key", Shape::Text), ("Value", Shape::Text)]));
 
@@ -125,12 +136,7 @@ pub(super) fn read(declared: &[Property], given: &Properties) -> Result<Properti
 pub(super) fn differences(declared: &[Property], wanted: &Properties, live: &Properties) -> Vec<Difference> {
     let mut differences = Vec::new();
     for property in declared.iter().filter(|property| property.change != Change::NotCompared) {
-        let to = match (wanted.get(property.name), &property.default) {
-            (Some(value), _) => value.clone(),
-            (None, Default::Nothing) => Value::Null,
-            (None, Default::Json(json)) => serde_json::from_str(json).unwrap_or_default(),
-            (None, Default::Anything) => continue,
-        };
+        let Some(to) = wanted.get(property.name).cloned().or_else(|| property.default.value()) else { continue };
         // Normalize the live value too, because the API may return lists in another order and documents as strings.
         let live = live.get(property.name).and_then(|live| property.shape.read(live, "", &mut Vec::new()));
         let from = live.unwrap_or_default();

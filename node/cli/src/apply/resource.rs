@@ -33,16 +33,19 @@ pub(super) fn evaluate_resource(
 /// Returns the id that the resource has in the cluster, which CloudFormation calls its physical id.
 ///
 /// This is normally the name that the template gives it. Some kinds get a generated name if there is none. A setting of
-/// the whole registry has no name, and uses the account id.
+/// the whole registry has no name, and uses the account id. An id that the node assigns gets a stand-in.
 fn identify(
     kind: &ResourceKind,
     wanted: &Properties,
     scope: &Scope<'_>,
     logical_id: &str,
 ) -> Result<String, TemplateError> {
+    if kind.has_assigned_ids() {
+        return Ok(stand_in(logical_id));
+    }
     let Some(property) = kind.identity.property() else { return Ok(scope.context.account.clone()) };
     let generated = match kind.identity {
-        Identity::Named(_) | Identity::Registry => None,
+        Identity::Named(_) | Identity::Registry | Identity::Assigned => None,
         Identity::Generated(_, prefix) => Some(format!("{prefix}{}", generate_name(scope.stack, logical_id))),
     };
     match (wanted.get(property), generated) {
@@ -51,6 +54,11 @@ fn identify(
         (_, Some(generated)) => Ok(generated),
         _ => Err(TemplateError::Name(property)),
     }
+}
+
+/// Returns the text that stands for a resource's id until the node has assigned one.
+pub(super) fn stand_in(logical_id: &str) -> String {
+    format!("(id of {logical_id}, known after apply)")
 }
 
 /// Generates a name that is the same for every apply and different for each resource of each stack.

@@ -2,8 +2,10 @@
 
 mod access;
 mod cluster;
+mod keys;
 mod refused;
 mod registry;
+mod supplied;
 
 use std::{
     fs,

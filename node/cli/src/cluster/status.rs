@@ -5,8 +5,8 @@ use std::{
 
 use clap::Args;
 use flotilla_aws::flotilla::{
-    ClusterStatus, ContentSize, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, ScanningStatus,
-    UpstreamContact, UpstreamStatus,
+    ClusterStatus, ContentSize, Conversion, EncryptionStatus, GetStatus, GetStatusInput, GetStatusOutput, MoveProgress,
+    ScanningStatus, UpstreamContact, UpstreamStatus,
 };
 use flotilla_base::{ByteLen, Timestamp};
 
@@ -163,6 +163,8 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ("scrub", scrub::scrub_fact(&status.integrity, session.now)),
         ("damage", scrub::damage_fact(&status.integrity)),
         ("scanning", status.scanning.as_ref().map(|scanning| scanning_fact(scanning, session.now))),
+        ("encryption", status.encryption.as_ref().map(encryption_fact)),
+        ("converting", status.encryption.as_ref().and_then(|encryption| conversions(&encryption.conversions))),
         ("quarantined", (storage.quarantined > 0).then(|| format!("{} corrupt blobs", storage.quarantined))),
         (
             "holds",
@@ -210,6 +212,27 @@ pub(super) fn scanning_fact(scanning: &ScanningStatus, now: Timestamp) -> String
     };
     let database = scanning.database_updated_at.map(|built_at| format!("database {} old", age(built_at, now)));
     format!("Trivy on {nodes}, {}, {} images queued", database.as_deref().unwrap_or("no database yet"), scanning.queued)
+}
+
+fn encryption_fact(encryption: &EncryptionStatus) -> String {
+    let aes256 = match (encryption.aes256, encryption.conversions.is_empty()) {
+        (true, true) => "on: repositories without a KMS key are encrypted with the cluster's key",
+        (true, false) => "on, but not all blobs are converted yet",
+        (false, _) => "off: repositories without a KMS key are not encrypted",
+    };
+    format!("AES256 is {aes256}; {} KMS key{}", encryption.keys, if encryption.keys == 1 { "" } else { "s" })
+}
+
+/// Says how far each unfinished node is in converting its blobs.
+fn conversions(conversions: &[Conversion]) -> Option<String> {
+    let progress = |node: &Conversion| {
+        let is_running = node.bytes_done < node.bytes_total;
+        let bytes = is_running.then(|| format!("{} of {}", ByteLen(node.bytes_done), ByteLen(node.bytes_total)));
+        let waiting = (node.blobs_waiting > 0).then(|| format!("{} blobs waiting", node.blobs_waiting));
+        let parts: Vec<String> = bytes.into_iter().chain(waiting).collect();
+        format!("{}: {}", node.node_name, if parts.is_empty() { "checking its blobs".into() } else { parts.join(", ") })
+    };
+    (!conversions.is_empty()).then(|| conversions.iter().map(progress).collect::<Vec<_>>().join("; "))
 }
 
 fn sizes(largest: &[ContentSize]) -> Option<String> {
@@ -310,6 +333,20 @@ mod tests {
              ghcr.io               not contacted yet      -\n\
              gcr.io                last request failed    -\n"
         );
+    }
+
+    #[tokio::test]
+    async fn status_says_whether_aes256_is_on_and_how_far_nodes_have_converted() {
+        let converting = r#"{"encryption": {"aes256": true, "keys": 2, "conversions": [
+            {"nodeName": "n1", "bytesDone": 1024, "bytesTotal": 4096}, {"nodeName": "n2", "blobsWaiting": 3}]}}"#;
+        let node = FakeNode::start(&[(200, converting), (200, r#"{"encryption": {"keys": 1}}"#)]).await;
+        let text = execute_line(&node, &["status"]).await.unwrap().text;
+        let lines = "encryption  AES256 is on, but not all blobs are converted yet; 2 KMS keys\n\
+                     converting  n1: 1 KiB of 4 KiB; n2: 3 blobs waiting\n";
+        assert!(text.contains(lines), "{text}");
+        let text = execute_line(&node, &["status"]).await.unwrap().text;
+        let line = "encryption  AES256 is off: repositories without a KMS key are not encrypted; 1 KMS key\nholds";
+        assert!(text.contains(line), "{text}");
     }
 
     #[tokio::test]

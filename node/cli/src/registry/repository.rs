@@ -1,20 +1,44 @@
 use clap::Subcommand;
-use flotilla_aws::ecr::{
-    DeleteRepository, DeleteRepositoryInput, DescribeRepositories, DescribeRepositoriesInput, Repository,
+use flotilla_aws::{
+    ecr::{
+        CreateRepository, CreateRepositoryInput, DeleteRepository, DeleteRepositoryInput, DescribeRepositories,
+        DescribeRepositoriesInput, Repository, setting,
+    },
+    flotilla::{DescribeRepositorySettings, DescribeRepositorySettingsInput, RepositorySettings},
 };
 use flotilla_base::Timestamp;
+use serde::Serialize;
+use serde_json::Value;
 
-use super::gate::{self, GateOptions};
+use super::{
+    gate::{self, GateOptions},
+    setting_options::SettingOptions,
+};
 use crate::{
     error::CliError,
-    output::{age, plain, table},
+    output::{age, facts, plain, table, yes_no},
     session::{Report, Session, paged},
 };
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum RepositoryCommand {
+    /// Create a repository
+    #[command(after_long_help = "Example:\n  \
+        flotilla repository create team/app --mutability immutable --scan-on-push --kms-key alias/team\n\n\
+        A template that is applied for create-repository supplies the settings that are not given.")]
+    Create {
+        /// Name of the repository
+        name: String,
+        #[command(flatten)]
+        settings: SettingOptions,
+    },
     /// List the repositories
     List,
+    /// Show the settings of a repository, and whether it is encrypted
+    Show {
+        /// Name of the repository
+        name: String,
+    },
     /// Delete a repository
     #[command(after_long_help = "If a cache rule covers the repository, the next pull from it creates it again.")]
     Delete {
@@ -29,13 +53,13 @@ pub enum RepositoryCommand {
 }
 
 paged!(DescribeRepositories, repositories);
+paged!(DescribeRepositorySettings, repository_settings);
 
 pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result<Report, CliError> {
     match command {
-        RepositoryCommand::List => {
-            let output = session.call_all::<DescribeRepositories>(DescribeRepositoriesInput::default()).await?;
-            Ok(session.report(&output, || list(&output.repositories, session.now)))
-        }
+        RepositoryCommand::Create { name, settings } => create(name, settings, session).await,
+        RepositoryCommand::List => list(session).await,
+        RepositoryCommand::Show { name } => show(name, session).await,
         RepositoryCommand::Gate(options) => gate::run(options, session).await,
         RepositoryCommand::Delete { name, force } => {
             let input = DeleteRepositoryInput { repository_name: name, registry_id: None, force };
@@ -45,38 +69,237 @@ pub(crate) async fn run(command: RepositoryCommand, session: &Session) -> Result
     }
 }
 
-fn list(repositories: &[Repository], now: Timestamp) -> String {
-    table(
-        ["REPOSITORY", "URI", "MUTABILITY", "AGE"],
-        repositories.iter().map(|repository| {
-            [
-                repository.repository_name.clone(),
-                repository.repository_uri.clone(),
-                repository.image_tag_mutability.clone(),
-                age(repository.created_at, now),
-            ]
-        }),
-    )
+async fn create(name: String, options: SettingOptions, session: &Session) -> Result<Report, CliError> {
+    let settings = options.convert()?;
+    let input = CreateRepositoryInput {
+        repository_name: name,
+        registry_id: None,
+        tags: settings.resource_tags,
+        image_tag_mutability: settings.image_tag_mutability,
+        image_tag_mutability_exclusion_filters: settings.exclusion_filters,
+        image_scanning_configuration: settings.scanning,
+        encryption_configuration: settings.encryption_configuration,
+    };
+    let output = session.call::<CreateRepository>(&input).await?;
+    Ok(session.report(&output, || format!("created {}\n", plain(&output.repository.repository_name))))
+}
+
+#[derive(Serialize)]
+struct Listing {
+    repositories: Vec<Listed>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "camelCase")]
+struct Listed {
+    #[serde(flatten)]
+    repository: Repository,
+    /// Absent if the caller may not read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    encrypted_with: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    key_problem: Option<String>,
+}
+
+async fn list(session: &Session) -> Result<Report, CliError> {
+    let settings = session.call_all::<DescribeRepositorySettings>(DescribeRepositorySettingsInput::default()).await;
+    let repositories = match settings {
+        // Robots, and users with only ECR's permissions, may list repositories but not their settings.
+        Err(error) if error.is_access_denied() => {
+            let output = session.call_all::<DescribeRepositories>(DescribeRepositoriesInput::default()).await?;
+            let listed = |repository| Listed { repository, encrypted_with: None, key_problem: None };
+            output.repositories.into_iter().map(listed).collect()
+        }
+        settings => {
+            let listed = |settings: RepositorySettings| Listed {
+                repository: settings.repository,
+                encrypted_with: settings.encrypted_with.or_else(|| Some("NONE".to_owned())),
+                key_problem: settings.key_problem,
+            };
+            settings?.repository_settings.into_iter().map(listed).collect()
+        }
+    };
+    let listing = Listing { repositories };
+    let row = |listed: &Listed| {
+        let repository = &listed.repository;
+        [
+            repository.repository_name.clone(),
+            repository.repository_uri.clone(),
+            repository.image_tag_mutability.clone(),
+            age(repository.created_at, session.now),
+            encryption_cell(listed),
+        ]
+    };
+    let header = ["REPOSITORY", "URI", "MUTABILITY", "AGE", "ENCRYPTION"];
+    Ok(session.report(&listing, || table(header, listing.repositories.iter().map(row))))
+}
+
+fn encryption_cell(listed: &Listed) -> String {
+    let kind = &listed.repository.encryption_configuration.encryption_type;
+    let unused = if kind.starts_with("KMS") { " (not with its KMS key)" } else { "" };
+    match listed.encrypted_with.as_deref() {
+        Some("KMS_KEY") if listed.key_problem.is_some() => format!("{kind} (key unusable)"),
+        Some("KMS_KEY") => kind.clone(),
+        Some("CLUSTER_KEY") => format!("AES256{unused}"),
+        Some("NONE") => format!("none{unused}"),
+        _ => "unknown".to_owned(),
+    }
+}
+
+async fn show(name: String, session: &Session) -> Result<Report, CliError> {
+    let input = DescribeRepositorySettingsInput { repository_name: Some(name.clone()), ..Default::default() };
+    // An older node ignores the name and lists all repositories.
+    let all = session.call_all::<DescribeRepositorySettings>(input).await?.repository_settings;
+    let found = all.into_iter().find(|settings| settings.repository.repository_name == name);
+    let settings = found.ok_or_else(|| CliError::Outcome(format!("there is no repository '{name}'")))?;
+    Ok(session.report(&settings, || settings_text(&settings, session.now)))
+}
+
+fn settings_text(settings: &RepositorySettings, now: Timestamp) -> String {
+    let repository = &settings.repository;
+    let joined = |items: Vec<String>| (!items.is_empty()).then(|| items.join(", "));
+    let filters = repository.image_tag_mutability_exclusion_filters.iter().flatten();
+    let tags = joined(settings.tags.iter().map(|tag| format!("{}={}", tag.key, tag.value)).collect());
+    // A policy may span lines, so it is shown as compact JSON.
+    let policy = |text: &Option<String>| {
+        let text = text.as_deref().unwrap_or("none");
+        Some(serde_json::from_str::<Value>(text).map_or_else(|_| text.to_owned(), |policy| policy.to_string()))
+    };
+    facts([
+        ("repository", Some(repository.repository_name.clone())),
+        ("uri", Some(repository.repository_uri.clone())),
+        ("arn", Some(repository.repository_arn.clone())),
+        ("age", Some(age(repository.created_at, now))),
+        ("mutability", Some(repository.image_tag_mutability.clone())),
+        ("excluded tags", joined(filters.map(|filter| filter.filter.clone()).collect())),
+        ("scan on push", Some(yes_no(repository.image_scanning_configuration.scan_on_push))),
+        ("encryption type", Some(repository.encryption_configuration.encryption_type.clone())),
+        ("encrypted", Some(encrypted_fact(settings))),
+        ("closed", settings.key_problem.clone()),
+        ("tags", tags.or_else(|| Some("none".to_owned()))),
+        ("policy", policy(&settings.repository_policy)),
+        ("lifecycle policy", policy(&settings.lifecycle_policy)),
+    ])
+}
+
+/// Says whether the repository's blobs are really encrypted, and with which key.
+fn encrypted_fact(settings: &RepositorySettings) -> String {
+    let configuration = &settings.repository.encryption_configuration;
+    let key = configuration.kms_key.as_deref().unwrap_or("alias/aws/ecr");
+    match (settings.encrypted_with.as_deref(), configuration.encryption_type.starts_with("KMS")) {
+        (Some("KMS_KEY"), _) => format!("yes, with the KMS key {key}"),
+        (Some("CLUSTER_KEY"), true) => format!("yes, with the cluster's key, but not with the KMS key {key}"),
+        (Some("CLUSTER_KEY"), false) => "yes, with the cluster's key".to_owned(),
+        (Some("NONE"), true) => format!("no: it names the KMS key {key}, but was created without being bound to it"),
+        (Some("NONE"), false) => format!("no: the account setting {} is off", setting::AES256_ENCRYPTION),
+        (Some(other), _) => other.to_owned(),
+        (None, _) => "no: this node's release does not encrypt".to_owned(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use crate::{
         fake_node::FakeNode,
         run::tests::{calls, execute_line},
     };
 
+    /// The reply of a node that ignores `repositoryName`.
+    fn settings() -> String {
+        let repository = |name: &str, kind: &str, encrypted_with: Option<&str>| {
+            let key = (kind == "KMS").then_some("arn:k");
+            json!({"repositoryName": name, "repositoryUri": format!("h/{name}"), "repositoryArn": "arn:r",
+                "createdAt": 9e12, "imageTagMutability": "MUTABLE", "encryptedWith": encrypted_with,
+                "encryptionConfiguration": {"encryptionType": kind, "kmsKey": key}})
+        };
+        let mut closed = repository("closed", "KMS", Some("KMS_KEY"));
+        closed["keyProblem"] = "the key is disabled".into();
+        closed["tags"] = json!([{"Key": "a", "Value": "b"}]);
+        closed["repositoryPolicy"] = "{\n  \"Statement\": []\n}".into();
+        let all = [
+            repository("plain", "AES256", Some("NONE")),
+            repository("aes", "AES256", Some("CLUSTER_KEY")),
+            repository("kms", "KMS", Some("KMS_KEY")),
+            repository("unbound", "KMS", Some("NONE")),
+            repository("other", "KMS", Some("CLUSTER_KEY")),
+            repository("old", "KMS", None),
+            closed,
+        ];
+        json!({ "repositorySettings": all }).to_string()
+    }
+
     #[tokio::test]
-    async fn repositories_are_listed_as_a_table() {
-        let reply = r#"{"repositories": [{"repositoryName": "docker-hub/library/nginx", "createdAt": 9e12,
-            "repositoryUri": "127.0.0.1:5000/docker-hub/library/nginx", "imageTagMutability": "MUTABLE"}]}"#;
-        let node = FakeNode::start(&[(200, reply)]).await;
-        let report = execute_line(&node, &["repository", "list"]).await.unwrap();
+    async fn repositories_are_listed_with_their_real_encryption() {
+        let node = FakeNode::start(&[(200, &settings()), (200, &settings())]).await;
         assert_eq!(
-            report.text,
-            "REPOSITORY                URI                                      MUTABILITY  AGE\n\
-             docker-hub/library/nginx  127.0.0.1:5000/docker-hub/library/nginx  MUTABLE     0s\n"
+            execute_line(&node, &["repository", "list"]).await.unwrap().text,
+            "REPOSITORY  URI        MUTABILITY  AGE  ENCRYPTION\n\
+             plain       h/plain    MUTABLE     0s   none\n\
+             aes         h/aes      MUTABLE     0s   AES256\n\
+             kms         h/kms      MUTABLE     0s   KMS\n\
+             unbound     h/unbound  MUTABLE     0s   none (not with its KMS key)\n\
+             other       h/other    MUTABLE     0s   AES256 (not with its KMS key)\n\
+             old         h/old      MUTABLE     0s   none (not with its KMS key)\n\
+             closed      h/closed   MUTABLE     0s   KMS (key unusable)\n"
         );
+        let text = execute_line(&node, &["repository", "list", "--json"]).await.unwrap().text;
+        let listed = &serde_json::from_str::<Value>(&text).unwrap()["repositories"][2];
+        assert_eq!((&listed["repositoryUri"], &listed["encryptedWith"]), (&json!("h/kms"), &json!("KMS_KEY")));
+    }
+
+    #[tokio::test]
+    async fn listing_needs_no_permission_for_the_settings() {
+        let denied = (400, r#"{"__type": "AccessDeniedException", "message": "no"}"#);
+        let node = FakeNode::start(&[denied, (200, r#"{"repositories": [{"repositoryName": "ab"}]}"#)]).await;
+        let text = execute_line(&node, &["repository", "list"]).await.unwrap().text;
+        assert!(text.contains("\nab ") && text.ends_with(" unknown\n"), "{text}");
+    }
+
+    #[tokio::test]
+    async fn show_says_whether_and_with_which_key_a_repository_is_encrypted() {
+        let node = FakeNode::answering(|_| Some((200, settings()))).await;
+        assert_eq!(
+            execute_line(&node, &["repository", "show", "closed"]).await.unwrap().text,
+            "repository        closed\n\
+             uri               h/closed\n\
+             arn               arn:r\n\
+             age               0s\n\
+             mutability        MUTABLE\n\
+             scan on push      no\n\
+             encryption type   KMS\n\
+             encrypted         yes, with the KMS key arn:k\n\
+             closed            the key is disabled\n\
+             tags              a=b\n\
+             policy            {\"Statement\":[]}\n\
+             lifecycle policy  none\n"
+        );
+        assert_eq!(calls(&node)[0].1, r#"{"repositoryName":"closed"}"#);
+        for (name, expected) in [
+            ("plain", "no: the account setting AES256_ENCRYPTION is off"),
+            ("aes", "yes, with the cluster's key\n"),
+            ("unbound", "no: it names the KMS key arn:k"),
+            ("other", "but not with the KMS key arn:k"),
+            ("old", "no: this node's release does not encrypt"),
+        ] {
+            let text = execute_line(&node, &["repository", "show", name]).await.unwrap().text;
+            assert!(text.contains(expected), "{text}");
+        }
+        assert_eq!(execute_line(&node, &["repository", "show", "missing"]).await.unwrap_err().code(), 1);
+    }
+
+    #[tokio::test]
+    async fn creation_sends_only_the_given_settings() {
+        let node = FakeNode::answering(|_| Some((200, r#"{"repository": {"repositoryName": "ab"}}"#.into()))).await;
+        assert_eq!(execute_line(&node, &["repository", "create", "ab"]).await.unwrap().text, "created ab\n");
+        let line = "repository create ab --mutability immutable --scan-on-push=false --kms-key alias/k --tag a=b";
+        execute_line(&node, &line.split(' ').collect::<Vec<_>>()).await.unwrap();
+        let sent: Vec<Value> = calls(&node).iter().map(|(_, body)| serde_json::from_str(body).unwrap()).collect();
+        let all = json!({"repositoryName": "ab", "imageTagMutability": "IMMUTABLE",
+            "tags": [{"Key": "a", "Value": "b"}], "imageScanningConfiguration": {"scanOnPush": false},
+            "encryptionConfiguration": {"encryptionType": "KMS", "kmsKey": "alias/k"}});
+        assert_eq!(sent, [json!({"repositoryName": "ab"}), all]);
     }
 
     #[tokio::test]

@@ -4,12 +4,12 @@ use clap::{Args, Subcommand, ValueEnum};
 use flotilla_aws::ecr::{
     CreateRepositoryCreationTemplate, CreateRepositoryCreationTemplateInput, DeleteRepositoryCreationTemplate,
     DeleteRepositoryCreationTemplateInput, DescribeRepositoryCreationTemplates,
-    DescribeRepositoryCreationTemplatesInput, EncryptionConfiguration, ImageScanningConfiguration,
-    ImageTagMutabilityExclusionFilter, RepositoryCreationTemplate, Tag, UpdateRepositoryCreationTemplate,
+    DescribeRepositoryCreationTemplatesInput, RepositoryCreationTemplate, UpdateRepositoryCreationTemplate,
     UpdateRepositoryCreationTemplateInput,
 };
 use flotilla_base::Timestamp;
 
+use super::setting_options::{SettingOptions, Settings, convert_if_given};
 use crate::{
     error::CliError,
     files::input,
@@ -20,11 +20,12 @@ use crate::{
 
 #[derive(Subcommand, Clone, Debug)]
 pub enum TemplateCommand {
-    /// Set how repositories below a prefix are configured when a first pull or push creates them
+    /// Set how repositories below a prefix are configured when they are created
     #[command(after_long_help = "Examples:\n  \
         flotilla template add docker-hub --mutability immutable --exclude-tag 'latest*'\n  \
         flotilla template add ROOT --tag team=platform      # every name no other template covers\n  \
-        flotilla template add team --applied-for create-on-push   # `docker push …/team/app` creates its repository")]
+        flotilla template add team --applied-for create-on-push   # `docker push …/team/app` creates its repository\n  \
+        flotilla template add team --applied-for create-repository --kms-key alias/team   # made by hand")]
     Add {
         /// Prefix of the repository names that the template covers, or ROOT for all names that no other template covers
         prefix: String,
@@ -55,24 +56,8 @@ pub struct TemplateFields {
     /// Description of at most 256 characters; an empty text clears it
     #[arg(long)]
     pub description: Option<String>,
-    /// Whether tags may move
-    #[arg(long)]
-    pub mutability: Option<Mutability>,
-    /// Exempt matching image tags from --mutability; `*` matches any text (repeatable, at most 5)
-    #[arg(long, value_name = "PATTERN", requires = "mutability")]
-    pub exclude_tag: Vec<String>,
-    /// Resource tag to put on each created repository; not an image tag (repeatable)
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub tag: Vec<String>,
-    /// Scan each image for vulnerabilities when it is pushed or first pulled
-    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    pub scan_on_push: Option<bool>,
-    /// AES256, KMS or KMS_DSSE
-    #[arg(long, value_name = "TYPE")]
-    pub encryption: Option<String>,
-    /// Key for KMS encryption
-    #[arg(long, value_name = "ARN", requires = "encryption")]
-    pub kms_key: Option<String>,
+    #[command(flatten)]
+    pub settings: SettingOptions,
     /// File with the repository policy (JSON); an empty file clears it
     #[arg(long, value_name = "FILE")]
     pub repository_policy: Option<PathBuf>,
@@ -86,6 +71,7 @@ pub enum Scenario {
     PullThroughCache,
     Replication,
     CreateOnPush,
+    CreateRepository,
 }
 
 impl Scenario {
@@ -94,15 +80,10 @@ impl Scenario {
             Self::PullThroughCache => "PULL_THROUGH_CACHE",
             Self::Replication => "REPLICATION",
             Self::CreateOnPush => "CREATE_ON_PUSH",
+            Self::CreateRepository => "CREATE_REPOSITORY",
         }
         .to_owned()
     }
-}
-
-#[derive(ValueEnum, Clone, Copy, Debug)]
-pub enum Mutability {
-    Mutable,
-    Immutable,
 }
 
 paged!(DescribeRepositoryCreationTemplates, repository_creation_templates);
@@ -119,15 +100,15 @@ pub(crate) async fn run(
             let input = CreateRepositoryCreationTemplateInput {
                 prefix,
                 description: fields.description,
-                encryption_configuration: fields.encryption_configuration,
-                resource_tags: fields.resource_tags,
-                image_tag_mutability: fields.image_tag_mutability,
-                image_tag_mutability_exclusion_filters: fields.exclusion_filters,
+                encryption_configuration: fields.settings.encryption_configuration,
+                resource_tags: fields.settings.resource_tags,
+                image_tag_mutability: fields.settings.image_tag_mutability,
+                image_tag_mutability_exclusion_filters: fields.settings.exclusion_filters,
                 repository_policy: fields.repository_policy,
                 lifecycle_policy: fields.lifecycle_policy,
                 applied_for,
                 custom_role_arn: None,
-                image_scanning_configuration: fields.scanning,
+                image_scanning_configuration: fields.settings.scanning,
             };
             let output = session.call::<CreateRepositoryCreationTemplate>(&input).await?;
             Ok(session.report(&output, || confirmation("added", &output.repository_creation_template)))
@@ -147,15 +128,15 @@ pub(crate) async fn run(
             let input = UpdateRepositoryCreationTemplateInput {
                 prefix,
                 description: fields.description,
-                encryption_configuration: fields.encryption_configuration,
-                resource_tags: fields.resource_tags,
-                image_tag_mutability: fields.image_tag_mutability,
-                image_tag_mutability_exclusion_filters: fields.exclusion_filters,
+                encryption_configuration: fields.settings.encryption_configuration,
+                resource_tags: fields.settings.resource_tags,
+                image_tag_mutability: fields.settings.image_tag_mutability,
+                image_tag_mutability_exclusion_filters: fields.settings.exclusion_filters,
                 repository_policy: fields.repository_policy,
                 lifecycle_policy: fields.lifecycle_policy,
                 applied_for: fields.applied_for,
                 custom_role_arn: None,
-                image_scanning_configuration: fields.scanning,
+                image_scanning_configuration: fields.settings.scanning,
             };
             let output = session.call::<UpdateRepositoryCreationTemplate>(&input).await?;
             Ok(session.report(&output, || confirmation("updated", &output.repository_creation_template)))
@@ -167,29 +148,13 @@ pub(crate) async fn run(
 struct Fields {
     applied_for: Option<Vec<String>>,
     description: Option<String>,
-    image_tag_mutability: Option<String>,
-    exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    resource_tags: Option<Vec<Tag>>,
-    encryption_configuration: Option<EncryptionConfiguration>,
     repository_policy: Option<String>,
     lifecycle_policy: Option<String>,
-    scanning: Option<ImageScanningConfiguration>,
+    settings: Settings,
 }
 
 impl Fields {
     fn of(fields: TemplateFields, environment: &Environment) -> Result<Self, CliError> {
-        let exclusion_filters: Option<Vec<_>> = convert_if_given(fields.exclude_tag, |filter| {
-            Ok(ImageTagMutabilityExclusionFilter { filter_type: "WILDCARD".into(), filter })
-        })?;
-        let image_tag_mutability = fields.mutability.map(|mutability| {
-            match (mutability, exclusion_filters.is_some()) {
-                (Mutability::Mutable, false) => "MUTABLE",
-                (Mutability::Mutable, true) => "MUTABLE_WITH_EXCLUSION",
-                (Mutability::Immutable, false) => "IMMUTABLE",
-                (Mutability::Immutable, true) => "IMMUTABLE_WITH_EXCLUSION",
-            }
-            .to_owned()
-        });
         let read = |path: Option<PathBuf>| {
             path.map(|path| {
                 input::file(&environment.path(&path), input::DOCUMENT_LIMIT)
@@ -200,31 +165,11 @@ impl Fields {
         Ok(Self {
             applied_for: convert_if_given(fields.applied_for, |scenario| Ok(scenario.name()))?,
             description: fields.description,
-            image_tag_mutability,
-            exclusion_filters,
-            resource_tags: convert_if_given(fields.tag, |tag| parse_tag(&tag))?,
-            encryption_configuration: fields
-                .encryption
-                .map(|encryption_type| EncryptionConfiguration { encryption_type, kms_key: fields.kms_key }),
             repository_policy: read(fields.repository_policy)?,
             lifecycle_policy: read(fields.lifecycle_policy)?,
-            scanning: fields.scan_on_push.map(|scan_on_push| ImageScanningConfiguration { scan_on_push }),
+            settings: fields.settings.convert()?,
         })
     }
-}
-
-/// Converts the values of a repeatable option. Returns `None` rather than an empty list if the option was not given.
-fn convert_if_given<T, U>(
-    items: Vec<T>,
-    convert: impl FnMut(T) -> Result<U, CliError>,
-) -> Result<Option<Vec<U>>, CliError> {
-    if items.is_empty() { Ok(None) } else { items.into_iter().map(convert).collect::<Result<_, _>>().map(Some) }
-}
-
-fn parse_tag(text: &str) -> Result<Tag, CliError> {
-    let (key, value) =
-        text.split_once('=').ok_or_else(|| CliError::Usage(format!("'{text}' is not a tag: write KEY=VALUE")))?;
-    Ok(Tag { key: key.to_owned(), value: value.to_owned() })
 }
 
 fn confirmation(what: &str, template: &RepositoryCreationTemplate) -> String {
@@ -281,6 +226,17 @@ mod tests {
             r#"{"prefix":"docker-hub","description":"x","encryptionConfiguration":{"encryptionType":"KMS","kmsKey":"k"},"resourceTags":[{"Key":"a","Value":"b=c"}],"imageTagMutability":"IMMUTABLE_WITH_EXCLUSION","imageTagMutabilityExclusionFilters":[{"filterType":"WILDCARD","filter":"latest*"}],"appliedFor":["PULL_THROUGH_CACHE"]}"#
         );
         assert_eq!(calls[1].1, r#"{"prefix":"docker-hub","description":""}"#);
+    }
+
+    #[tokio::test]
+    async fn a_template_can_give_a_key_to_repositories_created_by_hand() {
+        let node = FakeNode::start(&[(200, REPLY)]).await;
+        let line = ["template", "add", "team", "--applied-for", "create-repository", "--kms-key", "alias/team"];
+        execute_line(&node, &line).await.unwrap();
+        assert_eq!(
+            calls(&node)[0].1,
+            r#"{"prefix":"team","encryptionConfiguration":{"encryptionType":"KMS","kmsKey":"alias/team"},"appliedFor":["CREATE_REPOSITORY"]}"#
+        );
     }
 
     #[tokio::test]

@@ -13,7 +13,7 @@ use super::{
     *,
 };
 
-pub(super) static KIND: ResourceKind = ResourceKind {
+pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::RepositoryCreationTemplate",
     properties: &[
         property("Prefix", Shape::Text, Change::Replaces),
@@ -42,6 +42,15 @@ impl ResourceHandler for Templates {
             let templates = session.call_all::<DescribeRepositoryCreationTemplates>(input).await?;
             Ok(templates.repository_creation_templates.iter().map(to_live_resource).collect())
         })
+    }
+
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        wanted: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
+        Box::pin(key::respell(session, wanted, &mut live.properties))
     }
 
     fn check(&self, id: &str, wanted: &Properties) -> Checked {

@@ -5,9 +5,9 @@ use flotilla_aws::{
         CreateRepository, CreateRepositoryInput, DeleteLifecyclePolicy, DeleteRepository, DeleteRepositoryInput,
         DeleteRepositoryPolicy, DeleteRepositoryPolicyInput, ImageScanningConfiguration,
         ImageTagMutabilityExclusionFilter, PutImageScanningConfiguration, PutImageScanningConfigurationInput,
-        PutImageTagMutability, PutImageTagMutabilityInput, PutLifecyclePolicy, PutLifecyclePolicyInput,
-        RepositoryInput, SetRepositoryPolicy, SetRepositoryPolicyInput, Tag, TagResource, TagResourceInput,
-        UntagResource, UntagResourceInput,
+        PutImageTagMutability, PutImageTagMutabilityInput, PutLifecyclePolicy, PutLifecyclePolicyInput, Repository,
+        RepositoryCreationTemplate, RepositoryInput, SetRepositoryPolicy, SetRepositoryPolicyInput, Tag, TagResource,
+        TagResourceInput, UntagResource, UntagResourceInput,
     },
     flotilla::{DescribeRepositorySettings, DescribeRepositorySettingsInput, RepositorySettings},
 };
@@ -17,7 +17,6 @@ use super::{
     super::property::{Change, Default as Otherwise, Shape, TAGS, property},
     *,
 };
-use crate::session::paged;
 
 pub(super) const ENCRYPTION: Shape = Shape::Record(&[("EncryptionType", Shape::Text), ("KmsKey", Shape::Text)]);
 pub(super) const FILTERS: Shape = Shape::Set(&Shape::Record(&[(FILTER_TYPE, Shape::Text), (FILTER, Shape::Text)]));
@@ -25,7 +24,7 @@ const LIFECYCLE: Shape = Shape::Record(&[("LifecyclePolicyText", Shape::Document
 const FILTER_TYPE: &str = "ImageTagMutabilityExclusionFilterType";
 const FILTER: &str = "ImageTagMutabilityExclusionFilterValue";
 
-pub(super) static KIND: ResourceKind = ResourceKind {
+pub(in crate::apply) static KIND: ResourceKind = ResourceKind {
     name: "AWS::ECR::Repository",
     properties: &[
         property("RepositoryName", Shape::Text, Change::Replaces).or(Otherwise::Anything),
@@ -45,8 +44,6 @@ pub(super) static KIND: ResourceKind = ResourceKind {
     handler: &Repositories,
 };
 
-paged!(DescribeRepositorySettings, repository_settings);
-
 struct Repositories;
 
 impl ResourceHandler for Repositories {
@@ -56,6 +53,15 @@ impl ResourceHandler for Repositories {
             let all = session.call_all::<DescribeRepositorySettings>(input).await?.repository_settings;
             Ok(all.iter().map(live).collect())
         })
+    }
+
+    fn fetch_details<'a>(
+        &'a self,
+        session: &'a Session,
+        wanted: &'a Properties,
+        live: &'a mut LiveResource,
+    ) -> Pending<'a, ()> {
+        Box::pin(key::respell(session, wanted, &mut live.properties))
     }
 
     fn check(&self, id: &str, wanted: &Properties) -> Checked {
@@ -144,7 +150,27 @@ fn live(settings: &RepositorySettings) -> (String, LiveResource) {
     (repository.repository_name.clone(), LiveResource { properties, attributes: attributes(repository) })
 }
 
-fn attributes(repository: &flotilla_aws::ecr::Repository) -> Attributes {
+/// Returns the properties of a repository that has all its settings from a creation template.
+pub(in crate::apply) fn properties_from(template: &RepositoryCreationTemplate, registry_id: &str) -> Properties {
+    let template = template.clone();
+    let settings = RepositorySettings {
+        repository: Repository {
+            registry_id: registry_id.to_owned(),
+            image_tag_mutability: template.image_tag_mutability,
+            image_tag_mutability_exclusion_filters: template.image_tag_mutability_exclusion_filters,
+            image_scanning_configuration: template.image_scanning_configuration.unwrap_or_default(),
+            encryption_configuration: template.encryption_configuration.unwrap_or_default(),
+            ..Default::default()
+        },
+        tags: template.resource_tags.unwrap_or_default(),
+        repository_policy: template.repository_policy,
+        lifecycle_policy: template.lifecycle_policy,
+        ..Default::default()
+    };
+    live(&settings).1.properties
+}
+
+fn attributes(repository: &Repository) -> Attributes {
     [
         ("Ref".to_owned(), repository.repository_name.clone()),
         ("Arn".to_owned(), repository.repository_arn.clone()),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 
-use super::{access, registry};
+use super::{access, keys, registry, supplied};
 use crate::fake_node::Call;
 
 /// For each kind of resource: its noun in operation names, the member that identifies it, and the member that lists it.
@@ -24,6 +24,7 @@ pub(super) struct Cluster {
     pub(super) registry_policy: Option<Value>,
     pub(super) registry: registry::Registry,
     pub(super) access: access::FakeIam,
+    pub(super) kms: keys::FakeKms,
     /// The name of an operation that should fail.
     pub(super) failing_operation: Option<&'static str>,
 }
@@ -32,12 +33,20 @@ impl Cluster {
     pub(super) fn answer(&mut self, call: &Call) -> (u16, String) {
         assert_eq!(call.signed, Ok(()));
         let operation = call.target.split('.').next_back().unwrap();
-        let input: Value = serde_json::from_str(&call.body).unwrap();
+        let mut input: Value = serde_json::from_str(&call.body).unwrap();
         let output = if call.target.starts_with("AWSIdentityManagement") {
             let names = ["UserName", "RoleName", "PolicyName", "PolicyArn"].map(|name| input[name].as_str());
             self.record_change(operation, &names.into_iter().flatten().collect::<Vec<_>>().join(" "));
             self.access.answer(operation, &input)
+        } else if call.target.starts_with("TrentService") {
+            self.record_change(operation, input["KeyId"].as_str().or(input["AliasName"].as_str()).unwrap_or_default());
+            let fails = self.failing_operation == Some(operation);
+            if fails { Err("KMSInternalException") } else { self.kms.answer(operation, &input) }
         } else {
+            if operation == "CreateRepository" {
+                supplied::supply(self, &mut input);
+            }
+            self.kms.bind(&mut input);
             self.output(operation, &input)
         };
         match output {
