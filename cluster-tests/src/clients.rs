@@ -4,6 +4,7 @@
 mod conda;
 mod containerd;
 mod docker;
+mod moto;
 mod nginx;
 mod python;
 mod registry;
@@ -13,6 +14,7 @@ mod trivy;
 pub use conda::{Cosign, Helm};
 pub use containerd::Containerd;
 pub use docker::Docker;
+pub use moto::Moto;
 pub use nginx::Nginx;
 pub use python::Python;
 pub use registry::Registry;

@@ -28,6 +28,11 @@ pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
         Some(Fault::NoHead) => Some(Answer::error(405, "UNSUPPORTED")),
         Some(Fault::NoRange) => Some(normal_answer(shared, head, false)),
         Some(Fault::HoldHead) => Some(Answer { hold_until: Some(healed), ..normal_answer(shared, head, true) }),
+        Some(Fault::Pause { after_bytes }) => Some(Answer {
+            hold_body_until: Some(healed),
+            hold_after_bytes: after_bytes,
+            ..normal_answer(shared, head, true)
+        }),
         Some(Fault::HoldBody) => Some(Answer { hold_body_until: Some(healed), ..normal_answer(shared, head, true) }),
         Some(Fault::WrongBytesLater) => Some(Answer {
             hold_body_until: Some(healed),
@@ -57,6 +62,7 @@ fn apply_fault(mut answer: Answer, fault: Fault) -> Answer {
         | Fault::NoRange
         | Fault::HoldHead
         | Fault::HoldBody
+        | Fault::Pause { .. }
         | Fault::WrongBytesLater => {
             unreachable!("these faults make answers of their own")
         }

@@ -41,6 +41,8 @@ pub enum Fault {
     CutBody { after_bytes: u64, how: Cut },
     /// Sends the correct headers and `after_bytes` of the body, then stays silent with the connection open.
     Stall { after_bytes: u64 },
+    /// Sends the correct headers and `after_bytes` of the body, and holds back the rest until the test calls `heal`.
+    Pause { after_bytes: u64 },
     /// Sends `step_bytes` of the body after each pause of `every`.
     Trickle { step_bytes: u64, every: Duration },
     /// Delays the response headers by this time.

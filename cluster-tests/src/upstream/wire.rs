@@ -86,6 +86,8 @@ pub(super) struct Answer {
     pub(super) hold_until: Option<watch::Receiver<()>>,
     /// If set, the body is held back until this channel is notified.
     pub(super) hold_body_until: Option<watch::Receiver<()>>,
+    /// The number of body bytes that `hold_body_until` lets pass.
+    pub(super) hold_after_bytes: u64,
 }
 
 /// How the body is sent.
@@ -120,6 +122,7 @@ impl Answer {
             delay,
             hold_until: None,
             hold_body_until: None,
+            hold_after_bytes: 0,
         }
     }
 
@@ -159,9 +162,6 @@ impl Answer {
         if method == "HEAD" {
             return Ok(AfterResponse::KeepAlive);
         }
-        if let Some(mut healed) = self.hold_body_until {
-            let _ = healed.changed().await;
-        }
         let (limit, end) = match self.body_mode {
             BodyMode::Complete | BodyMode::Trickle { .. } => (u64::MAX, AfterResponse::KeepAlive),
             BodyMode::CloseAfter => (u64::MAX, AfterResponse::Close),
@@ -178,11 +178,16 @@ impl Answer {
             _ => (STEP_BYTES, Duration::ZERO),
         };
         let mut buffer = vec![0; usize::try_from(step.min(stop.saturating_sub(at))).unwrap_or(0)];
+        let (mut hold, hold_at) = (self.hold_body_until, at + self.hold_after_bytes);
         while at < stop {
+            if let Some(mut healed) = hold.take_if(|_| at == hold_at) {
+                let _ = healed.changed().await;
+            }
             if !pause.is_zero() {
                 tokio::time::sleep(pause).await;
             }
-            let wanted = usize::try_from(stop - at).unwrap_or(usize::MAX).min(buffer.len());
+            let until = if hold.is_some() { stop.min(hold_at) } else { stop };
+            let wanted = usize::try_from(until - at).unwrap_or(usize::MAX).min(buffer.len());
             let n = self.body.read_at(at, &mut buffer[..wanted]);
             // Count the bytes before writing them, so that the count always includes everything the client has
             // received.

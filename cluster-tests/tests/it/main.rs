@@ -5,6 +5,7 @@ mod api;
 mod clients;
 mod cluster;
 mod durability;
+mod encryption;
 mod node;
 mod project;
 mod pull;

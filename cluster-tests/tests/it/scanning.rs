@@ -5,4 +5,4 @@ mod cluster;
 mod databases;
 mod failures;
 mod findings;
-mod fixture;
+pub(crate) mod fixture;

@@ -8,6 +8,7 @@
 //! - `regions`: the use of a slow link between two regions, and the loss of a region.
 //! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
+//! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
 //! arguments the program lists them. Each result is printed as soon as it is measured. If `FLOTILLA_BENCH_BINARY`
@@ -24,6 +25,7 @@ mod cluster;
 mod cold;
 mod control;
 mod crowd;
+mod encryption;
 mod layers;
 mod load;
 mod machine;
@@ -46,7 +48,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 9] = [
+const ALL: [(&str, &[(&str, Case)]); 10] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
@@ -56,6 +58,7 @@ const ALL: [(&str, &[(&str, Case)]); 9] = [
     ("regions", regions::CASES),
     ("crowd", crowd::CASES),
     ("scanning", scanning::CASES),
+    ("encryption", encryption::CASES),
 ];
 
 /// The sizes and durations of the measurements.

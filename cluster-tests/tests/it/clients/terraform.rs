@@ -3,7 +3,11 @@
 
 use std::{env, fs, path::PathBuf, process::Command};
 
-use cluster_tests::{Upstream, aws::Aws, clients::run};
+use cluster_tests::{
+    Upstream,
+    aws::Aws,
+    clients::{Python, run},
+};
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -31,6 +35,20 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
         aws.post("iam", &form, format!("Version=2010-05-08&Action={call}").as_bytes()).unwrap()
     };
 
+    // The provider refuses `CREATE_REPOSITORY` in a template, so the aws CLI creates this one.
+    let key = aws.create_key();
+    let template = json!({
+        "prefix": "templated",
+        "appliedFor": ["CREATE_REPOSITORY"],
+        "imageTagMutability": "IMMUTABLE",
+        "encryptionConfiguration": {"encryptionType": "KMS", "kmsKey": key},
+        "resourceTags": [{"Key": "team", "Value": "web"}],
+    });
+    let python = Python::find().expect("the aws CLI, which ./cluster-tests/run installs");
+    let create = ["ecr", "create-repository-creation-template", "--cli-input-json", &template.to_string()];
+    run(&mut python.aws(&flotilla, &create));
+    flotilla.run(&["template", "update", "templated", "--scan-on-push"]);
+
     // With `-plugin-dir`, providers are loaded from the local folder instead of a provider registry.
     tofu(&["init", &format!("-plugin-dir={}", tools.join("plugins").display())]);
     for version in ["-var=v2=false", "-var=v2=true"] {
@@ -39,6 +57,18 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
         tofu(&["plan", "-detailed-exitcode", version]);
     }
     assert!(iam("GetRole&RoleName=ecr-pull-through-cache").text().contains("<Description>two</Description>"));
+    let settings = |name: &str| {
+        aws.flotilla("DescribeRepositorySettings", &json!({"repositoryName": name}))["repositorySettings"][0].take()
+    };
+    let own_key = aws.kms("DescribeKey", &json!({"KeyId": "alias/tf-images"}))["KeyMetadata"].take();
+    let own = json!({"KeyId": own_key["KeyId"]});
+    assert_eq!(own_key["Description"], "two");
+    assert_eq!(aws.kms("GetKeyRotationStatus", &own)["RotationPeriodInDays"], 180);
+    assert!(["tf-kms", "tf-encrypted"].iter().all(|name| settings(name)["encryptedWith"] == "KMS_KEY"));
+    let templated = settings("templated/app");
+    assert_eq!(templated["encryptionConfiguration"], template["encryptionConfiguration"]);
+    assert_eq!(templated["imageScanningConfiguration"]["scanOnPush"], true);
+    assert!(templated["tags"].as_array().unwrap().contains(&template["resourceTags"][0]), "{templated}");
 
     // Add a key and policies outside of Terraform. Destroying then succeeds only if `force_destroy` and
     // `force_detach_policies` work.
@@ -55,6 +85,8 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
         let left = iam(list);
         assert!(left.status == 200 && !left.text().contains("<member>"), "{}", left.text());
     }
+    assert_eq!(aws.kms("DescribeKey", &own)["KeyMetadata"]["KeyState"], "PendingDeletion");
+    assert_eq!(aws.kms("ListAliases", &own)["Aliases"], json!([]));
     assert_eq!(aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]));
     assert_eq!(aws.ecr("DescribePullThroughCacheRules", &json!({}))["pullThroughCacheRules"], json!([]));
 }

@@ -42,6 +42,30 @@ resource "aws_ecr_repository" "kms" {
   name = "tf-kms"
   encryption_configuration { encryption_type = "KMS" }
 }
+resource "aws_kms_key" "images" {
+  description             = var.v2 ? "two" : "one"
+  enable_key_rotation     = true
+  rotation_period_in_days = var.v2 ? 180 : 365
+  deletion_window_in_days = 7
+  tags                    = var.v2 ? { b = "2" } : { a = "1" }
+  policy = var.v2 ? jsonencode({ Version = "2012-10-17", Statement = [{ Sid = "account", Effect = "Allow", Action = "kms:*", Resource = "*",
+  Principal = { AWS = "arn:aws:iam::${local.account}:root" } }] }) : null
+}
+resource "aws_kms_alias" "images" {
+  name          = "alias/tf-images"
+  target_key_id = aws_kms_key.images.key_id
+}
+resource "aws_ecr_repository" "encrypted" {
+  name = "tf-encrypted"
+  encryption_configuration {
+    encryption_type = "KMS"
+    kms_key         = aws_kms_key.images.arn
+  }
+}
+# The test creates a template for this prefix beforehand.
+resource "aws_ecr_repository" "templated" {
+  name = "templated/app"
+}
 resource "aws_ecr_repository_policy" "app" {
   repository = aws_ecr_repository.app.name
   policy = jsonencode({ Version = "2012-10-17", Statement = [{ Sid = "pull", Effect = "Allow", Principal = { AWS = aws_iam_role.cache.arn },

@@ -1,0 +1,11 @@
+//! Encryption at rest. Each layer repeats a *marker*, a text that the tests search for in the files of nodes and
+//! backups.
+
+mod backup;
+mod blobs;
+mod clients;
+mod conversion;
+mod external;
+mod fixture;
+mod key_service;
+mod sharing;

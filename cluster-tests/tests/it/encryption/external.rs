@@ -1,0 +1,148 @@
+//! Keys that an external key service holds.
+
+use std::{
+    fs,
+    io::Write,
+    time::{Duration, Instant},
+};
+
+use cluster_tests::{
+    Client, Cluster, Image,
+    clients::{Moto, required},
+    cluster::Builder,
+    wait_for, wait_for_some,
+};
+use serde_json::json;
+use tempfile::NamedTempFile;
+
+use super::{
+    fixture::{
+        assert_no_marker, assert_nothing_quarantined, assert_pulls_denied, assert_pushes_denied, create_repository,
+        encrypted_file, encrypted_with, flotilla, marked_image, node_files_with, wait_until_encrypted_everywhere,
+    },
+    key_service::{ACCESS_KEY_ID, DATA_KEY_MARKER, KeyService, REGION},
+};
+use crate::support::{
+    common::{MIB, WAIT_TIMEOUT, blob_path, manifest_path, pull},
+    push,
+};
+
+const OWN: &str = "own/app";
+const OTHER: &str = "other/app";
+/// The time by which a busy machine may delay a change that the cache time bounds.
+const SLACK: Duration = Duration::from_secs(15);
+
+/// Starts a cluster that uses the key service at `host`. Also returns the file with its credentials.
+fn start(nodes: usize, host: &str, cache: Duration) -> (Cluster, NamedTempFile) {
+    let mut credentials = NamedTempFile::new().unwrap();
+    write!(credentials, "[default]\naws_access_key_id = {ACCESS_KEY_ID}\naws_secret_access_key = any\n").unwrap();
+    let config = format!(
+        "[upstream]\nallow_hosts = [\"{host}\"]\n\
+         [kms]\nendpoint = \"http://{host}\"\nregion = \"{REGION}\"\ncredentials_file = {:?}\ncache_seconds = {}",
+        credentials.path(),
+        cache.as_secs()
+    );
+    (Builder::new(crate::FLOTILLA, nodes).config(&config).start(), credentials)
+}
+
+/// Waits until each node answers a request for `repository:latest` with `status`.
+#[track_caller]
+fn wait_for_status(nodes: &[Client], repository: &str, status: u16, deadline: Duration) {
+    wait_for(&format!("every node to answer {status} for {repository}"), deadline, || {
+        nodes.iter().all(|node| node.get(&manifest_path(repository, "latest")).status == status)
+    });
+}
+
+#[test]
+fn a_key_in_moto_encrypts_a_repository_across_a_restart() {
+    let Some(moto) = required(Moto::start(), "moto") else { return };
+    let key = moto.aws(REGION).create_key();
+    moto.aws(REGION).kms("CreateAlias", &json!({"AliasName": "alias/registry", "TargetKeyId": key}));
+    let (mut cluster, _credentials) = start(1, &moto.host(), Duration::from_secs(300));
+    let unknown = json!({"repositoryName": OWN, "encryptionConfiguration": encrypted_with("alias/unknown")});
+    assert_eq!(cluster.aws(0).ecr_refusal("CreateRepository", &unknown), "KmsException");
+    assert_eq!(create_repository(&cluster, OWN, "alias/registry")["encryptionConfiguration"], encrypted_with(&key));
+
+    let image = marked_image(1, MIB + 9000);
+    push::image(&push::root(&cluster, 0), OWN, "latest", &image);
+    wait_until_encrypted_everywhere(&cluster, &image);
+    cluster.kill(0);
+    cluster.restart(0);
+    wait_for_status(&[cluster.client(0)], OWN, 200, WAIT_TIMEOUT);
+    pull(&cluster.client(0), OWN, "latest", &image);
+    assert_nothing_quarantined(&cluster);
+    assert_no_marker(&cluster);
+}
+
+#[test]
+fn a_disabled_key_closes_only_its_own_repository_and_loses_nothing() {
+    let (service, cache) = (KeyService::start(), Duration::from_secs(3));
+    let (cluster, _credentials) = start(3, &service.address.to_string(), cache);
+    let (nodes, key) = (push::nodes(&cluster), service.create_key());
+    let own = marked_image(2, MIB + 9000);
+    let other = Image::of_layers(3, own.layers().to_vec());
+    create_repository(&cluster, OWN, &key);
+    create_repository(&cluster, OTHER, &service.create_key());
+    push::image(&nodes[1], OWN, "latest", &own);
+    wait_until_encrypted_everywhere(&cluster, &own);
+
+    service.set_enabled(&key, false);
+    wait_for_status(&nodes, OWN, 403, cache + SLACK);
+    for node in &nodes {
+        assert_pulls_denied(node, OWN, &own, &key);
+        assert_pushes_denied(node, OWN, &own, &key);
+    }
+    let scrubbed = flotilla(&cluster, "scrub --wait", 1);
+    assert!(scrubbed.contains("6 copies could not be opened"), "{scrubbed}");
+    assert_nothing_quarantined(&cluster);
+
+    push::image(&nodes[2], OTHER, "latest", &other);
+    for node in &nodes {
+        pull(node, OTHER, "latest", &other);
+        assert_pulls_denied(node, OWN, &own, &key);
+    }
+
+    service.set_enabled(&key, true);
+    wait_for_status(&nodes, OWN, 200, cache + SLACK);
+    for node in &nodes {
+        pull(node, OWN, "latest", &own);
+        pull(node, OTHER, "latest", &other);
+    }
+    assert_nothing_quarantined(&cluster);
+    assert_no_marker(&cluster);
+    assert_eq!(node_files_with(DATA_KEY_MARKER, &cluster), [""; 0]);
+}
+
+#[test]
+fn without_the_service_pulls_go_on_for_the_cache_time_and_resume_when_it_returns() {
+    let (service, cache) = (KeyService::start(), Duration::from_secs(6));
+    let host = service.address.to_string();
+    let (mut cluster, _credentials) = start(1, &host, cache);
+    let (node, key, image) = (push::root(&cluster, 0), service.create_key(), marked_image(4, 50_000));
+    let layer = &image.layers()[0];
+    create_repository(&cluster, OWN, &key);
+    push::image(&node, OWN, "latest", &image);
+    let stored = fs::read(encrypted_file(&cluster, 0, layer)).unwrap();
+
+    service.set_down(true);
+    let outage = Instant::now();
+    let refused = wait_for_some("pulls to end", cache + SLACK, || {
+        let answer = node.get(&blob_path(OWN, layer));
+        assert!(answer.status != 200 || answer.body == layer.bytes());
+        Some(answer).filter(|answer| answer.status != 200)
+    });
+    // The node renews the key every third of the cache time, so about two thirds were left.
+    assert!(outage.elapsed() > cache / 2, "pulls ended after {:?}", outage.elapsed());
+    let text = refused.text();
+    assert!(refused.status == 503 && text.contains(&key) && text.contains(&host), "{}: {text}", refused.status);
+
+    // The node must also start without the service, and leave alone the files that it cannot open.
+    cluster.kill(0);
+    cluster.restart(0);
+    assert_eq!(node.get(&blob_path(OWN, layer)).status, 503);
+    service.set_down(false);
+    wait_for_status(std::slice::from_ref(&node), OWN, 200, cache + SLACK);
+    pull(&node, OWN, "latest", &image);
+    assert!(fs::read(encrypted_file(&cluster, 0, layer)).unwrap() == stored);
+    assert_nothing_quarantined(&cluster);
+}
