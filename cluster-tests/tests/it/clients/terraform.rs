@@ -68,6 +68,7 @@ fn opentofu_applies_updates_and_destroys_a_cache() {
     let templated = settings("templated/app");
     assert_eq!(templated["encryptionConfiguration"], template["encryptionConfiguration"]);
     assert_eq!(templated["imageScanningConfiguration"]["scanOnPush"], true);
+    assert_eq!(templated["imageTagMutability"], "MUTABLE", "the provider always sends its own default");
     assert!(templated["tags"].as_array().unwrap().contains(&template["resourceTags"][0]), "{templated}");
 
     // Add a key and policies outside of Terraform. Destroying then succeeds only if `force_destroy` and

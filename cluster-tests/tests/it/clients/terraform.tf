@@ -65,6 +65,8 @@ resource "aws_ecr_repository" "encrypted" {
 # The test creates a template for this prefix beforehand.
 resource "aws_ecr_repository" "templated" {
   name = "templated/app"
+  # Otherwise the next plan removes the template's tags and scanning, and replaces the repository to remove its key.
+  lifecycle { ignore_changes = [encryption_configuration, image_scanning_configuration, tags] }
 }
 resource "aws_ecr_repository_policy" "app" {
   repository = aws_ecr_repository.app.name

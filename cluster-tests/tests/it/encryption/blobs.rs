@@ -102,6 +102,11 @@ fn an_upload_and_a_fill_are_ciphertext_while_they_are_half_done() {
     assert_no_marker(&cluster);
 }
 
+/// Returns how many copies each of three nodes has repaired.
+fn repaired(cluster: &Cluster) -> [f64; 3] {
+    [0, 1, 2].map(|node| cluster.node(node).metrics().sum("flotilla_blobs_repaired_total", &[]).unwrap())
+}
+
 #[test]
 fn a_damaged_file_is_repaired_also_while_its_key_is_disabled_and_rotations_lose_nothing() {
     let mut cluster = Builder::new(crate::FLOTILLA, 3).start();
@@ -113,16 +118,16 @@ fn a_damaged_file_is_repaired_also_while_its_key_is_disabled_and_rotations_lose_
 
     Damage::Flip(MIB + 50_000).apply(&encrypted_file(&cluster, 1, layer)).unwrap();
     assert_complete(&cluster.client(1).fetch(&blob_path(OWN, layer), &[]), layer);
-    wait_for("the copy to be quarantined", WAIT_TIMEOUT, || !blob_files(&cluster, 1, "quarantine").is_empty());
-    assert!(blob_files(&cluster, 1, "quarantine").iter().all(|file| has_encrypted_name(file)));
-    wait_until_encrypted_everywhere(&cluster, &image);
+    wait_for("the copy to be repaired", WAIT_TIMEOUT, || repaired(&cluster) == [0.0, 1.0, 0.0]);
+    let quarantined = blob_files(&cluster, 1, "quarantine");
+    assert!(quarantined.len() == 1 && has_encrypted_name(&quarantined[0]), "{quarantined:?}");
 
     change_key(&cluster, "DisableKey", &key);
     Damage::Truncate(MIB).apply(&encrypted_file(&cluster, 2, layer)).unwrap();
-    // This byte is in the header, which has the keys.
-    Damage::Flip(70).apply(&encrypted_file(&cluster, 0, &image.blobs[0])).unwrap();
+    // This byte is in the header's only key slot.
+    Damage::Flip(200).apply(&encrypted_file(&cluster, 0, &image.blobs[0])).unwrap();
     flotilla(&cluster, "scrub --wait", 0);
-    wait_for("three copies to be repaired", WAIT_TIMEOUT, || cluster.sum("flotilla_blobs_repaired_total", &[]) == 3.0);
+    assert_eq!(repaired(&cluster), [1.0; 3]);
     wait_until_encrypted_everywhere(&cluster, &image);
     assert_no_marker(&cluster);
     change_key(&cluster, "EnableKey", &key);

@@ -3,14 +3,15 @@
 use std::{
     collections::BTreeSet,
     fs,
+    path::PathBuf,
     time::{SystemTime, UNIX_EPOCH},
 };
 
 use cluster_tests::{
-    Cluster, Image,
+    Cluster, Content, Image,
     clients::{Docker, Python, required, run},
     process::files_below,
-    scanning::{Advisories, images},
+    scanning::images,
     wait_for,
 };
 use serde_json::{Value, json};
@@ -21,7 +22,7 @@ use super::fixture::{
     marked_image, marked_layer, node_files_with, settings,
 };
 use crate::{
-    scanning::fixture::{Fixture, ended, ids, latest},
+    scanning::fixture::{DATABASE, Fixture, ended, ids, latest},
     support::{
         cluster::{assert_sent_once, change_and_wait, wait_until_all_recorded},
         common::{APP, WAIT_TIMEOUT, manifest_path, pull},
@@ -87,7 +88,7 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     assert_no_marker(cluster);
     wait_for("the scan to begin", WAIT_TIMEOUT, || aws.try_ecr("DescribeImageScanFindings", &latest(APP)).is_ok());
     assert_eq!(ids(&ended(&aws, APP)), ["CVE-2023-4911"]);
-    assert_scan_results_are_encrypted(cluster, &[&control, &image, &own, &Advisories::common().artifact(20)]);
+    assert_scan_results_are_encrypted(cluster, &[&control, &image, &own]);
     wait_for("Trivy's files to be removed", WAIT_TIMEOUT, || files_below(&memory).is_empty());
     assert_no_marker(cluster);
     wait_for("the control's marker on every node", WAIT_TIMEOUT, || {
@@ -129,11 +130,13 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     assert_cloudwatch_counts(&python, cluster, 6.0);
 }
 
-/// Asserts that the nodes have two blobs that belong to none of the `known` images, and only as ciphertext.
-fn assert_scan_results_are_encrypted(cluster: &Cluster, known: &[&Image]) {
-    let known: Vec<_> = known.iter().flat_map(|image| &image.blobs).map(|blob| &blob.digest()[7..]).collect();
+/// Asserts that the nodes have two blobs besides those of `images` and Trivy's database, and only as ciphertext.
+fn assert_scan_results_are_encrypted(cluster: &Cluster, images: &[&Image]) {
+    let mut known = push::root(cluster, 0).get(&manifest_path(DATABASE, "2")).text();
+    known.extend(images.iter().flat_map(|image| &image.blobs).map(Content::digest));
+    let digest = |file: &PathBuf| file.file_stem().unwrap().to_string_lossy().replace('-', ":");
     let files = (0..cluster.len()).flat_map(|node| blob_files(cluster, node, "sealed"));
-    let results = files.filter(|file| !known.iter().any(|hex| file.to_string_lossy().contains(hex)));
+    let results = files.filter(|file| !known.contains(&digest(file)));
     let names: BTreeSet<_> = results.map(|file| file.file_name().unwrap().to_owned()).collect();
     assert!(names.len() == 2 && names.iter().all(|name| has_encrypted_name(name.as_ref())), "{names:?}");
 }

@@ -58,7 +58,7 @@ fn aes256_converts_existing_blobs_across_a_kill_and_turning_it_off_converts_them
     assert_no_marker(&cluster);
     assert_eq!(settings(&cluster.aws(0), OWN)["encryptedWith"], "CLUSTER_KEY");
     let printed = flotilla(&cluster, "status", 0);
-    assert!(printed.contains("AES256"), "{printed}");
+    assert!(printed.contains("AES256 is on:"), "{printed}");
 
     // With one node and no upstream, a pull can only come from these files.
     cluster.aws(0).flotilla("RotateClusterKey", &json!({}));

@@ -59,8 +59,6 @@ fn a_key_in_moto_encrypts_a_repository_across_a_restart() {
     let key = moto.aws(REGION).create_key();
     moto.aws(REGION).kms("CreateAlias", &json!({"AliasName": "alias/registry", "TargetKeyId": key}));
     let (mut cluster, _credentials) = start(1, &moto.host(), Duration::from_secs(300));
-    let unknown = json!({"repositoryName": OWN, "encryptionConfiguration": encrypted_with("alias/unknown")});
-    assert_eq!(cluster.aws(0).ecr_refusal("CreateRepository", &unknown), "KmsException");
     assert_eq!(create_repository(&cluster, OWN, "alias/registry")["encryptionConfiguration"], encrypted_with(&key));
 
     let image = marked_image(1, MIB + 9000);
@@ -72,6 +70,10 @@ fn a_key_in_moto_encrypts_a_repository_across_a_restart() {
     pull(&cluster.client(0), OWN, "latest", &image);
     assert_nothing_quarantined(&cluster);
     assert_no_marker(&cluster);
+
+    let unknown = json!({"repositoryName": OTHER, "encryptionConfiguration": encrypted_with("alias/unknown")});
+    let refused = cluster.aws(0).try_ecr("CreateRepository", &unknown).unwrap_err();
+    assert_eq!(refused.code(), "KmsException", "{refused}");
 }
 
 #[test]
