@@ -10,7 +10,8 @@ use cluster_tests::{
 use serde_json::{Value, json};
 
 use super::fixture::{
-    MARKER, create_plain_repository, create_repository, files_with, flotilla, has_encrypted_name, marked_image,
+    MARKER, change_key, create_plain_repository, create_repository, files_with, flotilla, has_encrypted_name,
+    marked_image,
 };
 use crate::support::{
     common::{MIB, assert_incomplete, blob_path, client, pull},
@@ -36,7 +37,8 @@ fn a_backup_is_ciphertext_and_restores_encrypted_images_only_with_the_passphrase
     let cluster = Builder::new(crate::FLOTILLA, 3).start();
     let (own, plain) = (marked_image(1, 3 * MIB / 2), Image::oci(2, &[50_000]));
     let layer = &own.layers()[0];
-    create_repository(&cluster, OWN, &cluster.aws(0).create_key());
+    let key = cluster.aws(0).create_key();
+    create_repository(&cluster, OWN, &key);
     create_plain_repository(&cluster, PLAIN);
     push::image(&push::root(&cluster, 1), OWN, "latest", &own);
     push::image(&push::root(&cluster, 1), PLAIN, "latest", &plain);
@@ -68,14 +70,18 @@ fn a_backup_is_ciphertext_and_restores_encrypted_images_only_with_the_passphrase
     let report = run(&format!("backup verify {at}/full"), 1);
     assert!(report.contains(&layer.digest()[7..]), "{report}");
 
+    change_key(&cluster, "RotateKeyOnDemand", &key);
     let warning = run(&format!("backup --to {at}/keyless"), 1);
     assert!(warning.contains("--passphrase-file"), "{warning}");
-    saved_layer("keyless");
+    // Backups in one folder share files, so one that is written after a rotation must serve an earlier backup.
+    fs::copy(saved_layer("keyless"), saved_layer("full")).unwrap();
+    run(&format!("restore --from {at}/full {passphrase} --data {at}/repaired"), 0);
+    pull(&client(&serve(&folder.join("repaired"))), OWN, "latest", &own);
     let report = run(&format!("restore --from {at}/keyless --data {at}/locked"), 1);
     assert!(report.contains(layer.digest()) && !report.contains(plain.layers()[0].digest()), "{report}");
     let locked = serve(&folder.join("locked"));
     pull(&client(&locked), PLAIN, "latest", &plain);
     assert_incomplete(&client(&locked).fetch(&blob_path(OWN, layer), &[]), layer);
 
-    assert_eq!(files_with(MARKER, folder), [""; 0], "in the two backups and the two restored nodes");
+    assert_eq!(files_with(MARKER, folder), [""; 0], "in the two backups and the restored nodes");
 }

@@ -104,12 +104,16 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     let encrypted = files_below(&backup).iter().filter(|file| has_encrypted_name(file)).count();
     assert_eq!(encrypted, image.blobs.len() + own.blobs.len() + 2, "the images, the SBOM and the report");
 
+    let affected =
+        || aws.flotilla("FindVulnerableImages", &json!({"vulnerabilityId": "CVE-2023-4911"}))["images"].take();
+    assert_eq!(affected()[0]["repositoryName"], APP);
     change_and_wait(cluster, 0, |_| cli(&format!("kms disable-key --key-id {key}")));
     for node in push::nodes(cluster) {
         assert_pulls_denied(&node, APP, &image, key_id(&key));
         assert_pulls_denied(&node, OWN, &own, key_id(&key));
         assert_pushes_denied(&node, OWN, &own, key_id(&key));
     }
+    assert_eq!(affected(), json!([]));
     docker.run(&["rmi", &reference(1)]);
     let refused = docker.command(&["pull", &reference(2)]).output().unwrap();
     assert!(String::from_utf8_lossy(&refused.stderr).contains(key_id(&key)), "{refused:?}");

@@ -7,7 +7,7 @@ use std::{
 };
 
 use cluster_tests::{
-    Client, Cluster, Image,
+    Client, Cluster, Image, Upstream,
     clients::{Moto, required},
     cluster::Builder,
     wait_for, wait_for_some,
@@ -23,7 +23,8 @@ use super::{
     key_service::{ACCESS_KEY_ID, DATA_KEY_MARKER, KeyService, REGION},
 };
 use crate::support::{
-    common::{MIB, WAIT_TIMEOUT, blob_path, manifest_path, pull},
+    cluster::{cluster_with_hub, wait_until_all_recorded},
+    common::{DOCKER_HUB, MIB, WAIT_TIMEOUT, blob_path, create_rule, manifest_path, pull},
     push,
 };
 
@@ -34,6 +35,10 @@ const SLACK: Duration = Duration::from_secs(15);
 
 /// Starts a cluster that uses the key service at `host`. Also returns the file with its credentials.
 fn start(nodes: usize, host: &str, cache: Duration) -> (Cluster, NamedTempFile) {
+    start_with(Builder::new(crate::FLOTILLA, nodes), host, cache)
+}
+
+fn start_with(builder: Builder, host: &str, cache: Duration) -> (Cluster, NamedTempFile) {
     let mut credentials = NamedTempFile::new().unwrap();
     write!(credentials, "[default]\naws_access_key_id = {ACCESS_KEY_ID}\naws_secret_access_key = any\n").unwrap();
     let config = format!(
@@ -42,7 +47,7 @@ fn start(nodes: usize, host: &str, cache: Duration) -> (Cluster, NamedTempFile) 
         credentials.path(),
         cache.as_secs()
     );
-    (Builder::new(crate::FLOTILLA, nodes).config(&config).start(), credentials)
+    (builder.config(&config).start(), credentials)
 }
 
 /// Waits until each node answers a request for `repository:latest` with `status`.
@@ -94,11 +99,16 @@ fn a_disabled_key_closes_only_its_own_repository_and_loses_nothing() {
         assert_pulls_denied(node, OWN, &own, &key);
         assert_pushes_denied(node, OWN, &own, &key);
     }
+    let locked = [0, 1, 2].map(|node| fs::read(encrypted_file(&cluster, node, &own.layers()[0])).unwrap());
     let scrubbed = flotilla(&cluster, "scrub --wait", 1);
     assert!(scrubbed.contains("6 copies could not be opened"), "{scrubbed}");
     assert_nothing_quarantined(&cluster);
 
     push::image(&nodes[2], OTHER, "latest", &other);
+    let shared = |node| fs::read(encrypted_file(&cluster, node, &own.layers()[0])).ok();
+    wait_for("repair to replace every locked copy", WAIT_TIMEOUT, || {
+        (0..3).all(|node| shared(node).is_some_and(|file| file[4096..] != locked[node][4096..]))
+    });
     for node in &nodes {
         pull(node, OTHER, "latest", &other);
         assert_pulls_denied(node, OWN, &own, &key);
@@ -113,6 +123,32 @@ fn a_disabled_key_closes_only_its_own_repository_and_loses_nothing() {
     assert_nothing_quarantined(&cluster);
     assert_no_marker(&cluster);
     assert_eq!(node_files_with(DATA_KEY_MARKER, &cluster), [""; 0]);
+}
+
+#[test]
+fn a_pull_through_another_repository_replaces_the_copies_that_a_disabled_key_has_locked() {
+    let (service, cache, hub) = (KeyService::start(), Duration::from_secs(3), Upstream::start());
+    let (cluster, _credentials) = start_with(cluster_with_hub(&hub, 3), &service.address.to_string(), cache);
+    let (nodes, image, keys) =
+        (push::nodes(&cluster), marked_image(5, MIB + 9000), [(); 2].map(|()| service.create_key()));
+    create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
+    let names = ["library/first", "library/second"].map(|name| {
+        hub.put(name, "latest", &image);
+        format!("docker-hub/{name}")
+    });
+    names.iter().zip(&keys).for_each(|(name, key)| drop(create_repository(&cluster, name, key)));
+    nodes.iter().for_each(|node| pull(node, &names[0], "latest", &image));
+    wait_until_all_recorded(&cluster);
+    wait_until_encrypted_everywhere(&cluster, &image);
+
+    service.set_enabled(&keys[0], false);
+    wait_for_status(&nodes, &names[0], 403, cache + SLACK);
+    nodes.iter().for_each(|node| pull(node, &names[1], "latest", &image));
+    service.set_enabled(&keys[0], true);
+    wait_for_status(&nodes, &names[0], 200, cache + SLACK);
+    nodes.iter().for_each(|node| pull(node, &names[0], "latest", &image));
+    assert_nothing_quarantined(&cluster);
+    assert_no_marker(&cluster);
 }
 
 #[test]
