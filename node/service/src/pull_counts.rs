@@ -56,7 +56,8 @@ impl PullCounter {
         counter
     }
 
-    /// Counts the download of a manifest. An index does not count, because the client goes on to pull one of its images.
+    /// Counts the download of a manifest. An index does not count, because the client goes on to pull one of its
+    /// images.
     pub fn count(&self, repository: &Name, media_type: &MediaType) {
         if media_type.is_index() {
             return;

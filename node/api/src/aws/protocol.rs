@@ -16,7 +16,8 @@ pub(super) enum Protocol {
     Query,
 }
 
-const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; all other metrics are at /metrics";
+const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; \
+    all other metrics are at /metrics";
 
 /// Error messages for calls to AWS services that are unsupported or only partly supported. Each key identifies a
 /// service by its `X-Amz-Target` prefix or its Query API version.

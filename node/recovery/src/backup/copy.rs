@@ -1,5 +1,5 @@
-//! Copies a backup's blobs into the blob store of the node being restored. The store verifies each plain one against its
-//! digest. An encrypted one is verified against the hash in its file.
+//! Copies a backup's blobs into the blob store of the node being restored. The store verifies each plain one against
+//! its digest. An encrypted one is verified against the hash in its file.
 
 use std::{fs::File, sync::Arc, time::Duration};
 

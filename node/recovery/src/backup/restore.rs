@@ -63,7 +63,8 @@ impl Report for RestoreReport {
     fn text(&self) -> String {
         let blobs = &self.blobs;
         let from_upstream = format!("{} will be fetched from their upstreams again", blobs.upstream);
-        let lost = "access keys, tokens, KMS keys and the values of secrets: the backup has no keys, or no passphrase was given";
+        let lost = "access keys, tokens, KMS keys and the values of secrets: \
+            the backup has no keys, or no passphrase was given";
         let facts = facts([
             ("cluster", Some(format!("{}, a new one", self.cluster_id))),
             (

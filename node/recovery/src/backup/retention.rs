@@ -40,8 +40,8 @@ pub(super) fn keep(writer: &mut BackupWriter, keep: u32) -> Result<u64, BackupEr
     Ok(removed)
 }
 
-/// Returns eight bytes that stand for a blob's file. Storing only these lets the list of a million needed blobs fit into
-/// 8 MiB. If two files collide, the only effect is that an unneeded one is not deleted.
+/// Returns eight bytes that stand for a blob's file. Storing only these lets the list of a million needed blobs fit
+/// into 8 MiB. If two files collide, the only effect is that an unneeded one is not deleted.
 fn short_name(digest: &Digest, tag: &str) -> u64 {
     digest.hash().first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
         ^ u64::from_str_radix(tag, 16).unwrap_or(0)

@@ -123,8 +123,8 @@ impl EncryptedFile {
         Ok(())
     }
 
-    /// Fills `into` from the frames on disk, in a file whose plain length is `len`. Returns `false` if `may_wait` is not
-    /// set and the frames are not in the page cache.
+    /// Fills `into` from the frames on disk, in a file whose plain length is `len`. Returns `false` if `may_wait` is
+    /// not set and the frames are not in the page cache.
     fn decrypt(&self, mut offset: u64, mut into: &mut [u8], len: u64, may_wait: bool) -> io::Result<bool> {
         CIPHERTEXT.with_borrow_mut(|buffer| {
             buffer.resize((FRAMES_PER_READ * STORED_FRAME_BYTES) as usize, 0);
