@@ -23,6 +23,8 @@ const NO_KEYS: &str = "plain without keys";
 /// Plain blobs must lose nothing. The bound leaves room for the noise between rounds.
 const MIN_PLAIN_RATIO: f64 = 0.95;
 const MIN_ENCRYPTED_RATIO: f64 = 0.6;
+/// Medians of the usual five rounds vary by a fifth, which would hide the differences that matter here.
+const ROUNDS_FACTOR: usize = 5;
 
 /// Measures downloads of warm blobs, by one client and by eight.
 fn blobs(program: &Path, effort: Effort, table: &mut Table) {
@@ -49,7 +51,7 @@ fn blobs(program: &Path, effort: Effort, table: &mut Table) {
     for clients in [1, 8] {
         let bytes = (effort.blob_bytes * clients as u64) as f64;
         let mut measured = vec![(Vec::new(), Vec::new()); targets.len()];
-        for _ in 0..effort.rounds {
+        for _ in 0..ROUNDS_FACTOR * effort.rounds {
             for ((_, server, path), (speeds, costs)) in targets.iter().zip(&mut measured) {
                 let before = cpu_seconds(server.pid());
                 speeds.push(bytes / 1e9 / load::downloads(server.client().address(), path, clients).as_secs_f64());
