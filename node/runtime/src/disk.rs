@@ -54,6 +54,10 @@ pub trait File: Send + Sync {
     fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>>;
     /// Drops a byte range from the page cache, if possible, so that the next read of it goes to the device.
     fn uncache(&self, _offset: u64, _len: u64) {}
+    /// Returns whether a read fails if the stored bytes have changed, so that the caller needs no checksum.
+    fn verifies_reads(&self) -> bool {
+        false
+    }
     /// Writes all of `bytes`.
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
     fn set_len(&self, len: u64) -> io::Result<()>;

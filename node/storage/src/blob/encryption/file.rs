@@ -215,6 +215,10 @@ impl File for EncryptedFile {
         self.stored.uncache(at, Self::stored_len(offset + len) - at);
     }
 
+    fn verifies_reads(&self) -> bool {
+        true
+    }
+
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut tail = self.lock_tail();
         if offset != self.len.load(Ordering::Acquire) {

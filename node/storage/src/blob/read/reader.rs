@@ -336,7 +336,7 @@ impl BlobReader {
         };
         let mut buffer = self.inner.buffers.get(expected.len());
         let read = blob.file.read_cached(expected.start, buffer.as_mut()).ok()??;
-        (read == expected.len() && expected.matches(buffer.as_ref()))
+        (read == expected.len() && is_intact(blob, &expected, buffer.as_ref()))
             .then(|| slice_buffer(buffer, expected.start, from, upto, self.live_chunks.track(reservation.take())))
     }
 
@@ -398,10 +398,14 @@ fn slice_buffer(buffer: Buffer, start: u64, from: u64, upto: u64, guard: ChunkGu
     buffer.into_bytes((from - start) as usize..(upto - start) as usize, guard)
 }
 
+fn is_intact(blob: &OpenBlob, expected: &ExpectedBlocks, bytes: &[u8]) -> bool {
+    blob.file.verifies_reads() || expected.matches(bytes)
+}
+
 fn read_blocks(inner: &Inner, blob: &OpenBlob, expected: &ExpectedBlocks) -> std::io::Result<Buffer> {
     let mut buffer = inner.buffers.get(expected.len());
     read_exact(blob, expected.start, buffer.as_mut())?;
-    if expected.matches(buffer.as_ref()) { Ok(buffer) } else { Err(checksum_error()) }
+    if is_intact(blob, expected, buffer.as_ref()) { Ok(buffer) } else { Err(checksum_error()) }
 }
 
 /// Reads the piece at `start`, checks its BLAKE3 hash, and caches its block checksums for later reads.

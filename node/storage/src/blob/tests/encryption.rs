@@ -201,6 +201,17 @@ async fn a_changed_byte_is_never_served_and_the_quarantine_holds_ciphertext() {
 }
 
 #[tokio::test]
+async fn a_byte_that_changes_after_the_first_read_is_never_served() {
+    let (disk, bytes) = (MemoryDisk::default(), marked(3 * FRAME));
+    drop(fill(&open_with(&disk, &[1], &[1]).await, &bytes).await.unwrap());
+    let store = open_with(&disk, &[1], &[1]).await;
+    let reader = open_complete(&store, &sha256(&bytes)).await;
+    assert_eq!(read(reader.reopen()).await.unwrap(), bytes);
+    disk.corrupt(&encrypted_path(&sha256(&bytes)), 4096 + FRAME + 1000);
+    assert!(matches!(read(reader).await, Err(StorageError::Quarantined { .. })));
+}
+
+#[tokio::test]
 async fn conversion_disturbs_no_reader_and_leaves_exactly_the_new_keys() {
     let (disk, bytes) = (MemoryDisk::default(), marked(P + 9));
     let (store, digest) = (open_with(&disk, &[], &[1, 2, 3]).await, sha256(&bytes));
