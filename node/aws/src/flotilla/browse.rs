@@ -1,0 +1,65 @@
+//! Searches for repositories, and describes what an image consists of.
+
+use std::collections::BTreeMap;
+
+use crate::{
+    ecr::{DescribeRepositoriesOutput, ImageInput},
+    operation::operation,
+    shape::shapes,
+};
+
+operation!(
+    /// Lists the repositories whose name contains a text, in name order. It needs the same permissions as a listing
+    /// with `DescribeRepositories`. A page may be short or empty although more follow.
+    Flotilla::SearchRepositories(SearchRepositoriesInput) -> DescribeRepositoriesOutput
+);
+operation!(
+    /// Describes a stored image. This is not a pull: it asks no upstream, and changes no pull time or count. Requires
+    /// the permission `ecr:BatchGetImage`.
+    Flotilla::DescribeImageContent(ImageInput) -> ImageContent, check = crate::ecr::check_image
+);
+
+shapes! {
+    SearchRepositoriesInput {
+        /// The text to look for, in any case. An empty text matches all names.
+        text: String,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    ImageContent {
+        /// The images that an index lists.
+        children: Vec<ChildImage>,
+        /// The configuration blob, followed by the layers.
+        blobs: Vec<ImageBlob>,
+        annotations: BTreeMap<String, String>,
+        /// The labels in the image's configuration. Empty if the cluster does not store it, or if the caller lacks the
+        /// permission `ecr:GetDownloadUrlForLayer`.
+        labels: BTreeMap<String, String>,
+        /// Whether a list above was cut short because it is very long.
+        truncated: bool,
+        + /// The platform in the image's configuration, such as `linux/arm64/v8`. Absent for the same reasons as labels.
+        platform: String,
+        + /// The message of the block or scan gate that refuses pulls of this image.
+        refusal: String,
+    }
+
+    ChildImage {
+        image_digest: String,
+        /// Whether the repository has this image's manifest.
+        stored: bool,
+        + platform: String,
+        + /// The size of its layers; absent if it is not stored.
+        size_bytes: u64,
+    }
+
+    ImageBlob {
+        digest: String,
+        media_type: String,
+        size_bytes: u64,
+        /// The number of reachable nodes that store the blob; 0 if the repository does not have it.
+        copies: u64,
+        /// The names of those nodes, sorted. Empty if the caller lacks the permission `flotilla:ListNodes`.
+        node_names: Vec<String>,
+    }
+}
