@@ -2,6 +2,7 @@
 
 mod authorizer;
 mod config;
+mod console;
 mod decision;
 mod engine;
 mod import;
@@ -26,19 +27,21 @@ use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
 
-pub use self::{
-    config::{AccessConfig, Anonymous},
-    import::RequestedContent,
-    scope::{Grant, RequiredScope, Scope, TooManyScopes},
-    session::SessionKeys,
-    simulate::{SimulatedDecision, Simulation},
-};
 pub(crate) use self::{
+    authorizer::Authorizer,
     decision::CREATE,
     engine::PolicyEngine,
     import::{MissingPermission, PULL},
     policy_cache::V1_SCOPE_ACTIONS,
     resource_tokens::UploadClaims,
+};
+pub use self::{
+    config::{AccessConfig, Anonymous},
+    console::{ConsoleSessions, ConsoleSignInError},
+    import::RequestedContent,
+    scope::{Grant, RequiredScope, Scope, TooManyScopes},
+    session::SessionKeys,
+    simulate::{SimulatedDecision, Simulation},
 };
 use self::{decision::Cause, metrics::Metrics, sign_in_cache::SignInCache};
 use crate::{
@@ -360,6 +363,12 @@ impl Access {
         }
     }
 
+    /// Returns whether [`Access::allow`] would succeed, without recording a denial. Use it to decide what to offer a
+    /// caller, not to authorize an action.
+    pub fn would_allow(&self, caller: &Caller, action: Action, on: &Resource) -> bool {
+        matches!(self.policy_engine.decide(caller, &[action], Cause::Call, on, &NO_TAGS), Ok(Ok(())))
+    }
+
     async fn authenticate_cached(
         &self,
         credential: Credential<'_>,
@@ -440,7 +449,8 @@ impl Access {
             | Body::OfSession(..)
             | Body::Upload { .. }
             | Body::BoundUpload { .. }
-            | Body::Layer { .. } => {
+            | Body::Layer { .. }
+            | Body::Console(_) => {
                 return Err(SignInError::Wrong.into());
             }
         };

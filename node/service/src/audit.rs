@@ -32,6 +32,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, View};
 use prometheus_client::registry::Registry;
 pub use record::{AuditOutcome, AuditRecord};
+pub(crate) use refusals::client_network;
 pub use search::{AuditPage, AuditPosition, AuditQuery, SearchAuditLog};
 use serde::{Deserialize, Serialize};
 pub use subject::of as subject_of;
@@ -202,6 +203,15 @@ impl Audit {
         if self.logs.is_some() {
             let record = self.caller_record(permit.caller(), permit.action(), what.to_owned());
             self.enqueue(Log::Changes, AuditRecord { outcome: AuditOutcome::Done, ..record });
+        }
+    }
+
+    /// Records the start or the end of a console session. The record goes into the log of imports: a principal without
+    /// any permission can sign in at will, and must not be able to push changes out of the log that way.
+    pub(crate) fn record_console_session(&self, caller: &Caller, action: Action) {
+        if self.logs.is_some() {
+            let record = self.caller_record(caller, action, String::new());
+            self.enqueue(Log::Imports, AuditRecord { outcome: AuditOutcome::Done, ..record });
         }
     }
 

@@ -32,12 +32,13 @@ mod services;
 mod settings;
 #[cfg(any(test, feature = "test-support"))]
 pub mod test_machine;
+mod traffic;
 mod warming;
 
 pub use access::{
-    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, Credential, Grant, IssuedToken, RequestedContent,
-    RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn, SimulatedDecision, Simulation,
-    TooManyScopes,
+    ACCESS_KEY_PURPOSE, Access, AccessConfig, Anonymous, ConsoleSessions, ConsoleSignInError, Credential, Grant,
+    IssuedToken, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn,
+    SimulatedDecision, Simulation, TooManyScopes,
 };
 pub use audit::{
     Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, SearchAuditLog, subject_of,
@@ -90,6 +91,7 @@ pub use settings::{
     stacks::{StackSummary, Stacks, StoredStack},
     templates::Templates,
 };
+pub use traffic::TrafficCounter;
 pub use warming::{
     background::{StoredWarming, WarmingRequest, Warmings},
     warm::{NodeWarmProgress, Warm, WarmProgress, WarmRequest},

@@ -334,7 +334,8 @@ impl Pull {
         }
         self.audit_denied_import(permit, target, served.as_ref().err());
         self.context.metrics.pulled(Kind::Manifest, served.as_ref().map(|served| served.freshness));
-        if served.is_ok() {
+        if let Ok(manifest) = &served {
+            self.counter.traffic.count_request(target, manifest.freshness);
             self.context.metrics.pulled_from(&target.repository);
             if let Reference::Digest(digest) = reference {
                 self.manifests.report_pull(permit.caller(), target, digest);
@@ -360,7 +361,7 @@ impl Pull {
         };
         self.audit_denied_import(permit, target, served.as_ref().err());
         self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
-        served
+        served.inspect(|blob| self.counter.traffic.count_request(target, blob.freshness))
     }
 
     /// Returns the length of a blob without fetching it.

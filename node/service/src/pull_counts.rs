@@ -15,7 +15,7 @@ use flotilla_oci::{MediaType, Name};
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::{HOUR_MS, MAX_PULL_COUNTS, Op, PART_LIMIT, View};
 
-use crate::{Parts, Permit, ServiceError, batch::Batch, proposer::Proposer};
+use crate::{Parts, Permit, ServiceError, TrafficCounter, batch::Batch, proposer::Proposer};
 
 /// Maximum number of counts that wait on one node, as new ones and again as the backlog. Further pulls are not counted.
 const MAX_WAITING: usize = 250_000;
@@ -36,12 +36,15 @@ pub struct PullCounter {
     /// The pulls since the last flush, as hours with their counts.
     new: Batch<Name, Vec<(u64, u64)>, MAX_WAITING>,
     backlog: Mutex<BTreeMap<(u64, Name), u64>>,
+    pub traffic: TrafficCounter,
 }
 
 impl PullCounter {
     pub(crate) fn start(parts: &Parts, proposer: Proposer) -> Arc<Self> {
         let (clock, view, drain) = (parts.host.clock.clone(), parts.view.clone(), parts.host.tasks.drain());
-        let counter = Arc::new(Self { clock, view, proposer, new: Batch::default(), backlog: Mutex::default() });
+        let traffic = TrafficCounter::new(parts, proposer.clone());
+        let counter =
+            Arc::new(Self { clock, view, proposer, new: Batch::default(), backlog: Mutex::default(), traffic });
         let running = counter.clone();
         parts.host.tasks.spawn("pull counts", async move {
             loop {
@@ -62,6 +65,7 @@ impl PullCounter {
         if media_type.is_index() {
             return;
         }
+        self.traffic.count_pull();
         let now = self.clock.now().0 / HOUR_MS;
         let add = |counts: &mut Vec<(u64, u64)>| match counts.last_mut() {
             Some((hour, pulls)) if *hour == now => *pulls += 1,
@@ -70,8 +74,12 @@ impl PullCounter {
         self.new.update_or_insert(repository, add, || Some(vec![(now, 1)]));
     }
 
-    /// Proposes the oldest counts. They keep waiting while the cluster has no majority or is not upgraded.
     pub(crate) async fn flush(&self) {
+        tokio::join!(self.flush_repositories(), self.traffic.flush());
+    }
+
+    /// Proposes the oldest counts. They keep waiting while the cluster has no majority or is not upgraded.
+    async fn flush_repositories(&self) {
         if !self.move_to_backlog() || !self.view.load().meta.counts_pulls() || self.proposer.is_isolated() {
             return;
         }

@@ -4,10 +4,10 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Configuration, Events, Explain, Images, KeyUses, Keys, Lifecycle,
-    LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter, Push, Replications,
-    Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm, Warmings,
-    limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Images, KeyUses, Keys,
+    Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter, Push,
+    Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm,
+    Warmings, limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -16,6 +16,7 @@ pub struct Services {
     pub principals: Principals,
     pub key_uses: Arc<KeyUses>,
     pub sessions: Sessions,
+    pub console: ConsoleSessions,
     pub pull: Arc<Pull>,
     pub pull_counts: Arc<PullCounter>,
     pub keys: Arc<Keys>,
@@ -71,6 +72,7 @@ impl Services {
             principals: Principals::new(parts, proposer.clone()),
             key_uses,
             sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
+            console: ConsoleSessions::new(parts, access.clone(), audit.clone()),
             scans: Scans::new(parts, access.policy_engine(), pull.scan_blobs().clone(), proposer.clone()),
             scan_inputs: Arc::new(ScanInputs::new(parts, pull.clone(), rules.clone(), proposer.clone())),
             rules,

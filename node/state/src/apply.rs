@@ -24,6 +24,7 @@ mod time;
 mod undelete;
 mod unproven_links;
 mod usage;
+mod used_tokens;
 
 use flotilla_base::{
     codec::CodecError,
@@ -248,6 +249,8 @@ impl Applier<'_, '_> {
             Op::PutScanner { node, scanner } => self.put_scanner(node, scanner),
             Op::PutTemplateScanOnPush { prefix, scan_on_push } => self.put_template_scan_on_push(prefix, scan_on_push),
             Op::CountPulls(counts) => self.count_pulls(counts),
+            Op::UseToken { id, expires_at, owner } => self.use_token(id, expires_at, &owner),
+            Op::CountTraffic(buckets) => self.count_traffic(buckets),
         }
     }
 

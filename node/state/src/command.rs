@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Authority, Backfill, BackfillPage, ClusterNode, FinishScan, ImageDeletion, ImportImage, Join, JoinRequest,
     JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers,
-    ReplicationReport, ScannerRecord, UsageReport,
+    ReplicationReport, ScannerRecord, Traffic, UsageReport,
 };
 
 /// Maximum size of an encoded log entry. A larger entry would delay heartbeats on a slow link, and the other nodes
@@ -410,6 +410,18 @@ pub enum Op {
     // The following operations need cluster version 9.
     /// Adds up to [`crate::MAX_PULL_COUNTS`] counts, each a repository, an hour since 1970 and a number of pulls.
     CountPulls(Vec<(Name, u64, u64)>),
+
+    // The following operations need cluster version 10.
+    /// Records a token as used up until it expires. Refused with [`Refusal::Moved`] if it is recorded already, or
+    /// expired so long ago that its record may be gone.
+    UseToken {
+        id: u128,
+        expires_at: Timestamp,
+        /// The user or role against whose limit the record counts.
+        owner: String,
+    },
+    /// Adds to up to [`crate::MAX_TRAFFIC_BUCKETS`] buckets, each given by its number.
+    CountTraffic(Vec<(u64, Traffic)>),
 }
 
 /// The initial values of a new cluster.

@@ -148,9 +148,15 @@ pub(crate) const BLOB_KEYS: Table = Table(55);
 pub(crate) const SCAN_KEYS: Table = Table(56);
 /// name → `PullCounts`
 pub(crate) const PULL_COUNTS: Table = Table(57);
+/// expiry time, token's id → BLAKE3 of the token's owner
+pub(crate) const USED_TOKENS: Table = Table(58);
+/// BLAKE3 of an owner, or `total` → number of rows in [`USED_TOKENS`]. The row is absent if that number is 0.
+pub(crate) const USED_TOKEN_COUNTS: Table = Table(59);
+/// bucket's number → `Traffic`
+pub(crate) const TRAFFIC: Table = Table(60);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 58] = [
+pub const TABLES: [Table; 61] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -209,6 +215,9 @@ pub const TABLES: [Table; 58] = [
     BLOB_KEYS,
     SCAN_KEYS,
     PULL_COUNTS,
+    USED_TOKENS,
+    USED_TOKEN_COUNTS,
+    TRAFFIC,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
@@ -222,6 +231,7 @@ pub(crate) const KEY_VOTERS: &[u8] = b"voters";
 pub(crate) const KEY_EVENTS: &[u8] = b"events";
 pub(crate) const KEY_EVENT_COUNTS: &[u8] = b"event-counts";
 pub(crate) const KEY_QUEUED_SCANS: &[u8] = b"queued-scans";
+pub(crate) const KEY_TOTAL: &[u8] = b"total";
 
 /// The format version of rows.
 const ROW_VERSION: u8 = 1;
@@ -371,6 +381,17 @@ pub(crate) fn reply_key(id: OpId) -> Vec<u8> {
 
 pub(crate) fn time_key(at: Timestamp, key_hash: &[u8; 32]) -> Vec<u8> {
     [at.0.to_be_bytes().as_slice(), key_hash].concat()
+}
+
+/// Returns a token's key in [`USED_TOKENS`]. Keys sort by expiry.
+pub(crate) fn used_token_key(expires_at: Timestamp, id: u128) -> Vec<u8> {
+    [expires_at.0.to_be_bytes().as_slice(), &id.to_be_bytes()].concat()
+}
+
+/// Reads the big-endian number at the start of a key.
+pub(crate) fn read_number(table: Table, key: &[u8]) -> Result<u64, StoreError> {
+    let number = key.first_chunk().ok_or_else(|| corrupt(table, "a key is too short for its number"))?;
+    Ok(u64::from_be_bytes(*number))
 }
 
 /// Parses a tag from part of a key.

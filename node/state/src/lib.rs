@@ -32,6 +32,7 @@ mod refounding;
 mod tables;
 #[cfg(test)]
 mod tests;
+mod traffic;
 mod view;
 
 pub use apply::{ApplyError, MAX_UNSETTLED_EPOCHS, apply, apply_at_level};
@@ -70,4 +71,5 @@ pub use records::{
 };
 pub use refounding::Refounding;
 pub use tables::Tables;
+pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};
 pub use view::View;

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 9;
+pub const CLUSTER_VERSION: u16 = 10;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -104,6 +104,16 @@ impl Meta {
     /// Whether the state counts pulls by repository and hour.
     pub fn counts_pulls(&self) -> bool {
         self.cluster_version >= 9
+    }
+
+    /// Whether the state keeps the cluster's traffic over time.
+    pub fn counts_traffic(&self) -> bool {
+        self.cluster_version >= 10
+    }
+
+    /// Whether [`crate::Op::UseToken`] may be proposed.
+    pub fn records_used_tokens(&self) -> bool {
+        self.cluster_version >= 10
     }
 
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always

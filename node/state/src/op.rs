@@ -146,6 +146,8 @@ impl Op {
             Self::PutScanner { .. } => (8, false, false),
             Self::PutTemplateScanOnPush { .. } => (8, true, true),
             Self::CountPulls(_) => (9, false, false),
+            Self::UseToken { .. } => (10, true, true),
+            Self::CountTraffic(_) => (10, false, false),
         };
         OpProperties { level, waits_for_all_nodes, must_survive_region_loss }
     }

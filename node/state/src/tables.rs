@@ -8,7 +8,7 @@ mod scans;
 
 use bytes::Bytes;
 use flotilla_base::{
-    LogIndex,
+    LogIndex, Timestamp,
     store::{PAGE_ROWS, Row, Rows, StoreError, Table},
 };
 use flotilla_oci::{Digest, Name, Tag};
@@ -110,6 +110,11 @@ impl<'a> Tables<'a> {
     /// Lists access keys in order of their ids.
     pub fn access_keys(&self, after: Option<&str>, limit: usize) -> Result<Vec<AccessKey>, StoreError> {
         self.list_records(ACCESS_KEYS, after, limit)
+    }
+
+    /// Returns whether [`crate::Op::UseToken`] has recorded the token.
+    pub fn is_token_used(&self, id: u128, expires_at: Timestamp) -> Result<bool, StoreError> {
+        Ok(self.0.get(USED_TOKENS, &used_token_key(expires_at, id))?.is_some())
     }
 
     pub fn robot(&self, name: &str) -> Result<Option<Robot>, StoreError> {

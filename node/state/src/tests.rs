@@ -2,6 +2,7 @@
 
 mod actions;
 mod collection;
+mod console;
 mod deduplication;
 mod documents;
 mod events;

@@ -12,6 +12,7 @@ use prometheus_client::{
 pub(crate) struct Metrics {
     requests: Family<RequestLabels, Counter>,
     bytes: Family<HostLabels, Counter>,
+    pub(crate) total_bytes: Counter,
     remaining: Family<HostLabels, Gauge>,
     circuit_open: Family<HostLabels, Gauge>,
     blocked: Family<BlockedLabels, Counter>,
@@ -40,6 +41,8 @@ pub(crate) struct HostMetrics {
     requests: Family<RequestLabels, Counter>,
     /// Body bytes received from the upstream, its token service and its redirect targets, before any decoding.
     pub(crate) bytes: Counter,
+    /// The same bytes, in a counter that all registries share. It is not exported.
+    pub(crate) total_bytes: Counter,
     pub(crate) circuit_open: Gauge,
     remaining: Family<HostLabels, Gauge>,
     blocked: Family<BlockedLabels, Counter>,
@@ -50,6 +53,7 @@ impl Metrics {
         let metrics = Self {
             requests: Family::default(),
             bytes: Family::default(),
+            total_bytes: Counter::default(),
             remaining: Family::default(),
             circuit_open: Family::default(),
             blocked: Family::default(),
@@ -84,6 +88,7 @@ impl Metrics {
             upstream: upstream.clone(),
             requests: self.requests.clone(),
             bytes: self.bytes.get_or_create(&label).clone(),
+            total_bytes: self.total_bytes.clone(),
             circuit_open: self.circuit_open.get_or_create(&label).clone(),
             remaining: self.remaining.clone(),
             blocked: self.blocked.clone(),

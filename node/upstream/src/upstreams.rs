@@ -7,7 +7,7 @@ use std::{
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
 use flotilla_runtime::Host;
-use prometheus_client::registry::Registry;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use rustls::ClientConfig;
 use url::Url;
 
@@ -175,7 +175,15 @@ impl Upstreams {
 
     fn profile(&self, label: &str) -> ClientProfile {
         let Inner { shared, system_tls, metrics, .. } = &*self.0;
-        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics: metrics.host(&label.into()) }
+        let mut metrics = metrics.host(&label.into());
+        // The peer is not a registry, so keep its bytes out of the shared total.
+        metrics.total_bytes = Counter::default();
+        ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics }
+    }
+
+    /// Returns the counter of the body bytes received for all registries together.
+    pub fn received_bytes(&self) -> Counter {
+        self.0.metrics.total_bytes.clone()
     }
 
     /// Removes an account's credential and tokens from memory. Call it when the account is no longer used. Requests

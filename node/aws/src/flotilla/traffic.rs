@@ -1,11 +1,16 @@
 //! The pulls of the whole cluster over time, and the state of its upstreams.
 
 use super::UpstreamStatus;
-use crate::{ecr::NoInput, operation::operation, shape::shapes};
+use crate::{
+    ecr::NoInput,
+    operation::operation,
+    shape::shapes,
+    validate::{Checked, InvalidParameter},
+};
 
 operation!(
     /// Returns the cluster's pulls in consecutive periods, of which the last contains the present.
-    Flotilla::GetTraffic(GetTrafficInput) -> GetTrafficOutput
+    Flotilla::GetTraffic(GetTrafficInput) -> GetTrafficOutput, check = check_periods
 );
 operation!(
     /// Returns the state of each rule's upstream. Unlike `GetStatus`, it combines what all nodes have seen.
@@ -44,4 +49,17 @@ shapes! {
         /// The upstreams, sorted by host.
         upstreams: Vec<UpstreamStatus>,
     }
+}
+
+fn check_periods(input: &GetTrafficInput) -> Checked {
+    if input.period_seconds == 0 || !input.period_seconds.is_multiple_of(300) {
+        return Err(InvalidParameter::new("periodSeconds", "must be a positive multiple of 300"));
+    }
+    if !(1..=1_000).contains(&input.periods) {
+        return Err(InvalidParameter::new("periods", "must be 1 to 1000"));
+    }
+    if input.period_seconds.saturating_mul(input.periods) > 30 * 24 * 3600 {
+        return Err(InvalidParameter::new("periods", "must together span at most 30 days"));
+    }
+    Ok(())
 }

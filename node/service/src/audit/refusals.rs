@@ -23,11 +23,15 @@ pub(super) struct RefusalLimiter(BTreeMap<CallerKey, u64>);
 
 impl CallerKey {
     pub(super) fn new(source: Option<IpAddr>, principal: &str) -> Self {
-        let network = |address: IpAddr| match address.to_canonical() {
-            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
-            address => address,
-        };
-        Self { source: source.map(network), principal: principal.to_owned() }
+        Self { source: source.map(client_network), principal: principal.to_owned() }
+    }
+}
+
+/// Reduces an IPv6 address to its /64 network. An IPv4 address stays as it is.
+pub(crate) fn client_network(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+        address => address,
     }
 }
 

@@ -167,6 +167,9 @@ impl Images {
             return Err(no_image(&target.repository, id));
         }
         self.pull.counter.count(&target.repository, &served.media_type);
+        if let Some(counter) = self.pull.counter.traffic.served_bytes(target) {
+            counter.inc_by(served.bytes.len() as u64);
+        }
         Ok(ImageManifest { digest: served.digest, media_type: served.media_type, manifest: served.bytes })
     }
 

@@ -38,6 +38,10 @@ pub enum Purpose {
     Upload,
     /// The token in a layer download URL. Valid for 10 minutes.
     Layer,
+    /// The cookie of a console session. Valid for 12 hours.
+    Console,
+    /// The token in a link that starts a console session. Valid once, for 15 minutes.
+    ConsoleLink,
 }
 
 impl Purpose {
@@ -49,6 +53,8 @@ impl Purpose {
             Self::Session => "token-session",
             Self::Upload => "token-upload",
             Self::Layer => "token-layer",
+            Self::Console => "token-console",
+            Self::ConsoleLink => "token-console-link",
         }
     }
 }
@@ -98,6 +104,18 @@ pub enum Body {
         repository: Name,
         incarnation: u64,
     },
+    Console(ConsoleClaims),
+}
+
+/// The body of a console session's token, and of a link to one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsoleClaims {
+    /// The random id under which the token is recorded once it is used up.
+    pub id: u128,
+    /// The key that the audit log names. It is a temporary one if temporary credentials created the link.
+    pub access_key: Option<String>,
+    /// When the credentials behind the token end. A link's session lasts beyond the link, but not beyond this.
+    pub ends_at: Option<Timestamp>,
 }
 
 /// The role and the policy of a temporary session.

@@ -4,17 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use flotilla_base::{
-    NodeId, OpId, Timestamp, codec,
-    store::{StoreError, Table},
-};
+use flotilla_base::{NodeId, OpId, Timestamp, codec, store::StoreError};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 
 use super::Applier;
 use crate::{
     IdempotencyKey, Outcome, Reply,
     format::{
-        IDEMPOTENCY, IDEMPOTENCY_BY_TIME, PROCESSES, REPLIES, corrupt, decode_row, empty_row, node_key, reply_key,
+        IDEMPOTENCY, IDEMPOTENCY_BY_TIME, PROCESSES, REPLIES, decode_row, empty_row, node_key, read_number, reply_key,
         time_key,
     },
     records::{ProposerSession, StoredOutcome},
@@ -205,10 +202,4 @@ impl Applier<'_, '_> {
         self.counters.idempotency = self.counters.idempotency.saturating_sub(1);
         Ok(())
     }
-}
-
-/// Reads the big-endian number at the start of a key.
-fn read_number(table: Table, key: &[u8]) -> Result<u64, StoreError> {
-    let number = key.first_chunk().ok_or_else(|| corrupt(table, "a key is too short for its number"))?;
-    Ok(u64::from_be_bytes(*number))
 }

@@ -1,12 +1,14 @@
 //! Records when tags were last validated and images last pulled. These times only move forward. Also counts
-//! pulls.
+//! pulls and traffic.
 
+use flotilla_base::store::StoreError;
 use flotilla_oci::Name;
 
 use super::{Applier, OpError, collection::check_batch_size};
 use crate::{
-    MAX_PULL_COUNTS, Outcome, TagRecord, UsageReport,
-    format::{IMAGES, PULL_COUNTS, TAGS, digest_key, tag_key},
+    KEPT_TRAFFIC_BUCKETS, MAX_PULL_COUNTS, MAX_TRAFFIC_BUCKETS, Outcome, TRAFFIC_BUCKET_MS, TagRecord, Traffic,
+    UsageReport,
+    format::{IMAGES, PULL_COUNTS, TAGS, TRAFFIC, digest_key, number_key, read_number, tag_key},
 };
 
 impl Applier<'_, '_> {
@@ -44,5 +46,34 @@ impl Applier<'_, '_> {
             }
         }
         Ok(Outcome::Done)
+    }
+
+    /// Adds to the cluster's traffic. A bucket in the future is replaced by the current one, because the reporting
+    /// node's clock may be ahead. Expired buckets are skipped.
+    pub(super) fn count_traffic(&mut self, buckets: Vec<(u64, Traffic)>) -> Result<Outcome, OpError> {
+        check_batch_size("buckets", buckets.len(), MAX_TRAFFIC_BUCKETS)?;
+        for (bucket, mut traffic) in buckets {
+            if bucket >= self.oldest_traffic_bucket() {
+                let key = number_key(bucket.min(self.meta.time.0 / TRAFFIC_BUCKET_MS));
+                traffic.add(self.tables().row(TRAFFIC, &key)?.unwrap_or_default());
+                self.put(TRAFFIC, key, &traffic)?;
+            }
+        }
+        Ok(Outcome::Done)
+    }
+
+    /// Deletes up to `limit` expired buckets, oldest first.
+    pub(super) fn expire_traffic(&mut self, limit: usize) -> Result<(), StoreError> {
+        for (key, _) in self.tables().scan_prefix(TRAFFIC, &[], None, limit)? {
+            if read_number(TRAFFIC, &key)? >= self.oldest_traffic_bucket() {
+                break;
+            }
+            self.remove(TRAFFIC, key.to_vec())?;
+        }
+        Ok(())
+    }
+
+    fn oldest_traffic_bucket(&self) -> u64 {
+        (self.meta.time.0 / TRAFFIC_BUCKET_MS).saturating_sub(KEPT_TRAFFIC_BUCKETS)
     }
 }

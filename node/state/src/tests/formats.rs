@@ -30,7 +30,7 @@ use self::{
 use crate::{
     ArchiveRecord, BlobRecord, ClusterNode, CommandBatch, DesiredVoters, EventRange, JoinRequest, JoinToken,
     LinkRecord, ManifestRecord, Meta, Op, Outcome, Placement, ReplicationRecord, ReplicationState, Reply, StateHash,
-    TABLES, TagRecord, WaitingImage,
+    TABLES, TagRecord, Traffic, WaitingImage,
     command::COMMAND_VERSION,
     format::*,
     meta::Counters,
@@ -262,6 +262,10 @@ fn record_encodings_match_the_stored_fixtures() {
     }
     scan_records(&mut fixtures);
     key_records(&mut fixtures);
+    fixtures.record("used-token", &[7u8; 32]);
+    fixtures.record("used-token-count", &300u64);
+    fixtures.record("traffic", &TRAFFIC_SAMPLE);
+    console_ops().iter().for_each(|op| fixtures.operation(op));
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "what is written now:\n{text}");
 }
@@ -289,13 +293,21 @@ fn replication_records(fixtures: &mut Fixtures) {
     fixtures.record::<Reply>("refused-backfill", &Err(Refusal::BackfillOver));
 }
 
+const TRAFFIC_SAMPLE: Traffic = Traffic { pulls: 1, hits: 2, misses: 3, served_bytes: 4, upstream_bytes: 300 };
+
+/// Returns the operations that cluster version 10 added.
+fn console_ops() -> Vec<Op> {
+    let use_token = Op::UseToken { id: 7, expires_at: Timestamp(300), owner: "a".into() };
+    vec![use_token, Op::CountTraffic(vec![(5, TRAFFIC_SAMPLE)])]
+}
+
 /// The log stores an operation by its variant index, so the order of the variants must never change.
 #[test]
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
-    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, scan_ops(), vec![count_pulls()]]
-        .concat();
+    let newest = [scan_ops(), vec![count_pulls()], console_ops()].concat();
+    let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
@@ -306,7 +318,8 @@ fn operations_keep_their_numbers() {
             50..70 => 5,
             70..72 => 6,
             72..78 => 8,
-            _ => 9,
+            78 => 9,
+            _ => 10,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -339,6 +352,7 @@ fn key_encodings_are_unchanged() {
             reply_key(OpId { node: NodeId(1), boot: BootId(2), seq: 3 }),
             "000000000000000100000000000000020000000000000003".to_owned(),
         ),
+        (used_token_key(Timestamp(1), 2), format!("0000000000000001{:032x}", 2)),
         (time_key(Timestamp(1), &[0xee; 32]), format!("0000000000000001{}", "ee".repeat(32))),
     ] {
         assert_eq!(hex(&key), expected);
@@ -349,7 +363,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..58).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..61).collect::<Vec<u8>>());
 }
 
 #[test]

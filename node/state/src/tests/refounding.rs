@@ -82,6 +82,15 @@ fn a_restore_deletes_no_key_and_without_the_keyring_keeps_only_external_ones() {
 }
 
 #[test]
+fn a_restore_keeps_the_traffic_and_drops_the_used_tokens() {
+    let mut world = cluster();
+    world.ok(Op::UseToken { id: 1, expires_at: world.now, owner: "a".into() });
+    world.ok(Op::CountTraffic(vec![(u64::MAX, crate::Traffic { pulls: 1, ..Default::default() })]));
+    let restored = refounded(&world.replica, &refounding(None));
+    assert_eq!([USED_TOKENS, USED_TOKEN_COUNTS, TRAFFIC].map(|table| restored.rows(table).len()), [0, 0, 1]);
+}
+
+#[test]
 fn everything_but_the_nodes_is_restored_with_correct_counts() {
     let before = cluster().replica;
     let after = refounded(&before, &refounding(None));

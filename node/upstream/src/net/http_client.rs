@@ -192,7 +192,7 @@ impl HttpClient {
         let mut body = Body {
             incoming,
             lease: Some((self.pool.clone(), key, connection)),
-            received: profile.metrics.bytes.clone(),
+            received: [profile.metrics.bytes.clone(), profile.metrics.total_bytes.clone()],
             target,
             progress_timeout: self.progress_timeout,
         };
@@ -212,7 +212,7 @@ fn cut(target: &Arc<str>, source: hyper::Error) -> HttpError {
 pub(crate) struct Body {
     incoming: Incoming,
     lease: Option<(Arc<Pool>, PoolKey, Connection)>,
-    received: Counter,
+    received: [Counter; 2],
     target: Arc<str>,
     progress_timeout: Duration,
 }
@@ -241,7 +241,9 @@ impl Body {
                 }
                 Some(Ok(frame)) => {
                     let Ok(bytes) = frame.into_data() else { continue };
-                    self.received.inc_by(bytes.len() as u64);
+                    for counter in &self.received {
+                        counter.inc_by(bytes.len() as u64);
+                    }
                     if self.incoming.is_end_stream() {
                         self.release_connection();
                     }
