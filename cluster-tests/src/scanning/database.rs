@@ -51,6 +51,13 @@ impl Advisories {
         self
     }
 
+    /// Replaces the made-up rating and texts of a vulnerability.
+    #[must_use]
+    pub fn with_details(mut self, id: &str, details: &serde_json::Value) -> Self {
+        self.0.put(&["vulnerability", id], details.to_string());
+        self
+    }
+
     /// Returns the file `trivy.db`.
     pub fn to_file(&self) -> Vec<u8> {
         self.0.to_file()

@@ -15,11 +15,9 @@ mod rotation;
 #[cfg(test)]
 mod tests;
 mod tokens;
+mod upstreams;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
-};
+use std::sync::{Arc, OnceLock};
 
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
 pub use cache::{CacheReport, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
@@ -46,6 +44,8 @@ pub use report::{GetNodeReport, NodeReport};
 pub use rotation::{AuthorityRotation, ExposedCredentials, KeyRotation};
 pub use tokens::{JoinTokenOptions, NewJoinToken};
 use tokio::sync::Semaphore;
+use upstreams::GetUpstreamReport;
+pub use upstreams::UpstreamHealth;
 
 use crate::Authorities;
 
@@ -96,18 +96,6 @@ pub struct NodeStatus {
     pub fills_in_flight: u64,
 }
 
-/// The health of an upstream as last observed by this node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UpstreamHealth {
-    pub host: String,
-    pub circuit_open: bool,
-    pub reachability: flotilla_upstream::Reachability,
-    /// Why the upstream's credential is unusable, if it is. Cached content is still served.
-    pub credential_failure: Option<String>,
-    /// The remaining rate limit, if the upstream reports one.
-    pub rate_limit_remaining: Option<u64>,
-}
-
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub rules: u64,
@@ -144,7 +132,7 @@ impl Cluster {
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         self.spawn_key_sync();
         let router = router.mount::<GetNodeReport>(self).mount::<GetCacheReport>(self).mount::<Evict>(self);
-        let router = router.mount::<GetConversionReport>(self);
+        let router = router.mount::<GetConversionReport>(self).mount::<GetUpstreamReport>(self);
         router.mount::<ChangeKeys>(self).mount::<GetKeys>(self).mount::<GetIntegrityReport>(self)
     }
 
@@ -154,23 +142,6 @@ impl Cluster {
     /// Fails if the state cannot be read.
     pub fn status(&self, _: Permit<'_>) -> Result<NodeStatus, ServiceError> {
         let view = self.view.load();
-        let mut by_host = BTreeMap::<&str, Option<String>>::new();
-        for rule in view.rules.iter() {
-            let failure = by_host.entry(&rule.upstream_host).or_default();
-            if failure.is_none() {
-                *failure = self.origins.check_credential(rule).err().map(|error| error.to_string());
-            }
-        }
-        let upstreams = by_host.into_iter().map(|(host, failure)| {
-            let refused = || "the upstream refuses the credential".to_owned();
-            UpstreamHealth {
-                host: host.to_owned(),
-                circuit_open: self.upstreams.circuit_open(host),
-                reachability: self.upstreams.reachability(host),
-                credential_failure: failure.or_else(|| self.upstreams.account_refused(host).then(refused)),
-                rate_limit_remaining: self.upstreams.rate_limit_remaining(host),
-            }
-        });
         Ok(NodeStatus {
             node: self.node.clone(),
             started_at: self.started_at,
@@ -181,7 +152,7 @@ impl Cluster {
                 templates: view.templates.iter().count() as u64,
                 repositories: view.tables().repository_count()?,
             },
-            upstreams: upstreams.collect(),
+            upstreams: self.own_upstreams(),
             fills_in_flight: self.transfer.fills_in_flight(),
         })
     }

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     aws,
-    http::{ListenersConfig, RequestContext, observe::Observer, request_body::MemoryBudget},
+    http::{ListenersConfig, Origin, RequestContext, observe::Observer, request_body::MemoryBudget},
     metrics::{ApiMetrics, CertificateLabels},
 };
 
@@ -49,6 +49,10 @@ pub struct AppState {
     /// All of the node's metrics. None are registered after construction.
     pub(crate) registry: Registry,
     allow_plaintext: bool,
+    /// Whether the web console is served (`http.console`).
+    pub(crate) has_console: bool,
+    /// The address for console links that are requested on the Unix socket. It is set once the listeners are bound.
+    pub(crate) browser_origin: Option<Origin>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.
     pub(crate) mirror_upstream: String,
@@ -88,6 +92,8 @@ impl AppState {
             operations: aws::TABLE,
             registry,
             allow_plaintext: config.http.allow_plaintext,
+            has_console: config.http.console,
+            browser_origin: None,
             mirror_upstream: upstream::parse_host(&config.mirror.upstream).unwrap_or(config.mirror.upstream),
             has_mirror_listener: !config.mirror.listen.is_empty(),
             has_admin_listener: !config.admin.listen.is_empty(),

@@ -26,14 +26,15 @@ mod signer;
 mod sts;
 mod table;
 
-use flotilla_aws::{ErrorCode, sigv4};
-use flotilla_registry::access::PrincipalArn;
+use bytes::Bytes;
+use flotilla_aws::{ErrorCode, Service, sigv4};
+use flotilla_registry::access::{Action, PrincipalArn};
+use flotilla_service::Caller;
 use http::{Request, Response, header, request};
 use hyper::body::Incoming;
 
-pub(crate) use self::{dispatch::Row, table::TABLE};
+pub(crate) use self::{dispatch::Row, error::AwsError, table::TABLE};
 use self::{
-    error::AwsError,
     handle::{Call, Failure, Handle, OpenTo, calls, repository, repository_resource},
     payload::Payload,
     protocol::Protocol,
@@ -63,10 +64,29 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
     }
 }
 
+/// Runs an operation for a caller who was authenticated without a signature, and returns its output as JSON.
+pub(crate) async fn call(
+    app: &AppState,
+    context: &RequestContext,
+    caller: &Caller,
+    service: Service,
+    name: &str,
+    input: &[u8],
+) -> Result<Vec<u8>, AwsError> {
+    let row = Row::find(app.operations, service, name);
+    let row = row.ok_or_else(|| AwsError::new(ErrorCode::UNKNOWN_OPERATION, format!("{name} is not served here")))?;
+    context.log.update(|fields| fields.operation = Some(row.action.0));
+    row.run(app, context, caller, Payload::Json(Bytes::copy_from_slice(input))).await
+}
+
+/// Returns the permission that an operation needs.
+pub(crate) fn action(app: &AppState, service: Service, name: &str) -> Option<Action> {
+    Row::find(app.operations, service, name).map(|row| row.action)
+}
+
 /// Lists the service, name and required permission of every operation, for tests that exercise all of them.
 #[cfg(test)]
-pub(crate) fn operations()
--> impl Iterator<Item = (flotilla_aws::Service, &'static str, flotilla_registry::access::Action)> {
+pub(crate) fn operations() -> impl Iterator<Item = (Service, &'static str, Action)> {
     TABLE.iter().map(|row| (row.service, row.name, row.action))
 }
 
@@ -163,7 +183,7 @@ async fn serve_socket(
     row.run(app, context, &caller, payload).await
 }
 
-fn body_error(error: &CollectError) -> AwsError {
+pub(crate) fn body_error(error: &CollectError) -> AwsError {
     let code = match error {
         CollectError::TooLong(_) => error::TOO_LARGE,
         CollectError::Busy => ErrorCode::THROTTLING,

@@ -1,7 +1,7 @@
 //! The node's HTTP server and its three APIs: OCI distribution (`oci`), AWS (`aws`), and health and metrics
 //! (`operations`). Each handler decodes a request, asks `service::Access` for permission, calls the `service` or
 //! `admin` crate to do the work, and encodes the result. `oci` and `aws` do not depend on each other; they share
-//! [`AppState`]. Start reading at `routing.rs`, which routes requests.
+//! [`AppState`]. The web console (`console`) calls the operations of `aws`. Start reading at `routing.rs`.
 //!
 //! Invariants:
 //! - No handler runs before its permission is checked, and each API has one table of permissions.
@@ -13,6 +13,7 @@
 
 mod app_state;
 mod aws;
+mod console;
 mod http;
 mod metrics;
 mod oci;

@@ -1,4 +1,4 @@
-//! Passes each request to the API that serves it: the OCI API, the AWS API, or the health and metrics endpoints.
+//! Passes each request to the API that serves it: OCI, AWS, the console, or health and metrics.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -7,14 +7,15 @@ use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::Incoming;
 
 use crate::{
-    AppState, aws,
+    AppState, aws, console,
     http::{Body, BoundListeners, ListenerKind, RequestContext, RequestHandler, Server},
     oci, operations,
 };
 
 impl BoundListeners {
     /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
-    pub fn serve(self, app: AppState) -> BoxFuture<'static, Server> {
+    pub fn serve(self, mut app: AppState) -> BoxFuture<'static, Server> {
+        app.browser_origin = self.browser_origin();
         // Boxed, so that the server and the APIs are compiled in this crate and not again in the calling crate.
         Box::pin(async move {
             let (host, observer) = (app.host.clone(), app.observer.clone());
@@ -44,6 +45,9 @@ impl AppState {
         let is_registry = !matches!(context.listener_kind, ListenerKind::Admin | ListenerKind::Socket);
         if (path == "/v2" || path.starts_with("/v2/")) && is_registry {
             return oci::serve(self, &context, request).await;
+        }
+        if console::wants(self, &context, &request) {
+            return Box::pin(console::serve(self, &context, request)).await;
         }
         // The mirror and admin listeners do not serve the AWS API.
         if matches!(context.listener_kind, ListenerKind::Mirror | ListenerKind::Admin) && !is_read {

@@ -1,5 +1,6 @@
 //! Commands that manage identities and credentials: users, roles, policies, access keys, logins and upstream secrets.
 
+pub(crate) mod console;
 pub(crate) mod credential_provider;
 pub(crate) mod env;
 pub(crate) mod holder;

@@ -105,6 +105,9 @@ pub enum ClientCommand {
     /// Walk through a pull step by step and say where it would fail; changes nothing
     Explain(ExplainCommand),
 
+    /// Print a link that signs a browser in to the web console, once
+    Console,
+
     /// Print a password for `docker login`
     #[command(
         after_help = "Example:\n  flotilla login-password | docker login --username AWS --password-stdin 127.0.0.1:5000"

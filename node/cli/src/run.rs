@@ -7,7 +7,7 @@ use std::{
 };
 
 use crate::{
-    access::{credential_provider, env, key, login, policy, role, secret, user},
+    access::{console, credential_provider, env, key, login, policy, role, secret, user},
     admin, apply,
     client::Client,
     cluster::{audit, authority, doctor, node, scrub, status, status::StatusOptions, token, upgrade},
@@ -114,6 +114,7 @@ pub(crate) async fn execute(
         ClientCommand::Rewrite(command) => rewrite::run(&command, options, environment).await,
         ClientCommand::Key(command) => key::run(command, &session()?).await,
         ClientCommand::Policy(command) => policy::run(command, &session()?).await,
+        ClientCommand::Console => console::run(&session()?).await,
         ClientCommand::LoginPassword => login::run(&session()?).await,
         ClientCommand::Status(_) => status::run(&session()?).await,
         ClientCommand::Node(command) => node::run(command, &session()?).await,

@@ -12,6 +12,7 @@
 mod arguments;
 mod banner;
 mod child;
+mod console;
 mod control;
 mod error;
 pub mod layout;

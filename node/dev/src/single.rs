@@ -11,7 +11,7 @@ use flotilla_base::ByteLen;
 use flotilla_runtime::{Disk, RealDisk};
 use flotilla_storage::data_folder::write_private;
 
-use super::rules;
+use super::{console, rules};
 use crate::{DevArguments, DevError, LocalNode};
 
 /// Creates the folder that `--data` names.
@@ -46,7 +46,8 @@ pub async fn announce(
         rules::create_defaults(node).await?;
     }
     write_private(node.host, &arguments.data.join("endpoint"), &format!("{url}\n"))?;
-    print_banner(url, &arguments.data, mirror_urls, storage_max);
+    let console = console::banner_line(url, &arguments.data.join("credentials")).await;
+    print_banner(url, &arguments.data, &console, mirror_urls, storage_max);
     Ok(())
 }
 
@@ -60,10 +61,10 @@ pub fn port_busy_message(address: SocketAddr) -> String {
 }
 
 #[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
-fn print_banner(url: &str, data: &Path, mirror_urls: &[String], storage_max: ByteLen) {
+fn print_banner(url: &str, data: &Path, console: &str, mirror_urls: &[String], storage_max: ByteLen) {
     let host = url.trim_start_matches("http://");
     println!("Flotilla {} keeps up to {} of images in {}", env!("CARGO_PKG_VERSION"), storage_max, data.display());
-    print!("{}", super::banner::commands(host, data));
+    print!("{}{console}", super::banner::commands(host, data));
     for url in mirror_urls {
         println!("mirror {url}");
     }

@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::{
     banner, child,
     child::{DesiredState, Event, EventKind, Launch},
+    console,
     control::{ControlRequest, ControlSocket},
     layout,
     layout::DevNode,
@@ -62,7 +63,7 @@ struct Supervisor<'a> {
     events: mpsc::Sender<Event>,
     joined: mpsc::Sender<(usize, Result<(), String>)>,
     joining: BTreeSet<usize>,
-    settled: mpsc::Sender<bool>,
+    settled: mpsc::Sender<(bool, String)>,
     /// Whether all nodes have been ready at the same time, which ends the startup phase.
     is_started: bool,
 }
@@ -163,7 +164,7 @@ impl Supervisor<'_> {
         &mut self,
         event_receiver: &mut mpsc::Receiver<Event>,
         joins: &mut mpsc::Receiver<(usize, Result<(), String>)>,
-        settles: &mut mpsc::Receiver<bool>,
+        settles: &mut mpsc::Receiver<(bool, String)>,
         request_receiver: &mut mpsc::Receiver<ControlRequest>,
         stops: &mut mpsc::Receiver<&'static str>,
     ) -> Result<(), DevError> {
@@ -184,11 +185,11 @@ impl Supervisor<'_> {
                     join.map_err(|why| DevError::Usage(format!("{name} cannot join: {why}")))?;
                     self.start(index)?;
                 }
-                Some(settled) = settles.recv() => {
+                Some((settled, console)) = settles.recv() => {
                     if !settled {
                         print_notice("some nodes have not become voters yet; `flotilla status` shows them");
                     }
-                    self.print_banner();
+                    self.print_banner(&console);
                 }
                 Some(request) = request_receiver.recv() => self.handle_request(request),
             }
@@ -208,7 +209,7 @@ impl Supervisor<'_> {
                 () = drain.begun() => return,
                 is_settled = voters::wait_for_voters(&url, &credentials, nodes) => is_settled,
             };
-            let _stopping = settled.send(is_settled).await;
+            let _stopping = settled.send((is_settled, console::banner_line(&url, &credentials).await)).await;
         });
     }
 
@@ -378,7 +379,7 @@ impl Supervisor<'_> {
     }
 
     #[expect(clippy::print_stdout, reason = "prints the banner, and the line that scripts wait for")]
-    fn print_banner(&self) {
+    fn print_banner(&self, console: &str) {
         let data = &self.arguments.data;
         let nodes: Vec<&ChildNode> =
             self.members.iter().filter(|member| !matches!(member.state, NodeStatus::FailedPermanently)).collect();
@@ -392,7 +393,7 @@ impl Supervisor<'_> {
         let rows = nodes.iter().map(|member| (&member.node, member.url.as_str(), member.pid));
         print!("{}", banner::table(rows));
         let first = self.first_ready().map_or("", |member| member.url.trim_start_matches("http://"));
-        print!("{}", banner::commands(first, data));
+        print!("{}{console}", banner::commands(first, data));
         for member in &self.members {
             if let Some(mirror) = &member.mirror {
                 println!("mirror {mirror}");

@@ -14,11 +14,15 @@ use tokio::time::{Instant, sleep};
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// Returns a client for the node at `url`, with the keys in the file `credentials`.
+pub(super) fn root_client(url: &str, credentials: &Path) -> Option<Client> {
+    let keys = read_credentials(credentials, "default").ok()??;
+    Client::new(url.parse().ok()?, keys, "us-east-1", None).ok()
+}
+
 /// Waits until the cluster has the expected number of voters for `nodes` nodes. Returns `false` after [`TIMEOUT`].
 pub(super) async fn wait_for_voters(url: &str, credentials: &Path, nodes: usize) -> bool {
-    let Ok(Some(keys)) = read_credentials(credentials, "default") else { return false };
-    let Ok(endpoint) = url.parse() else { return false };
-    let Ok(client) = Client::new(endpoint, keys, "us-east-1", None) else { return false };
+    let Some(client) = root_client(url, credentials) else { return false };
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         let status = client.call::<GetStatus>(&GetStatusInput::default()).await;

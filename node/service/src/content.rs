@@ -3,6 +3,7 @@
 
 pub(crate) mod blocks;
 pub(crate) mod images;
+pub(crate) mod inspect;
 pub(crate) mod layers;
 pub(crate) mod lifecycle;
 pub(crate) mod referrers;

@@ -46,6 +46,7 @@ pub use audit::{
 pub use caller::{Caller, OwnedPermit, Permit};
 pub use content::{
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
+    inspect::{InspectedChild, InspectedImage, Inspector},
     layers::StoredLayer,
     lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, StoredLifecyclePolicy},
     referrers::{Referrer, ReferrerFilter},
@@ -76,6 +77,7 @@ pub use scans::{
     ImageFindings, NotStarted, ScannedImage, Scans,
     blobs::ScanBlobs,
     inputs::{DATABASE_PREFIX, ScanInputs},
+    listing::{ScanSummary, ScanSummaryPage},
     overview::ScanningOverview,
     search::{AffectedByVulnerability, SearchPage},
     status::{ScanState, ScanStatus},

@@ -4,6 +4,7 @@
 pub(crate) mod blobs;
 pub(crate) mod gate;
 pub(crate) mod inputs;
+pub(crate) mod listing;
 pub(crate) mod overview;
 pub(crate) mod search;
 pub(crate) mod status;

@@ -4,10 +4,10 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Images, KeyUses, Keys,
-    Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter, Push,
-    Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warm,
-    Warmings, limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Images, Inspector,
+    KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter,
+    Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates,
+    Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -27,6 +27,7 @@ pub struct Services {
     pub templates: Templates,
     pub repositories: Repositories,
     pub images: Images,
+    pub inspector: Inspector,
     pub lifecycle: Arc<Lifecycle>,
     pub configuration: Configuration,
     pub replications: Replications,
@@ -86,6 +87,7 @@ impl Services {
             repositories: Repositories::new(parts, access.policy_engine(), keys.clone(), proposer.clone()),
             keys,
             images: Images::new(parts, proposer.clone(), pull.clone()),
+            inspector: Inspector::new(parts, pull.clone()),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,
             replications: Replications::new(parts, proposer.clone()),

@@ -29,6 +29,7 @@ mod pull_counts;
 mod recent_blobs;
 mod records;
 mod refounding;
+mod repository_names;
 mod tables;
 #[cfg(test)]
 mod tests;
@@ -70,6 +71,7 @@ pub use records::{
     ArchiveRecord, BlobRecord, EventRange, KeyUse, LinkRecord, MIN_BLOB_GRACE, ManifestRecord, Placement, TagRecord,
 };
 pub use refounding::Refounding;
+pub use repository_names::RepositoryNames;
 pub use tables::Tables;
 pub use traffic::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, TRAFFIC_BUCKET_MS, Traffic};
 pub use view::View;

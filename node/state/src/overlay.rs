@@ -38,8 +38,8 @@ pub struct Changes {
     /// Whether a policy, or another document that is needed to handle requests, has changed. Nodes keep these documents
     /// in memory; see [`flotilla_registry::document::Family::is_watched`].
     pub documents: bool,
-    /// Whether any repository record changed, which includes its policy.
-    pub repositories: bool,
+    /// The keys of the repository records that were created, changed or deleted. A record includes the policy.
+    pub repositories: Vec<Vec<u8>>,
     pub events: bool,
     /// Whether a replication queue, a backfill or the replication rules changed.
     pub replication: bool,
@@ -111,7 +111,7 @@ impl<'a> Overlay<'a> {
             }
             REPLICATION_QUEUE | BACKFILLS => self.changes.replication = true,
             SCAN_QUEUE | SCANNERS => self.changes.scans = true,
-            REPOSITORIES => self.changes.repositories = true,
+            REPOSITORIES => self.changes.repositories.push(key.clone()),
             EVENTS => self.changes.events = true,
             NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES => self.changes.cluster = true,
             _ => {}

@@ -307,7 +307,7 @@ impl<'a> Tables<'a> {
     }
 
     /// Calls `each` with every key that begins with `prefix`, with the prefix stripped.
-    fn walk(
+    pub(crate) fn walk(
         &self,
         table: Table,
         prefix: &[u8],

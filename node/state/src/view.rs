@@ -13,7 +13,9 @@ use flotilla_registry::{
     template::Templates,
 };
 
-use crate::{Changes, Cluster, EventRange, Meta, RecentBlobs, Tables, payloads::replication::wanted_regions};
+use crate::{
+    Changes, Cluster, EventRange, Meta, RecentBlobs, RepositoryNames, Tables, payloads::replication::wanted_regions,
+};
 
 /// This node's view of the replicated state. A new view is published each time log entries have been applied.
 ///
@@ -43,6 +45,7 @@ pub struct View {
     /// The range of retained events.
     pub events: EventRange,
     pub recent_blobs: Arc<RecentBlobs>,
+    pub repository_names: Arc<RepositoryNames>,
     /// The underlying store. Installing a snapshot creates a new store; older views keep theirs until they are dropped.
     store: Arc<dyn Store>,
 }
@@ -67,6 +70,7 @@ impl View {
             documents: Arc::new(tables.watched_documents()?),
             events: tables.event_range()?,
             recent_blobs: Arc::new(RecentBlobs::new(tables.applied()?.unwrap_or_default())),
+            repository_names: Arc::new(RepositoryNames::load(&tables)?),
             store,
         })
     }
@@ -96,7 +100,8 @@ impl View {
         if changes.documents {
             next.documents = Arc::new(tables.watched_documents()?);
         }
-        if changes.repositories {
+        for key in &changes.repositories {
+            next.repository_names.update(&tables, key)?;
             next.repositories_since = applied;
         }
         if changes.replication {

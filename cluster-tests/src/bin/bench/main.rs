@@ -9,6 +9,7 @@
 //! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
+//! - `console`: the web console's pages with many repositories and findings, relative to a nearly empty node.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
 //! arguments the program lists them. Each result is printed as soon as it is measured. If `FLOTILLA_BENCH_BINARY`
@@ -23,6 +24,7 @@
 mod access;
 mod cluster;
 mod cold;
+mod console;
 mod control;
 mod crowd;
 mod encryption;
@@ -48,7 +50,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 10] = [
+const ALL: [(&str, &[(&str, Case)]); 11] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
@@ -59,6 +61,7 @@ const ALL: [(&str, &[(&str, Case)]); 10] = [
     ("crowd", crowd::CASES),
     ("scanning", scanning::CASES),
     ("encryption", encryption::CASES),
+    ("console", &[("pages", console::pages)]),
 ];
 
 /// The sizes and durations of the measurements.

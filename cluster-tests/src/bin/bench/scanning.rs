@@ -24,15 +24,15 @@ use crate::{
 
 pub const CASES: &[(&str, Case)] = &[("scan", scan), ("pulls", pulls), ("rematch", rematch)];
 
-const PACKAGES: usize = 300;
+pub const PACKAGES: usize = 300;
 const CONNECTIONS: usize = 64;
 /// This is enough for Trivy and for the node's copy of the largest image.
 const WARM_BYTES: u64 = 1 << 30;
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// A node that has Trivy and a database, and its upstreams.
-struct Node {
-    cluster: Cluster,
+pub struct Node {
+    pub cluster: Cluster,
     hub: Upstream,
     publisher: Upstream,
     trivy: Trivy,
@@ -40,9 +40,14 @@ struct Node {
 
 impl Node {
     fn start(flotilla: &Path) -> Self {
+        Self::with(flotilla, &advisories(0))
+    }
+
+    /// Starts a node whose database has `advisories`, and scans an image of [`packages`] on it.
+    pub fn with(flotilla: &Path, advisories: &Advisories) -> Self {
         let trivy = Trivy::find().expect("Trivy, which cluster-tests/run installs");
         let (hub, publisher) = (Upstream::start(), Upstream::start());
-        publisher.put(DATABASE_NAME, "2", &advisories(0).artifact(20));
+        publisher.put(DATABASE_NAME, "2", &advisories.artifact(20));
         let builder = Builder::new(flotilla, 1).upstream("registry-1.docker.io", &hub);
         let config = format!("[scanning]\ntrivy = \"{}\"", trivy.path().display());
         let cluster = builder.upstream(DATABASE_HOST, &publisher).config(&config).start();
@@ -110,7 +115,7 @@ fn advisories(extra: usize) -> Advisories {
     })
 }
 
-fn packages() -> Content {
+pub fn packages() -> Content {
     let names: Vec<_> = (0..PACKAGES).map(|number| format!("package{number}")).collect();
     images::debian("12.1", &names.iter().map(|name| (name.as_str(), name.as_str(), "1")).collect::<Vec<_>>())
 }

@@ -16,12 +16,23 @@ fn one_node_of_three_serves_and_refuses_to_write() {
     let (image, other) = (Image::oci(630, &[70_000]), Image::oci(631, &[50_000, 1000]));
     let (mut hub, mut cluster) = with_image(&image, 3);
     hub.put("library/other", "latest", &other);
+    // Only node 1 has asked the upstream so far, and node 0 can report that.
+    assert_eq!(cluster.client(1).get(&format!("/v2/{APP}/tags/list")).status, 200);
+    let root = cluster.aws(0);
+    let contact = |operation| root.flotilla(operation, &json!({}))["upstreams"][0]["lastRequest"].take();
+    assert_eq!([contact("GetStatus"), contact("DescribeUpstreams")], ["NONE", "ANSWERED"]);
     pull(&cluster.client(1), APP, "latest", &image);
     pull(&cluster.client(0), APP, "latest", &image);
     wait_until_all_recorded(&cluster);
+    let latest = json!({"repositoryName": APP, "imageId": {"imageTag": "latest"}});
+    let content = cluster.aws(2).flotilla("DescribeImageContent", &latest);
+    assert!(content["platform"] == "linux/amd64" && content["blobs"][1]["copies"].as_u64() >= Some(2), "{content}");
     cluster.kill(1);
     cluster.kill(2);
 
+    let content = root.flotilla("DescribeImageContent", &latest);
+    assert_eq!(content["blobs"][1]["nodeNames"], json!([cluster.name(0)]));
+    assert_ne!(contact("DescribeUpstreams"), json!(null));
     pull(&cluster.client(0), APP, "latest", &image);
     let refused = cluster.aws(0).try_ecr("CreateRepository", &json!({"repositoryName": "own/one"}));
     match refused {

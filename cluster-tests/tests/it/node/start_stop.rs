@@ -50,6 +50,21 @@ fn the_data_folder_has_endpoint_pid_and_credentials_files() {
 }
 
 #[test]
+fn the_banner_and_the_console_command_print_links_that_are_not_logged() {
+    let flotilla = Builder::new(crate::FLOTILLA).start();
+    let link = format!("{}/console/link?token=", flotilla.endpoint());
+    let folder = flotilla.folder().join("n1");
+    for line in [&["console"][..], &["admin", "--data", folder.to_str().unwrap(), "console"]] {
+        let output = flotilla.command(line).output().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert!(stdout.starts_with(&link) && stdout.split_whitespace().count() == 1, "{stdout}{stderr}");
+        assert!(stderr.contains("valid for 15 minutes"), "{stderr}");
+    }
+    let with_token: Vec<String> = flotilla.log().into_iter().filter(|line| line.contains("token=")).collect();
+    assert!(matches!(&with_token[..], [line] if line.starts_with(&format!("console {link}"))), "{with_token:?}");
+}
+
+#[test]
 fn two_servers_do_not_share_a_folder() {
     let (_hub, flotilla) = with_image(&Image::oci(202, &[1]));
     let mut second = flotilla.command(&["dev", "--port", "0", "--data"]);

@@ -3,7 +3,7 @@
 pub(super) mod account;
 pub(super) mod authorization;
 pub(super) mod cache_rules;
-mod findings;
+pub(super) mod findings;
 pub(super) mod images;
 pub(super) mod layers;
 pub(super) mod lifecycle;

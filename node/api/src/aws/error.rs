@@ -18,7 +18,7 @@ pub(super) const TOO_LARGE: ErrorCode = ErrorCode("RequestEntityTooLargeExceptio
 
 /// An error response of the AWS API.
 #[derive(Debug)]
-pub(super) struct AwsError {
+pub(crate) struct AwsError {
     code: ErrorCode,
     message: String,
     /// Extra JSON members that AWS defines for a few errors.
@@ -37,7 +37,7 @@ struct ErrorResponse<'a> {
 }
 
 impl AwsError {
-    pub(super) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
+    pub(crate) fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), members: BTreeMap::new(), retry_after: None, cause: None }
     }
 
@@ -55,15 +55,15 @@ impl AwsError {
         if self.code == from { Self { code: to, ..self } } else { self }
     }
 
-    pub(super) fn code(&self) -> ErrorCode {
+    pub(crate) fn code(&self) -> ErrorCode {
         self.code
     }
 
-    pub(super) fn message(&self) -> &str {
+    pub(crate) fn message(&self) -> &str {
         &self.message
     }
 
-    pub(super) fn retry_after(&self) -> Option<Duration> {
+    pub(crate) fn retry_after(&self) -> Option<Duration> {
         self.retry_after
     }
 
@@ -78,12 +78,12 @@ impl AwsError {
     }
 
     /// Formats the error for the access log, with its internal cause if there is one.
-    pub(super) fn log_text(&self) -> String {
+    pub(crate) fn log_text(&self) -> String {
         format!("{}: {}", self.code, self.cause.as_deref().unwrap_or(&self.message))
     }
 
     /// Maps a service error to its AWS error code and message.
-    pub(super) fn from_service(error: &ServiceError, account_id: &str) -> Self {
+    pub(crate) fn from_service(error: &ServiceError, account_id: &str) -> Self {
         use ServiceError as E;
         let mapped = match error {
             E::Refused(refusal) => from_refusal(refusal, account_id),

@@ -1,9 +1,12 @@
 //! Flotilla's own operations, which have no AWS equivalent.
 
 mod audit;
+mod browse;
 mod cache;
 mod cluster;
+mod console;
 mod events;
+mod findings;
 pub(crate) mod images;
 mod keys;
 pub(super) mod quotas;
@@ -12,6 +15,7 @@ mod repositories;
 pub(super) mod rule_options;
 mod scans;
 mod stacks;
+mod traffic;
 
 use flotilla_aws::{
     flotilla::{

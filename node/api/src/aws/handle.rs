@@ -90,6 +90,14 @@ impl<'a> Call<'a> {
         &self.app.admin
     }
 
+    /// Checks another permission than the operation's own, and returns the call with the permit for it.
+    ///
+    /// # Errors
+    /// Fails if the caller lacks that permission.
+    pub(super) async fn requiring(&'a self, action: Action, on: &Resource) -> Result<Self, Failure> {
+        Ok(Self { permit: self.services().access.allow(self.permit.caller(), action, on).await?, ..*self })
+    }
+
     /// Returns the region of the caller's signature, or else the cluster's home region. It is only used as a label in
     /// replies.
     pub(super) fn region(&self) -> String {

@@ -69,6 +69,8 @@ pub struct HttpConfig {
     pub proxy_protocol: bool,
     /// Whether to accept credentials over plain HTTP on non-loopback addresses. Default: false.
     pub allow_plaintext: bool,
+    /// Whether to serve the web console at `/console`. Default: true.
+    pub console: bool,
     /// How long a stopping node keeps accepting connections after `/readyz` starts failing, so that load balancers can
     /// stop routing to it. Default: 5.
     pub drain_delay_seconds: u64,
@@ -135,6 +137,7 @@ impl Default for HttpConfig {
             trusted_proxies: Vec::new(),
             proxy_protocol: false,
             allow_plaintext: false,
+            console: true,
             drain_delay_seconds: 5,
             drain_timeout_seconds: 30,
         }

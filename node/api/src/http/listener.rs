@@ -1,7 +1,7 @@
 use std::{
     collections::BTreeMap,
     io,
-    net::{self, SocketAddr},
+    net::{self, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::Path,
     sync::Arc,
 };
@@ -13,7 +13,8 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    BindError, HttpConfig, ListenerKind, ListenersConfig,
+    BindError, HttpConfig, ListenerKind, ListenersConfig, Origin,
+    origin::public_origin,
     reloadable::ReloadableSettings,
     socket,
     tls::{Certificates, issuer::CertificateIssuer},
@@ -136,6 +137,21 @@ impl BoundListeners {
     pub fn url(&self) -> String {
         let first = self.addresses().first().copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
         self.settings.hosts.origin(None, first, self.tls.is_some(), ListenerKind::Registry).to_string()
+    }
+
+    /// Returns the best address at which a browser can sign in. It is the first of `public_url`, `advertise` and the
+    /// registry listeners that uses TLS or loopback, or else the first of them.
+    pub(crate) fn browser_origin(&self) -> Option<Origin> {
+        let configured = self.config.public_url.iter().chain(&self.config.advertise);
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let bound = self.addresses().into_iter().map(|mut address| {
+            if address.ip().is_unspecified() {
+                address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
+            }
+            Origin { scheme, authority: address.to_string() }
+        });
+        let all = configured.filter_map(|url| public_origin(url).ok()).chain(bound);
+        all.min_by_key(|origin| origin.scheme != "https" && !origin.is_loopback())
     }
 }
 

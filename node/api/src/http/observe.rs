@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{RequestId, causes};
 use http_body::{Frame, SizeHint};
+use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, Sleep};
 
 use super::{
@@ -40,6 +41,8 @@ pub(crate) struct LogFields {
     pub(crate) repository: Option<String>,
     pub(crate) reference: Option<String>,
     pub(crate) source: Option<&'static str>,
+    /// The counter to which the bytes of a successful response are added, for the traffic history.
+    pub(crate) served_bytes: Option<Counter>,
     pub(crate) upstream_status: Option<u16>,
     pub(crate) error: Option<String>,
 }
@@ -125,6 +128,9 @@ impl Drop for Observation {
         if let Some(source) = fields.source {
             metrics.pull_bytes.get_or_create(&SourceLabels { source }).inc_by(self.bytes);
             metrics.pull_ttfb.observe(self.first_byte.unwrap_or(duration).as_secs_f64());
+        }
+        if let Some(counter) = fields.served_bytes.filter(|_| status < 300) {
+            counter.inc_by(self.bytes);
         }
         tracing::info!(
             target: "flotilla::access",

@@ -23,6 +23,15 @@ pub struct Origin {
     pub authority: String,
 }
 
+impl Origin {
+    pub(crate) fn is_loopback(&self) -> bool {
+        parse_authority(&self.authority).is_some_and(|host| match address(&host) {
+            Some(ip) => ip.to_canonical().is_loopback(),
+            None => bare_name(&host).rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost")),
+        })
+    }
+}
+
 impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.scheme, self.authority)
@@ -234,7 +243,7 @@ fn is_same_address(written: IpAddr, local: IpAddr) -> bool {
     written == local || (written.is_loopback() && local.is_loopback())
 }
 
-fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
+pub(super) fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
     let invalid = || InvalidHost::PublicUrl(text.to_owned());
     let url = Url::parse(text).map_err(|_| invalid())?;
     let scheme = match url.scheme() {

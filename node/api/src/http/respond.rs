@@ -15,7 +15,7 @@ use super::{
 };
 
 /// Security headers for every response. The node serves third-party content under its own name, so browsers must not
-/// sniff its type, execute it, frame it or send a referrer.
+/// sniff its type, execute it, frame it or send a referrer. Only the console's pages have policies of their own.
 const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
@@ -121,7 +121,7 @@ pub(super) fn finish(
         headers.insert("x-request-id", value);
     }
     for (name, value) in SECURITY_HEADERS {
-        headers.insert(name, HeaderValue::from_static(value));
+        headers.entry(name).or_insert(HeaderValue::from_static(value));
     }
     if tls {
         headers.insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS));

@@ -74,6 +74,7 @@ pub(super) async fn get(
     let served = app.services.pull.blob(permit, target, digest).await?;
     context.log.update(|fields| {
         fields.source = Some(served.source.as_str());
+        fields.served_bytes = app.services.pull_counts.traffic.served_bytes(target);
         // Bytes that are streaming from the upstream imply that it answered 200.
         fields.upstream_status = matches!(served.source, Source::Upstream | Source::Passthrough).then_some(200);
     });

@@ -22,6 +22,7 @@ pub(super) async fn get(
     let manifest = app.services.pull.manifest(permit, target, reference).await?;
     context.log.update(|fields| {
         fields.source = Some(manifest.source.as_str());
+        fields.served_bytes = app.services.pull_counts.traffic.served_bytes(target);
         fields.upstream_status = manifest.upstream_status;
     });
     let etag = ETag::new(&manifest.digest);

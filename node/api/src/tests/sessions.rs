@@ -32,7 +32,7 @@ use super::{
 };
 use crate::http::test_client::send;
 
-fn keys_of(credentials: &sts::Credentials) -> Credentials {
+pub(super) fn keys_of(credentials: &sts::Credentials) -> Credentials {
     Credentials {
         access_key_id: credentials.access_key_id.clone(),
         secret_access_key: Secret::from(credentials.secret_access_key.0.clone()),
@@ -56,7 +56,7 @@ async fn role(world: &World, name: &str, trust: String) -> iam::Role {
     world.call::<iam::CreateRole>(&input).await.unwrap().role
 }
 
-fn assume(role: &iam::Role) -> AssumeRoleInput {
+pub(super) fn assume(role: &iam::Role) -> AssumeRoleInput {
     AssumeRoleInput { role_arn: role.arn.clone(), role_session_name: "me".into(), ..AssumeRoleInput::default() }
 }
 
@@ -67,7 +67,7 @@ async fn caller_arn(world: &World, keys: &Credentials) -> Result<String, String>
 
 /// Creates a user and a role, and assumes the role. Returns the user's access key, the role and the session
 /// credentials.
-async fn assumed_role(world: &World) -> ((String, String), iam::Role, Credentials) {
+pub(super) async fn assumed_role(world: &World) -> ((String, String), iam::Role, Credentials) {
     let dev = user(world, "dev").await;
     let pair = key(world, "dev").await;
     let role = role(world, "ci", trust(&format!(r#"{{"AWS":"{}"}}"#, dev.arn), "sts:AssumeRole", "{}")).await;

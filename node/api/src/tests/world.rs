@@ -81,6 +81,16 @@ impl World {
         access: AccessConfig,
         listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
     ) -> Self {
+        Self::at_level(CLUSTER_VERSION, host, access, listeners).await
+    }
+
+    /// Like [`World::open`], for a cluster that was founded at an older level and not upgraded.
+    pub(super) async fn at_level(
+        level: u16,
+        host: Host,
+        access: AccessConfig,
+        listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let upstream = Upstream::start().await;
         let mut registry = Registry::default();
@@ -95,7 +105,7 @@ impl World {
         );
         let consensus = Consensus::start(parts, &mut registry).await.unwrap();
         let keyring = Arc::new(Keyring::open_or_create(&host, &dir.path().join("keys")).unwrap());
-        consensus.found(founding(&host, &keyring)).await.unwrap();
+        consensus.found(founding(&host, &keyring, level)).await.unwrap();
         let blobs = BlobConfig {
             dir: dir.path().join("blobs"),
             max_bytes: ByteLen::gib(1),
@@ -271,7 +281,7 @@ pub(super) fn basic(user: &str, password: &str) -> String {
     format!("Authorization: Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }
 
-fn founding(host: &Host, keyring: &Keyring) -> Founding {
+fn founding(host: &Host, keyring: &Keyring, level: u16) -> Founding {
     let now = host.clock.now();
     Founding {
         cluster: ClusterId(1),
@@ -282,7 +292,7 @@ fn founding(host: &Host, keyring: &Keyring) -> Founding {
             name: "n1".into(),
             region: "eu-central-1".into(),
             zone: "a".into(),
-            speaks: CLUSTER_VERSION,
+            speaks: level,
             state: NodeState::Active,
             joined_at: now,
         },

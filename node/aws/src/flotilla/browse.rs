@@ -6,12 +6,13 @@ use crate::{
     ecr::{DescribeRepositoriesOutput, ImageInput},
     operation::operation,
     shape::shapes,
+    validate::{self, Checked},
 };
 
 operation!(
     /// Lists the repositories whose name contains a text, in name order. It needs the same permissions as a listing
     /// with `DescribeRepositories`. A page may be short or empty although more follow.
-    Flotilla::SearchRepositories(SearchRepositoriesInput) -> DescribeRepositoriesOutput
+    Flotilla::SearchRepositories(SearchRepositoriesInput) -> DescribeRepositoriesOutput, check = check_search
 );
 operation!(
     /// Describes a stored image. This is not a pull: it asks no upstream, and changes no pull time or count. Requires
@@ -62,4 +63,9 @@ shapes! {
         /// The names of those nodes, sorted. Empty if the caller lacks the permission `flotilla:ListNodes`.
         node_names: Vec<String>,
     }
+}
+
+fn check_search(input: &SearchRepositoriesInput) -> Checked {
+    validate::length("text", &input.text, 0, 256)?;
+    validate::max_results(input.max_results, 1000)
 }

@@ -2,18 +2,26 @@
 
 use std::collections::BTreeMap;
 
-use crate::{ecr::ImageScanStatus, operation::operation, shape::shapes};
+use crate::{
+    ecr::ImageScanStatus,
+    operation::operation,
+    shape::shapes,
+    validate::{self, Checked},
+};
+
+const SEVERITIES: [&str; 6] = ["CRITICAL", "HIGH", "MEDIUM", "LOW", "INFORMATIONAL", "UNDEFINED"];
 
 operation!(
     /// Lists the findings of an image, most severe first. Requires the permission `ecr:DescribeImageScanFindings`, and
     /// fails with the same errors as that operation.
-    Flotilla::ListFindings(ListFindingsInput) -> ListFindingsOutput
+    Flotilla::ListFindings(ListFindingsInput) -> ListFindingsOutput, check = check_findings
 );
 operation!(
     /// Lists the images that have findings, in the repositories on which the caller has the permission
     /// `ecr:DescribeImageScanFindings`. Each page examines a bounded number of images and is sorted on its own, most
     /// severe first. A page may be empty although more follow.
-    Flotilla::ListScannedImages(ListScannedImagesInput) -> ListScannedImagesOutput
+    Flotilla::ListScannedImages(ListScannedImagesInput) -> ListScannedImagesOutput,
+    check = |input| check_severity(input.severity.as_deref())
 );
 
 shapes! {
@@ -75,4 +83,16 @@ shapes! {
         severity_counts: BTreeMap<String, u64>,
         completed_at: f64,
     }
+}
+
+fn check_findings(input: &ListFindingsInput) -> Checked {
+    validate::repository_name("repositoryName", &input.repository_name)?;
+    validate::required("imageDigest", &input.image_digest)?;
+    validate::length("text", input.text.as_deref().unwrap_or_default(), 0, 256)?;
+    check_severity(input.severity.as_deref())?;
+    validate::max_results(input.max_results, 1000)
+}
+
+fn check_severity(severity: Option<&str>) -> Checked {
+    severity.map_or(Ok(()), |severity| validate::one_of("severity", severity, &SEVERITIES))
 }

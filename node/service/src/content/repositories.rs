@@ -1,6 +1,7 @@
 //! Creates, lists and deletes repositories, and changes their settings.
 
 mod largest;
+mod search;
 
 use std::{collections::BTreeMap, sync::Arc};
 

@@ -41,6 +41,21 @@ fn the_cluster_is_shared_between_views_until_it_changes() {
 }
 
 #[test]
+fn the_names_of_repositories_follow_creations_and_deletions() {
+    let mut world = World::with_join_token();
+    let mut view = View::load(Arc::new(world.replica.store.clone())).unwrap();
+    for text in ["c", "a", "d", "b"] {
+        view = after(&mut world, &view, Op::CreateRepository { name: name(text), settings: Box::default() });
+    }
+    view = after(&mut world, &view, Op::PutScanOnPush { name: name("a"), scan_on_push: true });
+    view = after(&mut world, &view, Op::DeleteRepository { name: name("c"), force: false });
+    for view in [view, View::load(Arc::new(world.replica.store.clone())).unwrap()] {
+        assert_eq!(view.repository_names.page(None, 9), ["a", "b", "d"].map(name));
+        assert_eq!(view.repository_names.page(Some(&name("a")), 1), [name("b")]);
+    }
+}
+
+#[test]
 fn a_later_epoch_sorts_after_any_index_of_an_earlier_epoch() {
     let seen = |epoch, index| AppliedPosition { epoch: Epoch(epoch), index: LogIndex(index) };
     assert!(seen(2, 1) > seen(1, 100) && seen(1, 2) > seen(1, 1));

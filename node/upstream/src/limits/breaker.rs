@@ -22,8 +22,9 @@ pub(crate) struct Breaker {
     gauge: Gauge,
 }
 
-/// How this node's latest request to an upstream ended.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+/// How this node's latest request to an upstream ended. Nodes send this to each other, and the greatest value
+/// describes the cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum Reachability {
     /// No request has ended yet.
     #[default]

@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use flotilla_aws::{ErrorCode, ecr::*};
+use flotilla_aws::{ErrorCode, Operation, ecr::*};
 use flotilla_registry::{
     document::ScanType,
     scan::{Finding, FindingContext, Severity},
@@ -25,7 +25,7 @@ calls! {
     }
 }
 
-pub(super) fn status_shape(status: &ScanStatus) -> ImageScanStatus {
+pub(in crate::aws) fn status_shape(status: &ScanStatus) -> ImageScanStatus {
     ImageScanStatus { status: Some(status.name().to_owned()), description: Some(status.description.clone()) }
 }
 
@@ -75,14 +75,7 @@ async fn findings(
     let found = call.services().scans.findings(call.permit, &image.repository, &image.digest).await?;
     let found = found.ok_or_else(|| scan_not_found(&image, &asked))?;
     let (scan_type, mut listed) = (found.status.scan_type, found.list());
-    // A token holds a finding's sort key, so that paging stays correct when a new database adds findings meanwhile.
-    if let Some(after) = &page.after {
-        let (severity, (id, name, version, path)): (Severity, (String, String, String, Option<String>)) =
-            serde_json::from_str(after).map_err(|_| invalid_token())?;
-        listed.retain(|(finding, _)| finding.key() > (Reverse(severity), (&id, &name, &version, path.as_deref())));
-    }
-    let key = |(finding, _): &(&Finding, _)| serde_json::json!([finding.severity, finding.identity()]).to_string();
-    let next_token = page.truncate::<DescribeImageScanFindings, _>(call, &mut listed, key)?;
+    let next_token = keep_page::<DescribeImageScanFindings>(call, &page, &mut listed)?;
     let results = || found.images.iter().map(|image| &image.result);
     let mut findings = ImageScanFindings {
         finding_severity_counts: found.counts().by_name(scan_type),
@@ -110,7 +103,23 @@ async fn findings(
     })
 }
 
-fn scan_not_found(image: &FoundImage, asked: &ImageIdentifier) -> AwsError {
+/// Reduces `listed` to the findings of `page`, and returns the next page's token if there are more.
+pub(in crate::aws) fn keep_page<O: Operation>(
+    call: Call<'_>,
+    page: &Page,
+    listed: &mut Vec<(&Finding, &ScannedImage)>,
+) -> Result<Option<String>, Failure> {
+    // A token holds a finding's sort key, so that paging stays correct when a new database adds findings meanwhile.
+    if let Some(after) = &page.after {
+        let (severity, (id, name, version, path)): (Severity, (String, String, String, Option<String>)) =
+            serde_json::from_str(after).map_err(|_| invalid_token())?;
+        listed.retain(|(finding, _)| finding.key() > (Reverse(severity), (&id, &name, &version, path.as_deref())));
+    }
+    let key = |(finding, _): &(&Finding, _)| serde_json::json!([finding.severity, finding.identity()]).to_string();
+    Ok(page.truncate::<O, _>(call, listed, key)?)
+}
+
+pub(in crate::aws) fn scan_not_found(image: &FoundImage, asked: &ImageIdentifier) -> AwsError {
     let text = format!(
         "Image scan does not exist for the image with '{{imageDigest:'{}', imageTag:'{}'}}' in the repository with \
          name '{}' in the registry with id '{}'",

@@ -1,7 +1,12 @@
 //! SBOMs, the search for a vulnerability, scan gates, and the state of scanning.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
-use flotilla_aws::{ecr::ImageInput, flotilla::*, validate::InvalidParameter};
+use flotilla_aws::{
+    Operation,
+    ecr::{DescribeImageScanFindings, ImageInput},
+    flotilla::*,
+    validate::InvalidParameter,
+};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     access::{Action, Resource},
@@ -34,8 +39,7 @@ impl Handle for GetImageSbom {
 
     /// Handles the call if the caller may read the image's findings, instead of checking `ACTION`.
     async fn handle(call: Call<'_>, input: ImageInput) -> Result<GetImageSbomOutput, Failure> {
-        let (action, on) = (Action("ecr:DescribeImageScanFindings"), Self::resource(&input)?);
-        let call = Call { permit: call.services().access.allow(call.permit.caller(), action, &on).await?, ..call };
+        let call = call.requiring(DescribeImageScanFindings::ACTION, &Self::resource(&input)?).await?;
         let image = call.image(input).await?;
         let (digest, sbom) = call.services().scans.sbom(call.permit, &image.repository, &image.digest).await?;
         Ok(GetImageSbomOutput { image_digest: digest.to_string(), sbom_gzip: STANDARD.encode(sbom) })
@@ -52,20 +56,34 @@ impl Handle for FindVulnerableImages {
     }
 
     async fn handle(call: Call<'_>, input: FindVulnerableImagesInput) -> Result<FindVulnerableImagesOutput, Failure> {
-        let position = |key: String| -> Option<(Digest, Name)> {
-            let (digest, name) = key.split_once(' ')?;
-            digest.parse().ok().zip(name.parse().ok())
-        };
-        let after = Page::read::<Self>(call, input.next_token.as_deref(), None)?.after;
-        let after = after.map(|key| position(key).ok_or_else(invalid_token)).transpose()?;
+        let after = read_position::<Self>(call, input.next_token.as_deref())?;
         let page = call.services().scans.search(call.permit, &input.vulnerability_id, after).await?;
         Ok(FindVulnerableImagesOutput {
             images: page.images.into_iter().map(image_shape).collect(),
             searched: page.searched,
             unknown: page.unknown,
-            next_token: page.next.map(|(digest, name)| token::<Self>(call, &format!("{digest} {name}"))).transpose()?,
+            next_token: position_token::<Self>(call, page.next)?,
         })
     }
+}
+
+/// Returns the position among the scanned images that [`position_token`] has put into a token.
+pub(super) fn read_position<O: Operation>(
+    call: Call<'_>,
+    next_token: Option<&str>,
+) -> Result<Option<(Digest, Name)>, InvalidParameter> {
+    let position = |key: String| {
+        let (digest, name) = key.split_once(' ')?;
+        digest.parse().ok().zip(name.parse().ok())
+    };
+    Page::read::<O>(call, next_token, None)?.after.map(|key| position(key).ok_or_else(invalid_token)).transpose()
+}
+
+pub(super) fn position_token<O: Operation>(
+    call: Call<'_>,
+    position: Option<(Digest, Name)>,
+) -> Result<Option<String>, Failure> {
+    Ok(position.map(|(digest, name)| token::<O>(call, &format!("{digest} {name}"))).transpose()?)
 }
 
 fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {

@@ -2,9 +2,11 @@
 
 use flotilla_admin::{ConversionReport, CopyProgress, NodeRole, NodeView, UpstreamHealth};
 use flotilla_aws::{
+    ecr::NoInput,
     flotilla::{
-        ClusterStatus, ContentSize, Conversion, Counts, EncryptionStatus, GetStatus, GetStatusInput, GetStatusOutput,
-        MoveProgress, RaftStatus, StateHash, StorageStatus, UpstreamContact, UpstreamStatus,
+        ClusterStatus, ContentSize, Conversion, Counts, DescribeUpstreams, DescribeUpstreamsOutput, EncryptionStatus,
+        GetStatus, GetStatusInput, GetStatusOutput, MoveProgress, RaftStatus, StateHash, StorageStatus,
+        UpstreamContact, UpstreamStatus,
     },
     validate::InvalidParameter,
 };
@@ -35,17 +37,6 @@ impl Handle for GetStatus {
             (false, _, Some(NodeRole::Learner | NodeRole::None)) => "Learner",
             (false, Some(_), _) => "Follower",
             (false, None, _) => "Candidate",
-        };
-        let upstream = |health: UpstreamHealth| UpstreamStatus {
-            host: health.host,
-            circuit_open: health.circuit_open,
-            last_request: match health.reachability {
-                Reachability::Unknown => UpstreamContact::None,
-                Reachability::Answered => UpstreamContact::Answered,
-                Reachability::Failed => UpstreamContact::Failed,
-            },
-            credential_failure: health.credential_failure,
-            rate_limit_remaining: health.rate_limit_remaining,
         };
         let largest = match input.largest {
             true => call.services().repositories.largest(call.permit).await?,
@@ -87,7 +78,7 @@ impl Handle for GetStatus {
                 templates: status.counts.templates,
                 repositories: status.counts.repositories,
             },
-            upstreams: status.upstreams.into_iter().map(upstream).collect(),
+            upstreams: status.upstreams.into_iter().map(upstream_shape).collect(),
             fills_in_flight: status.fills_in_flight,
             cluster: ClusterStatus {
                 voters: ids(overview.voters),
@@ -111,6 +102,33 @@ impl Handle for GetStatus {
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
         })
+    }
+}
+
+impl Handle for DescribeUpstreams {
+    const ACTION: Action = Action("flotilla:DescribeUpstreams");
+
+    fn resource(_: &NoInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, _: NoInput) -> Result<DescribeUpstreamsOutput, Failure> {
+        let upstreams = call.admin().cluster.upstreams(call.permit).await;
+        Ok(DescribeUpstreamsOutput { upstreams: upstreams.into_iter().map(upstream_shape).collect() })
+    }
+}
+
+fn upstream_shape(health: UpstreamHealth) -> UpstreamStatus {
+    UpstreamStatus {
+        host: health.host,
+        circuit_open: health.circuit_open,
+        last_request: match health.reachability {
+            Reachability::Unknown => UpstreamContact::None,
+            Reachability::Answered => UpstreamContact::Answered,
+            Reachability::Failed => UpstreamContact::Failed,
+        },
+        credential_failure: health.credential_failure,
+        rate_limit_remaining: health.rate_limit_remaining,
     }
 }
 

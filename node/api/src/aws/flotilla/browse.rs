@@ -1,0 +1,79 @@
+//! Searches for repositories, and describes an image's content. Each operation needs the permission of the ECR
+//! operation that reveals the same, and none of its own.
+
+use flotilla_aws::{
+    ecr::{BatchGetImage, DescribeRepositories, DescribeRepositoriesOutput, GetDownloadUrlForLayer, ImageInput},
+    flotilla::{
+        ChildImage, DescribeImageContent, ImageBlob, ImageContent, ListNodes, SearchRepositories,
+        SearchRepositoriesInput,
+    },
+    validate::InvalidParameter,
+};
+use flotilla_registry::access::{Action, Resource};
+
+use crate::aws::{
+    Call, Failure, Handle, OpenTo,
+    page::{Page, invalid_token, token},
+    repository_resource,
+};
+
+impl Handle for SearchRepositories {
+    const ACTION: Action = Action("flotilla:SearchRepositories");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(_: &SearchRepositoriesInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Registry)
+    }
+
+    async fn handle(call: Call<'_>, input: SearchRepositoriesInput) -> Result<DescribeRepositoriesOutput, Failure> {
+        let call = call.requiring(DescribeRepositories::ACTION, &Resource::Registry).await?;
+        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
+        let after = page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
+        let (found, next) = call.services().repositories.search(call.permit, &input.text, after, page.limit()).await?;
+        Ok(DescribeRepositoriesOutput {
+            repositories: found.iter().map(|repository| call.repository_shape(repository)).collect(),
+            next_token: next.map(|name| token::<Self>(call, name.as_str())).transpose()?,
+        })
+    }
+}
+
+impl Handle for DescribeImageContent {
+    const ACTION: Action = Action("flotilla:DescribeImageContent");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(input: &ImageInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: ImageInput) -> Result<ImageContent, Failure> {
+        let on = Self::resource(&input)?;
+        let call = call.requiring(BatchGetImage::ACTION, &on).await?;
+        let (services, caller) = (call.services(), call.permit.caller());
+        let may_read_blobs = services.access.would_allow(caller, GetDownloadUrlForLayer::ACTION, &on);
+        let may_see_nodes = services.access.would_allow(caller, ListNodes::ACTION, &Resource::Cluster);
+        let found = call.image(input).await?;
+        let image = services.inspector.inspect(call.permit, &found.repository, &found.digest, may_read_blobs).await?;
+        let children = image.children.into_iter().map(|child| ChildImage {
+            image_digest: child.digest.to_string(),
+            stored: child.size.is_some(),
+            platform: child.platform.map(|platform| platform.to_string()),
+            size_bytes: child.size.map(|size| size.0),
+        });
+        let blobs = image.blobs.into_iter().map(|(blob, node_names)| ImageBlob {
+            digest: blob.digest.to_string(),
+            media_type: blob.media_type.0,
+            size_bytes: blob.size.0,
+            copies: node_names.len() as u64,
+            node_names: if may_see_nodes { node_names } else { Vec::new() },
+        });
+        Ok(ImageContent {
+            children: children.collect(),
+            blobs: blobs.collect(),
+            annotations: image.annotations,
+            labels: image.labels,
+            truncated: image.is_truncated,
+            platform: image.platform.map(|platform| platform.to_string()),
+            refusal: image.refusal,
+        })
+    }
+}

@@ -1,0 +1,44 @@
+//! Links that sign a browser in to the web console.
+
+use flotilla_aws::{
+    ecr::NoInput,
+    flotilla::{CreateConsoleLink, CreateConsoleLinkOutput},
+    secretsmanager::Sensitive,
+    validate::InvalidParameter,
+};
+use flotilla_registry::access::{Action, Resource};
+use flotilla_service::ServiceError;
+
+use crate::{
+    aws::{Call, Failure, Handle, OpenTo},
+    http::ListenerKind,
+};
+
+impl Handle for CreateConsoleLink {
+    const ACTION: Action = Action("flotilla:CreateConsoleLink");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(_: &NoInput) -> Result<Resource, InvalidParameter> {
+        Ok(Resource::Cluster)
+    }
+
+    async fn handle(call: Call<'_>, _: NoInput) -> Result<CreateConsoleLinkOutput, Failure> {
+        let Call { app, context, permit, .. } = call;
+        if !app.has_console {
+            return Err(ServiceError::NotNow("the console is turned off on this node by `http.console`".into()).into());
+        }
+        let (origin, is_private) = match (context.listener_kind, &app.browser_origin) {
+            (ListenerKind::Socket, Some(origin)) => (origin, true),
+            _ => (&context.origin, context.private),
+        };
+        if origin.scheme != "https" && !(is_private && origin.is_loopback()) {
+            let why = format!(
+                "the console refuses to sign in over plain HTTP at {origin}: set `http.tls`, or use a loopback address"
+            );
+            return Err(ServiceError::NotNow(why).into());
+        }
+        let link = call.services().console.create_link(permit).await?;
+        let url = Sensitive(format!("{origin}/console/link?token={}", link.token));
+        Ok(CreateConsoleLinkOutput { url, expires_at: link.expires_at.seconds() })
+    }
+}

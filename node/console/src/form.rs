@@ -1,0 +1,220 @@
+//! Forms. A page describes its fields, and derives from their values the calls that the form makes. The same
+//! description then shows the form, shows the equivalent commands, and carries out a submission.
+
+mod field;
+mod step;
+
+use askama::Template;
+use flotilla_aws::ErrorCode;
+use http::StatusCode;
+
+pub(crate) use self::{
+    field::{Choice, Control, Field},
+    step::{Step, flotilla_command, quote},
+};
+use crate::{
+    ApiError,
+    context::Context,
+    format::sentence,
+    html::{Html, Tone},
+    page::{Outcome, Page, Reply},
+    url::{Parameters, url},
+    widgets,
+};
+
+pub(crate) struct Form<'a> {
+    cx: &'a Context<'a>,
+    fields: Vec<Field>,
+    /// The text and colour of the button that submits the form.
+    button: (&'static str, Tone),
+    /// The text of a second button, which submits the form with the intent `preview`.
+    preview_button: &'static str,
+    /// A text above the fields.
+    lead: Html,
+    /// An error that concerns no single field.
+    error: String,
+    status: StatusCode,
+}
+
+#[derive(Template)]
+#[template(path = "form.html")]
+struct FormView<'a> {
+    form: &'a Form<'a>,
+    action: String,
+    cancel: &'a str,
+    command: Html,
+    shows_command: bool,
+}
+
+#[derive(Template)]
+#[template(path = "filter.html")]
+struct Filter<'a> {
+    action: String,
+    fields: Vec<Field>,
+    button: &'a str,
+}
+
+/// Returns a row of fields that select what the page shows. Their values are in the URL.
+pub(crate) fn filter(cx: &Context<'_>, mut fields: Vec<Field>, button: &str) -> Html {
+    for field in fields.iter_mut().filter(|field| !cx.query.get(field.name).is_empty()) {
+        cx.query.get(field.name).clone_into(&mut field.value);
+    }
+    Html::of(&Filter { action: url(cx.path, &[]), fields, button })
+}
+
+impl<'a> Form<'a> {
+    /// Creates a form. If the request is a submission, the submitted values replace those of `fields`.
+    pub(crate) fn new(cx: &'a Context<'a>, button: &'static str, mut fields: Vec<Field>) -> Self {
+        if let Some(submission) = &cx.submission {
+            for field in fields.iter_mut().filter(|field| !matches!(field.control, Control::Fixed)) {
+                let values = submission.pairs().filter(|(name, _)| *name == field.name).map(|(_, value)| value);
+                field.value = field::normalized(&values.collect::<Vec<_>>().join("\n"));
+            }
+        }
+        let (lead, error, status) = Default::default();
+        Self { cx, fields, button: (button, Tone::Accent), preview_button: "", lead, error, status }
+    }
+
+    /// Creates a form that asks the user to confirm something destructive.
+    pub(crate) fn confirm(cx: &'a Context<'a>, button: &'static str, warning: &str, fields: Vec<Field>) -> Self {
+        Self { button: (button, Tone::Bad), ..Self::new(cx, button, fields) }.lead(warning)
+    }
+
+    pub(crate) fn lead(self, text: &str) -> Self {
+        Self { lead: widgets::paragraph(text), ..self }
+    }
+
+    pub(crate) fn with_preview(self, preview_button: &'static str) -> Self {
+        Self { preview_button, ..self }
+    }
+
+    /// Returns a field's value, which is empty if the form has no such field.
+    pub(crate) fn get(&self, name: &str) -> &str {
+        self.fields.iter().find(|field| field.name == name).map_or("", |field| &field.value)
+    }
+
+    pub(crate) fn optional(&self, name: &str) -> Option<String> {
+        Some(self.get(name).to_owned()).filter(|value| !value.is_empty())
+    }
+
+    pub(crate) fn is_on(&self, name: &str) -> bool {
+        !self.get(name).is_empty()
+    }
+
+    /// Returns the items of a field, which commas or white space separate.
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
+        let items = self.get(name).split(|c: char| c == ',' || c.is_whitespace());
+        items.filter(|item| !item.is_empty()).map(str::to_owned).collect()
+    }
+
+    pub(crate) fn has_changed(&self, names: &[&str]) -> bool {
+        self.fields.iter().any(|field| names.contains(&field.name) && field.value != field.initial)
+    }
+
+    /// Returns why the form was submitted: `save`, `preview` or `command`. It is empty if the form is only being opened.
+    pub(crate) fn intent(&self) -> &'a str {
+        let of =
+            |submission: &'a Parameters| Some(submission.get("intent")).filter(|it| !it.is_empty()).unwrap_or("save");
+        self.cx.submission.as_ref().map_or("", of)
+    }
+
+    /// Refuses the submission, with a message beside the field `name`, or at the top if there is no such field.
+    pub(crate) fn refuse(&mut self, name: &str, message: &str) {
+        if matches!(self.intent(), "" | "command") {
+            return;
+        }
+        self.status = StatusCode::BAD_REQUEST;
+        match self.fields.iter_mut().find(|field| field.name == name) {
+            Some(field) => field.error = sentence(message),
+            None => self.error = sentence(message),
+        }
+    }
+
+    /// Shows an error of the API beside the field that it concerns, or else beside `fallback`.
+    pub(crate) fn report(&mut self, error: &ApiError, fallback: &str) {
+        let parts = error.message.strip_prefix("Invalid parameter at '").and_then(|rest| {
+            let (member, why) = rest.split_once("' failed to satisfy constraint: '")?;
+            Some((member, why.strip_suffix('\'')?))
+        });
+        let member = parts.map_or("", |(member, _)| member);
+        let concerns = |field: &&Field| {
+            let mut names = field.blamed_for.iter().chain([&field.name]);
+            names.any(|name| *name == error.code.0 || member.split('.').any(|part| part.eq_ignore_ascii_case(name)))
+        };
+        let is_general = [ErrorCode::ACCESS_DENIED, ErrorCode::SERVER, ErrorCode::THROTTLING].contains(&error.code);
+        let name = self.fields.iter().find(concerns).map_or(if is_general { "" } else { fallback }, |field| field.name);
+        let message = match parts {
+            Some((_, "must not be null")) if !name.is_empty() => "This field is required".to_owned(),
+            Some((_, why)) if why.starts_with("must satisfy regular") && !name.is_empty() => {
+                "This value does not have the required form".to_owned()
+            }
+            Some((_, why)) if why.starts_with("must") && !name.is_empty() => format!("This value {why}"),
+            Some((_, why)) if !name.is_empty() => why.to_owned(),
+            _ => error.message.clone(),
+        };
+        self.refuse(name, &message);
+        if !self.status.is_success() && !error.is_not_found() {
+            self.status = error.status();
+        }
+    }
+
+    /// Refuses the submission if the node has no majority. A call would only time out, with an unknown outcome.
+    pub(crate) fn can_change(&mut self) -> bool {
+        if self.cx.visit.is_isolated {
+            self.refuse("", "Nothing was changed, because this node cannot reach a majority of the cluster.");
+            self.status = StatusCode::SERVICE_UNAVAILABLE;
+        }
+        !self.cx.visit.is_isolated
+    }
+
+    /// Runs the steps if the user submitted the form, and leads on to `next` with the message that `done` selects.
+    /// Otherwise, or if a step fails, shows the form on `page`.
+    pub(crate) async fn finish(mut self, page: Page, steps: Vec<Step>, next: &str, done: &str) -> Reply {
+        let needed: Vec<&Step> = steps.iter().filter(|step| step.is_needed).collect();
+        if self.intent() == "save" && self.status.is_success() && self.run(&needed).await {
+            let separator = if next.contains('?') { '&' } else { '?' };
+            return Ok(Outcome::redirect(format!("{next}{separator}done={done}")));
+        }
+        let shown = if needed.is_empty() { steps.iter().collect() } else { needed };
+        let commands: Vec<String> = shown.iter().map(|step| step.command(self.cx)).collect();
+        let cancel = page.parents.last().map_or("", |parent| &parent.href);
+        let view = Html::of(&FormView {
+            form: &self,
+            action: self.cx.url_with(&[]),
+            cancel: if page.tabs.is_empty() { cancel } else { "" },
+            command: widgets::command(&commands.join("\n")),
+            shows_command: self.intent() == "command",
+        });
+        Ok(Page { status: self.status, ..page.add(view) }.into())
+    }
+
+    /// Returns whether all steps succeeded.
+    async fn run(&mut self, steps: &[&Step]) -> bool {
+        for step in steps {
+            if let Some(invalid) = step.invalid() {
+                self.report(&invalid, step.field);
+                return false;
+            }
+        }
+        if !self.can_change() {
+            return false;
+        }
+        for (at, step) in steps.iter().enumerate() {
+            let Err(error) = step.run(self.cx).await else { continue };
+            self.report(&error, step.field);
+            let mut is_partial = false;
+            for earlier in steps[..at].iter().rev() {
+                // After a temporary error the step may still take effect, and it would then need the earlier ones.
+                is_partial |= match &earlier.undo {
+                    Some(undo) if !error.is_temporary => undo.run(self.cx).await.is_err(),
+                    _ => true,
+                };
+            }
+            if is_partial {
+                self.error = format!("{} Some of your changes were saved before this error.", self.error);
+            }
+            return false;
+        }
+        true
+    }
+}

@@ -1,0 +1,39 @@
+//! The pages, one module for each subject. `routes.rs` has their paths.
+
+pub(crate) mod audit;
+pub(crate) mod blocks;
+pub(crate) mod cache_rules;
+pub(crate) mod cluster;
+mod credential_fields;
+pub(crate) mod events;
+pub(crate) mod explain;
+pub(crate) mod findings;
+pub(crate) mod image;
+pub(crate) mod images;
+pub(crate) mod lifecycle;
+pub(crate) mod overview;
+pub(crate) mod permissions;
+pub(crate) mod replication;
+pub(crate) mod repositories;
+mod repository_fields;
+pub(crate) mod scanning;
+pub(crate) mod templates;
+
+/// The names that nearly every page uses.
+mod prelude {
+    pub(super) use flotilla_aws::{ErrorCode, ecr::*, flotilla::*};
+
+    pub(super) use crate::{
+        ApiError, Scope,
+        context::Context,
+        form::{Choice, Control, Field, Form, Step, filter, flotilla_command, quote},
+        format::{bytes, count, number, sentence, short_digest, words},
+        html::*,
+        page::{Link, Outcome, Page, Reply},
+        url::{image_url, repository_url, url},
+        widgets::*,
+    };
+
+    /// The number of rows on one page of a listing.
+    pub(super) const PAGE_SIZE: i64 = 50;
+}

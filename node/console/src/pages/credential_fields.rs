@@ -1,0 +1,64 @@
+//! The part of a cache rule's form that chooses or creates the credential for its upstream.
+
+use flotilla_aws::secretsmanager::{
+    CreateSecret, CreateSecretInput, DeleteSecret, DeleteSecretInput, ListSecrets, ListSecretsInput, NAME_PREFIX,
+    Sensitive,
+};
+
+use super::prelude::*;
+
+const FIELD: &str = "credentialArn";
+/// The value of the choice that creates a secret. The style sheet knows it too.
+const NEW: &str = "new";
+
+/// Returns the part of a secret's name or ARN that the user chose.
+pub(super) fn short_name(id: &str) -> &str {
+    id.split_once(NAME_PREFIX).map_or(id, |(_, name)| name)
+}
+
+pub(super) async fn fields(cx: &Context<'_>, current: Option<&str>) -> Result<[Field; 4], ApiError> {
+    let listed = cx.call_if_allowed::<ListSecrets>(Scope::Registry, &ListSecretsInput::default()).await?;
+    // The API cannot take a credential away from a rule.
+    let mut choices = vec![current.map_or_else(|| Choice::new("", "None"), |arn| Choice::new(arn, short_name(arn)))];
+    let others = listed.unwrap_or_default().secret_list.into_iter().filter(|secret| Some(&*secret.arn) != current);
+    choices.extend(others.map(|secret| Choice::new(secret.arn, short_name(&secret.name))));
+    choices.push(Choice::new(NEW, "New credential"));
+    let errors = &["SecretNotFoundException", "UnableToAccessSecretException", "UnableToDecryptSecretValueException"];
+    let of_new = |field: Field| field.shown_if("if-new-credential");
+    Ok([
+        Field::new(FIELD, "Credential", Control::Select(choices))
+            .value(current.unwrap_or_default())
+            .help("With a credential the rule reaches private images, so it is closed to anonymous pulls by default.")
+            .blamed_for(errors),
+        of_new(Field::text("username", "User name")),
+        of_new(Field::new("accessToken", "Access token", Control::Password)).blamed_for(&["SecretString"]),
+        of_new(Field::text("secretName", "Name of the secret"))
+            .help("The secret is stored encrypted. If this is empty, it is named after the rule's prefix.")
+            .blamed_for(&["Name"]),
+    ])
+}
+
+/// Returns the ARN of the chosen credential, and the step that creates it if it is new.
+pub(super) fn chosen(cx: &Context<'_>, form: &mut Form<'_>, prefix: &str) -> (Option<String>, Option<Step>) {
+    if form.get(FIELD) != NEW {
+        return (form.optional(FIELD).filter(|_| form.has_changed(&[FIELD])), None);
+    }
+    for required in ["username", "accessToken"] {
+        if !form.is_on(required) {
+            form.refuse(required, "This field is required.");
+        }
+    }
+    let name = format!("{NAME_PREFIX}{}", form.optional("secretName").unwrap_or_else(|| prefix.to_owned()));
+    let create = |token: &str| {
+        let value = serde_json::json!({"username": form.get("username"), "accessToken": token});
+        let secret_string = Some(Sensitive(value.to_string()));
+        Step::new::<CreateSecret>(&CreateSecretInput { name: name.clone(), secret_string, ..Default::default() })
+    };
+    let delete =
+        DeleteSecretInput { secret_id: name.clone(), force_delete_without_recovery: Some(true), ..Default::default() };
+    let step = create(form.get("accessToken"))
+        .shown_as(create("YOUR_TOKEN").command(cx))
+        .about("secretName")
+        .undone_by(Step::new::<DeleteSecret>(&delete));
+    (Some(format!("arn:aws:secretsmanager:{}:{}:secret:{name}", cx.visit.home_region, cx.visit.account_id)), Some(step))
+}

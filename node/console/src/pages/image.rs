@@ -1,0 +1,212 @@
+//! One image: its platforms, layers and copies, labels, signatures, and how to pull it.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::join_all;
+
+use super::{findings, prelude::*, replication, repositories};
+
+/// The endings of the tags under which cosign stores what belongs to an image, if it does not use referrers.
+const COSIGN_TAGS: [(&str, &str); 3] = [("sig", "Signature"), ("att", "Attestation"), ("sbom", "SBOM")];
+
+/// Looks up the image that the URL names by its digest or tag.
+pub(super) async fn describe(cx: &Context<'_>) -> Result<ImageDetail, ApiError> {
+    let id = ImageIdentifier { image_digest: cx.query.optional("digest"), image_tag: cx.query.optional("tag") };
+    Ok(cx.call::<DescribeImages>(&one_image(cx.query.get("name"), id)).await?.image_details.pop().unwrap_or_default())
+}
+
+fn one_image(repository: &str, id: ImageIdentifier) -> DescribeImagesInput {
+    DescribeImagesInput { repository_name: repository.to_owned(), image_ids: Some(vec![id]), ..Default::default() }
+}
+
+pub(super) fn input(image: &ImageDetail) -> ImageInput {
+    let id = ImageIdentifier { image_digest: Some(image.image_digest.clone()), image_tag: None };
+    ImageInput { repository_name: image.repository_name.clone(), image_id: Some(id), registry_id: None }
+}
+
+pub(super) fn tags(image: &ImageDetail) -> &[String] {
+    image.image_tags.as_deref().unwrap_or_default()
+}
+
+/// Returns the name by which a client pulls the image, without the registry's host.
+pub(super) fn name(image: &ImageDetail) -> String {
+    match tags(image).first() {
+        Some(tag) => format!("{}:{tag}", image.repository_name),
+        None => format!("{}@{}", image.repository_name, image.image_digest),
+    }
+}
+
+fn label(image: &ImageDetail) -> &str {
+    tags(image).first().map_or_else(|| short_digest(&image.image_digest), String::as_str)
+}
+
+pub(super) fn kind(image: &ImageDetail) -> &'static str {
+    let media_type = image.image_manifest_media_type.as_deref().unwrap_or_default();
+    let cosign = COSIGN_TAGS.iter().find(|(ending, _)| {
+        tags(image).iter().any(|tag| tag.starts_with("sha256-") && tag.ends_with(&format!(".{ending}")))
+    });
+    match (cosign, image.artifact_media_type.as_deref()) {
+        (Some((_, kind)), _) => kind,
+        _ if media_type.contains("index") || media_type.contains("list") => "Image index",
+        (_, Some(artifact)) if !artifact.contains("image.config") && !artifact.contains("container.image") => {
+            artifact_kind(artifact)
+        }
+        _ => "Image",
+    }
+}
+
+fn artifact_kind(media_type: &str) -> &'static str {
+    let kinds = [
+        ("sigstore", "Signature"),
+        ("cosign", "Signature"),
+        ("signature", "Signature"),
+        ("spdx", "SBOM"),
+        ("cyclonedx", "SBOM"),
+        ("sbom", "SBOM"),
+        ("in-toto", "Attestation"),
+        ("helm", "Helm chart"),
+    ];
+    kinds.iter().find(|(word, _)| media_type.contains(word)).map_or("Artifact", |(_, kind)| kind)
+}
+
+/// Returns the frame of the pages about one image.
+pub(super) fn image_page(cx: &Context<'_>, image: &ImageDetail) -> Page {
+    let (name, digest) = (&image.repository_name, &image.image_digest);
+    let page = repositories::page_below(label(image), name, "").tab(cx, "Details", image_url("", name, digest));
+    match cx.allows::<DescribeImageScanFindings>(Scope::Repository(name)) {
+        true => page.tab(cx, "Findings", image_url("/findings", name, digest)),
+        false => page,
+    }
+}
+
+pub(super) fn page_below(title: &str, image: &ImageDetail) -> Page {
+    let name = &image.repository_name;
+    repositories::page_below(title, name, "").below(label(image), image_url("", name, &image.image_digest))
+}
+
+pub(crate) async fn show(cx: &Context<'_>) -> Reply {
+    let image = describe(cx).await?;
+    let (repository, digest) = (&image.repository_name, &image.image_digest);
+    let scope = Scope::Repository(repository);
+    let action = |is_allowed: bool, tone, text, page| {
+        is_allowed.then(|| button(tone, text, &image_url(page, repository, digest)))
+    };
+    let page = image_page(cx, &image)
+        .live()
+        .action(action(cx.allows::<BlockImage>(Scope::Registry), Tone::Plain, "Block", "/block"))
+        .action(action(cx.allows::<BatchDeleteImage>(scope), Tone::Bad, "Delete", "/delete"));
+    // A disabled key hides the content, but the rest of the page is still of use.
+    let content = match cx.allows::<BatchGetImage>(scope) {
+        true => cx.call::<DescribeImageContent>(&input(&image)).await,
+        false => Ok(ImageContent::default()),
+    };
+    let content = content.unwrap_or_else(|error| ImageContent { refusal: Some(error.message), ..Default::default() });
+    let pull = format!("docker pull {}", quote(&format!("{}/{}", cx.visit.host, name(&image))));
+    // For a cached image, the API also asks the upstream for that list.
+    let artifacts = deferred("Show signatures and SBOMs", &image_url("/artifacts", repository, digest));
+    Ok(page
+        .add(content.refusal.as_ref().map(|refusal| notice(Tone::Bad, sentence(refusal))))
+        .add(card("", None, summary(cx, &image, &content).await? + command(&pull)))
+        .add(platforms(repository, &content.children))
+        .add(layers(&content.blobs))
+        .add(cx.allows::<BatchGetImage>(scope).then_some(artifacts))
+        .add(pairs("Labels", &content.labels))
+        .add(pairs("Annotations", &content.annotations))
+        .add(content.truncated.then(|| notice(Tone::Plain, "This image has more entries than are shown here.")))
+        .into())
+}
+
+async fn summary(cx: &Context<'_>, image: &ImageDetail, content: &ImageContent) -> Result<Html, ApiError> {
+    let (repository, digest) = (&image.repository_name, &image.image_digest);
+    let check = CheckImagesInput { repository_name: repository.clone(), image_digests: vec![digest.clone()] };
+    let stored = match cx.call::<CheckImages>(&check).await?.complete.first() {
+        _ if image.image_status.as_deref() == Some("ARCHIVED") => badge(Tone::Plain, "Archived"),
+        Some(true) => badge(Tone::Good, "Complete") + detail("It needs no upstream."),
+        _ => badge(Tone::Warning, "Incomplete") + detail("Some of its parts are on no reachable node."),
+    };
+    let subject = image.subject_manifest_digest.as_ref().map(|it| digest_link(it, &image_url("", repository, it)));
+    Ok(facts(vec![
+        ("Tags", tags(image).iter().map(|tag| badge(Tone::Accent, tag)).collect::<Html>().or("None")),
+        ("Type", text(kind(image)) + content.platform.as_ref().map(muted)),
+        ("Belongs to", subject.unwrap_or_default()),
+        ("Size", image.image_size_in_bytes.map(|size| text(bytes(size))).unwrap_or_default()),
+        ("Stored", stored),
+        ("Added", ago(cx, image.image_pushed_at)),
+        ("Last pulled", image.last_recorded_pull_time.map_or_else(|| muted("Never"), |at| ago(cx, at))),
+        ("Findings", findings::summary(image).or("Not scanned")),
+        ("Replication", replication::of_image(cx, image).await?),
+    ]) + facts(vec![("Digest", code(digest))]))
+}
+
+fn platforms(repository: &str, children: &[ChildImage]) -> Option<Html> {
+    let rows = children.iter().map(|ChildImage { image_digest: digest, stored, platform, size_bytes }| {
+        let (platform, href) = (platform.as_deref().unwrap_or("unknown"), image_url("", repository, digest));
+        [
+            if *stored { link(platform, &href) } else { text(platform) },
+            code(short_digest(digest)),
+            if *stored { badge(Tone::Good, "Stored") } else { badge(Tone::Plain, "Not pulled yet") },
+            size_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
+        ]
+    });
+    (!children.is_empty()).then(|| card("Platforms", None, table(["Platform", "Digest", "State", "Size"], rows, "")))
+}
+
+fn layers(blobs: &[ImageBlob]) -> Option<Html> {
+    let rows = blobs.iter().enumerate().map(|(at, blob)| {
+        let copies = match blob.copies {
+            0 => badge(Tone::Warning, "No copy"),
+            copies if blob.node_names.is_empty() => text(count(copies, "copy")),
+            _ => blob.node_names.iter().map(|node| badge(Tone::Plain, node)).collect(),
+        };
+        let part = if at == 0 { "Configuration".to_owned() } else { format!("Layer {at}") };
+        [text(part) + detail(&blob.media_type), code(short_digest(&blob.digest)), copies, text(bytes(blob.size_bytes))]
+    });
+    (!blobs.is_empty()).then(|| card("Layers", None, table(["Part", "Digest", "Copies", "Size"], rows, "")))
+}
+
+/// Lists the signatures, SBOMs and other artifacts that belong to an image.
+pub(crate) async fn artifacts(cx: &Context<'_>) -> Reply {
+    const TITLE: &str = "Signatures and SBOMs";
+    let image = describe(cx).await?;
+    let (repository, digest) = (&image.repository_name, &image.image_digest);
+    let input = ListImageReferrersInput {
+        repository_name: repository.clone(),
+        subject_id: SubjectIdentifier { image_digest: digest.clone() },
+        ..Default::default()
+    };
+    let (listed, note) = match cx.call::<ListImageReferrers>(&input).await {
+        Ok(found) => (found.referrers, found.next_token.map(|_| paragraph("Only the first ones are listed."))),
+        Err(error) => (Vec::new(), Some(notice(Tone::Warning, format!("The list is incomplete: {}", error.message)))),
+    };
+    let stored = async |image_digest: Option<String>, image_tag: Option<String>| {
+        let found =
+            cx.find::<DescribeImages>(&one_image(repository, ImageIdentifier { image_digest, image_tag })).await;
+        found.ok().flatten()?.image_details.pop()
+    };
+    let row = |kind: &str, about: &str, digest: &str, is_stored: bool| match is_stored {
+        true => [
+            link(kind, &image_url("", repository, digest)) + detail(about),
+            code(short_digest(digest)),
+            badge(Tone::Good, "Stored"),
+        ],
+        false => [text(kind) + detail(about), code(short_digest(digest)), badge(Tone::Plain, "Not pulled yet")],
+    };
+    let copies = join_all(listed.iter().map(|referrer| stored(Some(referrer.digest.clone()), None))).await;
+    let referrers = listed.iter().zip(copies).map(|(referrer, copy)| {
+        let media_type = referrer.artifact_type.as_ref().unwrap_or(&referrer.media_type);
+        row(artifact_kind(media_type), media_type, &referrer.digest, copy.is_some())
+    });
+    let tagged = COSIGN_TAGS.map(|(ending, _)| stored(None, Some(format!("{}.{ending}", digest.replace(':', "-")))));
+    let tagged =
+        join_all(tagged).await.into_iter().flatten().map(|it| row(kind(&it), "cosign tag", &it.image_digest, true));
+    let table = table(["Artifact", "Digest", "State"], referrers.chain(tagged), "None was found for this image.");
+    let may_read = cx.allows::<DescribeImageScanFindings>(Scope::Repository(repository));
+    let sbom = (may_read && image.image_scan_findings_summary.is_some())
+        .then(|| button(Tone::Plain, "Download the scan's SBOM", &image_url("/sbom", repository, digest)));
+    Ok(page_below(TITLE, &image).add(card(TITLE, sbom, table + note)).into())
+}
+
+fn pairs(title: &str, pairs: &BTreeMap<String, String>) -> Option<Html> {
+    let rows = pairs.iter().map(|(key, value)| [code(key), text(value)]);
+    (!pairs.is_empty()).then(|| card(title, None, table(["Key", "Value"], rows, "")))
+}

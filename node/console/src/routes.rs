@@ -1,0 +1,112 @@
+//! Checks a request's session and origin, and passes it to its page.
+
+use bytes::Bytes;
+use flotilla_aws::ErrorCode;
+use futures_util::{FutureExt, future::BoxFuture};
+use http::{Method, Response, request};
+
+use crate::{
+    ApiError, Backend, Visit, assets,
+    context::Context,
+    page::{Outcome, Page, Reply},
+    pages::*,
+    session,
+    url::{Parameters, url},
+};
+
+/// The path below which the console is served.
+pub const ROOT: &str = "/console";
+
+/// Answers a GET, HEAD or POST request for a path below [`ROOT`].
+pub fn serve<'a>(
+    backend: &'a dyn Backend,
+    visit: &'a Visit,
+    head: &'a request::Parts,
+    body: Result<Bytes, ApiError>,
+) -> BoxFuture<'a, Response<Bytes>> {
+    // Boxed, so that the pages are compiled in this crate, which is optimised for size.
+    Box::pin(async move {
+        let path = head.uri.path().strip_prefix(ROOT).unwrap_or_default().trim_end_matches('/');
+        let query = Parameters::parse(head.uri.query().unwrap_or_default().as_bytes());
+        if let Some(asset) = path.strip_prefix("/assets/").and_then(|name| assets::find(name, query.get("v"))) {
+            return asset;
+        }
+        let token = session::session_token(&head.headers).filter(|_| visit.principal.is_some());
+        let mut cx = Context {
+            backend,
+            visit,
+            path,
+            query,
+            submission: None,
+            csrf_token: token.map(session::csrf_token).unwrap_or_default(),
+            is_cross_origin: session::is_cross_origin(&head.headers, visit),
+        };
+        let reply = answer(&mut cx, &head.method, token, body).await;
+        reply.unwrap_or_else(|error| Page::error(&error).into()).into_response(&cx)
+    })
+}
+
+async fn answer(cx: &mut Context<'_>, method: &Method, token: Option<&str>, body: Result<Bytes, ApiError>) -> Reply {
+    let is_sign_in = matches!(cx.path, "/sign-in" | "/link");
+    if token.is_none() && !is_sign_in {
+        let next = if matches!(cx.path, "" | "/sign-out") { String::new() } else { cx.url_with(&[]) };
+        return Ok(Outcome::redirect(url("/sign-in", &[("next", &next)])));
+    }
+    let body = body?;
+    if method == Method::POST {
+        let submission = Parameters::parse(&body);
+        // A visitor who signs in has no session, and so no token. The check of the origin protects those forms.
+        if cx.is_cross_origin || !(is_sign_in || session::is_same(submission.get("csrf"), &cx.csrf_token)) {
+            let text = "The form came from another site or an earlier session, so nothing was changed. Open its page \
+                        again, and repeat your input.";
+            return Err(ApiError::new(ErrorCode::ACCESS_DENIED, text));
+        }
+        cx.submission = Some(submission);
+    }
+    match cx.path {
+        "/sign-in" | "/link" => session::sign_in(cx).boxed(),
+        "/sign-out" => session::sign_out(cx, token.unwrap_or_default()).boxed(),
+        "" => overview::show(cx).boxed(),
+        "/repositories" => repositories::list(cx).boxed(),
+        "/repositories/create" => repositories::create(cx).boxed(),
+        "/repositories/blocks" => blocks::list(cx).boxed(),
+        "/repositories/unblock" => blocks::unblock(cx).boxed(),
+        "/repository" => images::list(cx).boxed(),
+        "/repository/settings" => repositories::edit(cx).boxed(),
+        "/repository/delete" => repositories::delete(cx).boxed(),
+        "/repository/permissions" => permissions::edit_repository(cx).boxed(),
+        "/repository/permissions/delete" => permissions::delete_repository(cx).boxed(),
+        "/repository/lifecycle" => lifecycle::edit(cx).boxed(),
+        "/repository/lifecycle/delete" => lifecycle::delete(cx).boxed(),
+        "/image" => image::show(cx).boxed(),
+        "/image/artifacts" => image::artifacts(cx).boxed(),
+        "/image/delete" => images::delete(cx).boxed(),
+        "/image/block" => blocks::block(cx).boxed(),
+        "/image/findings" => findings::of_image(cx).boxed(),
+        "/image/scan" => findings::start_scan(cx).boxed(),
+        "/image/sbom" => findings::download_sbom(cx).boxed(),
+        "/findings" => findings::search(cx).boxed(),
+        "/registry/permissions" => permissions::edit_registry(cx).boxed(),
+        "/registry/permissions/delete" => permissions::delete_registry(cx).boxed(),
+        "/registry/cache-rules" => cache_rules::list(cx).boxed(),
+        "/registry/cache-rules/create" => cache_rules::create(cx).boxed(),
+        "/registry/cache-rules/edit" => cache_rules::edit(cx).boxed(),
+        "/registry/cache-rules/delete" => cache_rules::delete(cx).boxed(),
+        "/registry/templates" => templates::list(cx).boxed(),
+        "/registry/templates/create" => templates::create(cx).boxed(),
+        "/registry/templates/edit" => templates::edit(cx).boxed(),
+        "/registry/templates/delete" => templates::delete(cx).boxed(),
+        "/registry/replication" => replication::list(cx).boxed(),
+        "/registry/replication/create" | "/registry/replication/edit" => replication::edit(cx).boxed(),
+        "/registry/replication/delete" => replication::delete(cx).boxed(),
+        "/registry/scanning" => scanning::edit(cx).boxed(),
+        "/registry/scanning/delete" => scanning::delete(cx).boxed(),
+        "/cluster" => cluster::show(cx).boxed(),
+        "/cluster/recovery" => cluster::recovery(cx).boxed(),
+        "/events" => events::list(cx).boxed(),
+        "/audit" => audit::list(cx).boxed(),
+        "/explain" => explain::show(cx).boxed(),
+        _ => return Err(ApiError::new(ErrorCode::RESOURCE_NOT_FOUND, "The console has no page at this address.")),
+    }
+    .await
+}

@@ -1,0 +1,137 @@
+//! Signing in and out, the session cookie, and the protection against requests that other sites forge (CSRF).
+
+use askama::Template;
+use http::{HeaderMap, StatusCode, header};
+use subtle::ConstantTimeEq;
+
+use crate::{
+    Credential, ROOT, Visit,
+    context::Context,
+    html::Html,
+    page::{Outcome, Page, Reply},
+    url::url,
+};
+
+const COOKIE: &str = "flotilla_session";
+
+/// Returns the value of the session cookie.
+pub fn session_token(headers: &HeaderMap) -> Option<&str> {
+    // Cookies are split as bytes, because another program on this host may have set one that is not ASCII.
+    let cookies = headers.get_all(header::COOKIE).iter().flat_map(|line| line.as_bytes().split(|byte| *byte == b';'));
+    cookies
+        .filter_map(|cookie| str::from_utf8(cookie).ok())
+        .find_map(|it| it.trim().strip_prefix(COOKIE)?.strip_prefix('='))
+}
+
+/// Derives the token that the forms of a session carry. Another site cannot read the cookie, and so cannot know it.
+pub(crate) fn csrf_token(session_token: &str) -> String {
+    blake3::Hash::from(blake3::derive_key("flotilla console csrf token", session_token.as_bytes())).to_string()
+}
+
+pub(crate) fn is_same(given: &str, expected: &str) -> bool {
+    given.as_bytes().ct_eq(expected.as_bytes()).into()
+}
+
+/// Returns whether the browser says that a page of another origin caused the request. That includes other ports of the
+/// same host, to which `SameSite` does not apply.
+pub(crate) fn is_cross_origin(headers: &HeaderMap, visit: &Visit) -> bool {
+    if let Some(site) = headers.get("sec-fetch-site") {
+        return site != "same-origin" && site != "none";
+    }
+    let Some(origin) = headers.get(header::ORIGIN) else { return false };
+    let host = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
+    !host.is_some_and(|host| host == visit.host || headers.get(header::HOST).is_some_and(|own| own == host))
+}
+
+#[derive(Template)]
+#[template(path = "sign_in.html")]
+struct SignIn<'a> {
+    action: String,
+    is_private: bool,
+    /// The token of a one-time link. Opening the link does not use it up, because chat programs open links to preview
+    /// them. The page's script submits it.
+    link_token: &'a str,
+    /// Another site must not sign the user in to an account of its choice, so its links need a click.
+    submits_itself: bool,
+    key_id: &'a str,
+    error: String,
+}
+
+pub(crate) async fn sign_in(cx: &Context<'_>) -> Reply {
+    let mut page = SignIn {
+        action: url("/sign-in", &[("next", cx.query.get("next"))]),
+        is_private: cx.visit.is_private,
+        link_token: if cx.submission.is_none() { cx.query.get("token") } else { "" },
+        submits_itself: !cx.is_cross_origin,
+        key_id: "",
+        error: String::new(),
+    };
+    let mut status = if cx.visit.is_private { StatusCode::OK } else { StatusCode::FORBIDDEN };
+    if let Some(form) = cx.submission.as_ref().filter(|_| cx.visit.is_private) {
+        page.key_id = form.get("accessKeyId");
+        let credential = match form.get("token") {
+            "" => Credential::Key { id: page.key_id, secret: form.get("secretAccessKey") },
+            token => Credential::Link { token },
+        };
+        match start_session(cx, credential).await {
+            Ok(outcome) => return Ok(outcome),
+            Err(error) => (status, page.error) = (error.status(), error.message),
+        }
+    }
+    Ok(Page { status, is_bare: true, ..Page::new("Sign in").add(Html::of(&page)) }.into())
+}
+
+async fn start_session(cx: &Context<'_>, credential: Credential<'_>) -> Reply {
+    let session = cx.backend.sign_in(credential).await?;
+    let next = cx.query.get("next");
+    let location = if is_console_url(next) { next } else { ROOT };
+    let cookie = cookie(cx.visit, &session.token, session.expires_at.since(cx.visit.now).as_secs());
+    Ok(Outcome::Redirect { location: location.to_owned(), cookie: Some(cookie) })
+}
+
+pub(crate) async fn sign_out(cx: &Context<'_>, token: &str) -> Reply {
+    if cx.submission.is_none() {
+        return Ok(Outcome::redirect(ROOT.to_owned()));
+    }
+    // The browser forgets the session in any case, so that a shared computer is safe during an outage too.
+    let is_revoked = !cx.visit.is_isolated && cx.backend.sign_out(token).await.is_ok();
+    let location = url("/sign-in", &[("done", if is_revoked { "signed-out" } else { "cookie-deleted" })]);
+    Ok(Outcome::Redirect { location, cookie: Some(cookie(cx.visit, "", 0)) })
+}
+
+/// `SameSite=Lax` lets a link from a chat or an alert open the page that it names. No GET request changes anything.
+fn cookie(visit: &Visit, token: &str, seconds: u64) -> String {
+    let secure = if visit.scheme == "https" { "; Secure" } else { "" };
+    format!("{COOKIE}={token}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
+}
+
+fn is_console_url(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix(ROOT) else { return false };
+    let path = rest.split('?').next().unwrap_or_default();
+    let is_plain = path.bytes().all(|byte| byte.is_ascii_lowercase() || b"/-".contains(&byte));
+    (path.is_empty() || path.starts_with('/')) && is_plain && rest.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sign_in_leads_only_to_pages_of_the_console() {
+        for good in ["/console", "/console?range=7d", "/console/repository?name=team/app.v2"] {
+            assert!(is_console_url(good), "{good}");
+        }
+        for bad in ["", "//example.com", "https://example.com/console", "/console.example.com", "/console/../v2/"] {
+            assert!(!is_console_url(bad), "{bad}");
+        }
+        for bad in ["/console/%2e%2e/v2", "/console/\\example.com", "/consoles", "/console?a\r\nSet-Cookie: a=b"] {
+            assert!(!is_console_url(bad), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_session_cookie_is_found_among_others() {
+        let line = http::HeaderValue::from_bytes(b"a=\xff; flotilla_session_2=no; flotilla_session=yes; b=c").unwrap();
+        assert_eq!(session_token(&HeaderMap::from_iter([(header::COOKIE, line)])), Some("yes"));
+    }
+}

@@ -1,0 +1,204 @@
+//! Describes what a stored image consists of, and which nodes store its blobs. This is not a pull: it asks no upstream
+//! and records nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::ByteLen;
+use flotilla_oci::{Descriptor, Digest, Manifest, Name, Platform};
+use flotilla_peer::Health;
+use flotilla_registry::Refusal;
+use flotilla_runtime::Published;
+use flotilla_state::{ClusterNode, View};
+use flotilla_transfer::{Blob, BlobRequest, Transfer};
+use flotilla_upstream::Priority;
+use futures_util::future::join_all;
+use serde::Deserialize;
+use tokio::time::timeout;
+
+use crate::{Parts, Permit, Pull, ServiceError};
+
+/// Maximum number of children, blobs, annotations and labels that are described, each.
+const MAX_ENTRIES: usize = 256;
+
+/// Maximum number of characters in the name or the value of an annotation or a label.
+const MAX_TEXT_CHARS: usize = 1_024;
+
+/// A larger configuration blob is not read.
+const CONFIG_LIMIT: ByteLen = ByteLen::mib(1);
+
+/// How long a node may take to report its copies, or to deliver the configuration blob.
+const NODE_TIMEOUT: Duration = Duration::from_secs(1);
+
+pub struct Inspector {
+    view: Published<View>,
+    health: Published<Health>,
+    transfer: Arc<Transfer>,
+    pull: Arc<Pull>,
+}
+
+#[derive(Default)]
+pub struct InspectedImage {
+    pub children: Vec<InspectedChild>,
+    /// Each blob, with the sorted names of the nodes that store it.
+    pub blobs: Vec<(Descriptor, Vec<String>)>,
+    pub annotations: BTreeMap<String, String>,
+    pub labels: BTreeMap<String, String>,
+    pub platform: Option<Platform>,
+    /// Whether one of the lists has more entries than are given.
+    pub is_truncated: bool,
+    /// Why pulls of the image are refused, if a block or a scan gate refuses them.
+    pub refusal: Option<String>,
+}
+
+pub struct InspectedChild {
+    pub digest: Digest,
+    pub platform: Option<Platform>,
+    /// The size of the child's blobs, or `None` if the repository does not have its manifest.
+    pub size: Option<ByteLen>,
+}
+
+#[derive(Deserialize)]
+struct Annotated {
+    annotations: BTreeMap<String, String>,
+}
+
+#[derive(Deserialize)]
+struct ImageConfig {
+    config: Labelled,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Labelled {
+    labels: BTreeMap<String, String>,
+}
+
+impl Inspector {
+    pub(crate) fn new(parts: &Parts, pull: Arc<Pull>) -> Self {
+        Self { view: parts.view.clone(), health: parts.health.clone(), transfer: parts.transfer.clone(), pull }
+    }
+
+    /// Describes an image. The labels and the platform come from its configuration blob, which is read only if
+    /// `may_read_blobs` is set.
+    ///
+    /// # Errors
+    /// `Refused(NoImage)` if the repository does not have the image. Also fails if the repository's key closes it.
+    pub async fn inspect(
+        &self,
+        _: Permit<'_>,
+        repository: &Name,
+        digest: &Digest,
+        may_read_blobs: bool,
+    ) -> Result<InspectedImage, ServiceError> {
+        self.pull.check_key(repository).await?;
+        let view = self.view.load();
+        let missing = || Refusal::NoImage { repository: repository.clone(), digest: Some(*digest), tag: None };
+        let record = view.tables().image(repository, digest)?.ok_or_else(missing)?;
+        let bytes = view.tables().manifest_bytes(digest)?.ok_or_else(missing)?;
+        let Manifest { mut blobs, children, .. } = Manifest::parse(Some(&record.media_type.0), &bytes)
+            .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
+        let mut image = InspectedImage {
+            is_truncated: blobs.len().max(children.len()) > MAX_ENTRIES,
+            refusal: self.refusal(&view, repository, digest).await?,
+            ..InspectedImage::default()
+        };
+        if let Ok(Annotated { annotations }) = serde_json::from_slice(&bytes) {
+            image.is_truncated |= annotations.len() > MAX_ENTRIES;
+            image.annotations = shortened(annotations);
+        }
+        let platforms: BTreeMap<Digest, Platform> = Platform::of_index(&bytes).into_iter().collect();
+        for Descriptor { digest, .. } in children.into_iter().take(MAX_ENTRIES) {
+            let size = view.tables().image(repository, &digest)?.map(|child| child.size);
+            image.children.push(InspectedChild { digest, platform: platforms.get(&digest).and_then(if_valid), size });
+        }
+
+        // A manifest can name any blob. Only a link shows that the blob is not another repository's (invariant 6).
+        blobs.truncate(MAX_ENTRIES);
+        let mut linked = BTreeMap::new();
+        for blob in &blobs {
+            linked.extend(self.pull.link(repository, &blob.digest)?.map(|len| (blob.digest, len)));
+        }
+        let holders = self.holders(&view, &linked).await;
+        let config = blobs.first().and_then(|config| linked.get_key_value(&config.digest));
+        if let Some((digest, len)) = config.filter(|(_, len)| may_read_blobs && **len <= CONFIG_LIMIT)
+            && holders.contains_key(digest)
+            && let Ok(Some(json)) = timeout(NODE_TIMEOUT, Box::pin(self.read(digest, *len))).await
+        {
+            image.platform = serde_json::from_slice(&json).ok().as_ref().and_then(if_valid);
+            if let Ok(ImageConfig { config: Labelled { labels } }) = serde_json::from_slice(&json) {
+                image.is_truncated |= labels.len() > MAX_ENTRIES;
+                image.labels = shortened(labels);
+            }
+        }
+        for blob in blobs {
+            let names = holders.get(&blob.digest).into_iter().flatten().cloned().collect();
+            image.blobs.push((blob, names));
+        }
+        Ok(image)
+    }
+
+    async fn refusal(&self, view: &View, repository: &Name, digest: &Digest) -> Result<Option<String>, ServiceError> {
+        let checked = match self.pull.blocks().check(view, repository, None, Some(digest)) {
+            Ok(()) => self.pull.check_gates(&self.pull.target(repository), digest).await,
+            blocked => blocked,
+        };
+        match checked {
+            Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Vulnerable(_))) => {
+                Ok(Some(refusal.to_string()))
+            }
+            other => other.map(|()| None),
+        }
+    }
+
+    /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores.
+    async fn holders(&self, view: &View, blobs: &BTreeMap<Digest, ByteLen>) -> BTreeMap<Digest, BTreeSet<String>> {
+        let blobs: Vec<_> = blobs.iter().map(|(digest, len)| (*digest, Some(*len))).collect();
+        // Each node has its own timeout, so that a slow one does not hide the answers of the others.
+        let ask = async |node: &ClusterNode| {
+            let found = timeout(NODE_TIMEOUT, self.transfer.census(&mut BTreeSet::from([node.id()]), &blobs)).await;
+            (node.record.name.clone(), found.unwrap_or_default())
+        };
+        let health = self.health.load();
+        let asks: Vec<_> = view.cluster.present().filter(|node| !health.is_suspect(node.id())).map(ask).collect();
+        let mut holders = BTreeMap::<Digest, BTreeSet<String>>::new();
+        for (name, found) in join_all(asks).await {
+            for ((digest, _), _) in blobs.iter().zip(found).filter(|(_, nodes)| !nodes.is_empty()) {
+                holders.entry(*digest).or_default().insert(name.clone());
+            }
+        }
+        holders
+    }
+
+    /// Reads a blob from this node or another. The request has no origin, so it cannot reach an upstream.
+    async fn read(&self, digest: &Digest, len: ByteLen) -> Option<Vec<u8>> {
+        let wanted = BlobRequest { digest: *digest, len: Some(len), origin: None, class: Priority::Authenticated };
+        // Unlike `open`, `open_local` does not count as a use that protects the blob from eviction.
+        let blob = match self.transfer.open_local(digest).await.ok()? {
+            Some(reader) => Blob::Local(reader),
+            None => self.transfer.open(&wanted).await.ok()?,
+        };
+        let (mut stream, mut bytes) = (blob.into_stream(), Vec::new());
+        while let Some(chunk) = stream.chunk().await {
+            bytes.extend_from_slice(&chunk.ok()?);
+        }
+        Some(bytes)
+    }
+}
+
+/// Returns the platform unless one of its parts is empty, very long or has unusual characters.
+fn if_valid(platform: &Platform) -> Option<Platform> {
+    platform.to_string().parse().ok()
+}
+
+/// Returns the first entries of `map`. A text that is too long is cut, and ends with an ellipsis.
+fn shortened(map: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let cut = |text: String| match text.char_indices().nth(MAX_TEXT_CHARS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    };
+    map.into_iter().take(MAX_ENTRIES).map(|(name, value)| (cut(name), cut(value))).collect()
+}
