@@ -104,11 +104,11 @@ impl Node<'_> {
                 let seconds = retry_after.as_secs() + 1;
                 (ErrorCode::THROTTLING, format!("Too many attempts have failed. Try again in {seconds} seconds."))
             }
-            ConsoleSignInError::Service(error) => {
-                let message = "This node cannot check that now. Without a majority of the cluster, it accepts only \
-                               the access keys that it already knows.";
+            ConsoleSignInError::Service(error) if self.app.services.pull.is_isolated() => {
+                let message = "Without a majority of the cluster, this node accepts only access keys that it knows.";
                 return ApiError { message: message.to_owned(), ..self.service_error(error) };
             }
+            ConsoleSignInError::Service(error) => return self.service_error(error),
         };
         self.error(&AwsError::new(code, text))
     }
@@ -127,7 +127,7 @@ impl Backend for Node<'_> {
         })
     }
 
-    fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<(), ApiError>> {
+    fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<bool, ApiError>> {
         let sessions = &self.app.services.console;
         Box::pin(
             async move { sessions.sign_out(&self.visitor, token).await.map_err(|error| self.service_error(&error)) },

@@ -9,7 +9,8 @@ use http::StatusCode;
 pub trait Backend: Sync {
     fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<Session, ApiError>>;
 
-    fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<(), ApiError>>;
+    /// Ends a session, and returns whether the cluster has recorded that.
+    fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<bool, ApiError>>;
 
     /// Runs an operation, and returns its output as JSON.
     fn call<'a>(&'a self, call: &'a Call) -> BoxFuture<'a, Result<Vec<u8>, ApiError>>;

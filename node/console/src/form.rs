@@ -69,6 +69,9 @@ impl<'a> Form<'a> {
             for field in fields.iter_mut().filter(|field| !matches!(field.control, Control::Fixed)) {
                 let values = submission.pairs().filter(|(name, _)| *name == field.name).map(|(_, value)| value);
                 field.value = field::normalized(&values.collect::<Vec<_>>().join("\n"));
+                // Changes are measured against what the user saw, so that a save does not undo somebody else's.
+                let seen = submission.pairs().find(|(name, _)| name.strip_prefix("was.") == Some(field.name));
+                field.initial = seen.map_or_else(|| field.initial.clone(), |(_, value)| field::normalized(value));
             }
         }
         let (lead, error, status) = Default::default();
@@ -91,6 +94,11 @@ impl<'a> Form<'a> {
     /// Returns a field's value, which is empty if the form has no such field.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.fields.iter().find(|field| field.name == name).map_or("", |field| &field.value)
+    }
+
+    /// Returns the value that a field had when the user opened the form.
+    pub(crate) fn initial(&self, name: &str) -> &str {
+        self.fields.iter().find(|field| field.name == name).map_or("", |field| &field.initial)
     }
 
     pub(crate) fn optional(&self, name: &str) -> Option<String> {
@@ -190,7 +198,8 @@ impl<'a> Form<'a> {
 
     /// Returns whether all steps succeeded.
     async fn run(&mut self, steps: &[&Step]) -> bool {
-        for step in steps {
+        // The last step is the form's main one. Earlier ones may only repeat its mistakes.
+        for step in steps.iter().rev() {
             if let Some(invalid) = step.invalid() {
                 self.report(&invalid, step.field);
                 return false;
@@ -202,15 +211,15 @@ impl<'a> Form<'a> {
         for (at, step) in steps.iter().enumerate() {
             let Err(error) = step.run(self.cx).await else { continue };
             self.report(&error, step.field);
-            let mut is_partial = false;
-            for earlier in steps[..at].iter().rev() {
-                // After a temporary error the step may still take effect, and it would then need the earlier ones.
-                is_partial |= match &earlier.undo {
-                    Some(undo) if !error.is_temporary => undo.run(self.cx).await.is_err(),
-                    _ => true,
-                };
+            // A step that stays may need the ones before it. After a temporary error, the failed step may stay too.
+            let mut staying = at;
+            while !error.is_temporary
+                && let Some(undo) = steps[..staying].last().and_then(|earlier| earlier.undo.as_ref())
+                && undo.run(self.cx).await.is_ok()
+            {
+                staying -= 1;
             }
-            if is_partial {
+            if staying > 0 {
                 self.error = format!("{} Some of your changes were saved before this error.", self.error);
             }
             return false;

@@ -51,7 +51,8 @@ struct SignIn<'a> {
     /// The token of a one-time link. Opening the link does not use it up, because chat programs open links to preview
     /// them. The page's script submits it.
     link_token: &'a str,
-    /// Another site must not sign the user in to an account of its choice, so its links need a click.
+    /// A stranger must not sign the user in to an account of their choice. So a link needs a click if it comes from
+    /// another site, or would replace a session.
     submits_itself: bool,
     key_id: &'a str,
     error: String,
@@ -62,7 +63,7 @@ pub(crate) async fn sign_in(cx: &Context<'_>) -> Reply {
         action: url("/sign-in", &[("next", cx.query.get("next"))]),
         is_private: cx.visit.is_private,
         link_token: if cx.submission.is_none() { cx.query.get("token") } else { "" },
-        submits_itself: !cx.is_cross_origin,
+        submits_itself: !cx.is_cross_origin && cx.visit.principal.is_none(),
         key_id: "",
         error: String::new(),
     };
@@ -94,7 +95,7 @@ pub(crate) async fn sign_out(cx: &Context<'_>, token: &str) -> Reply {
         return Ok(Outcome::redirect(ROOT.to_owned()));
     }
     // The browser forgets the session in any case, so that a shared computer is safe during an outage too.
-    let is_revoked = !cx.visit.is_isolated && cx.backend.sign_out(token).await.is_ok();
+    let is_revoked = !cx.visit.is_isolated && cx.backend.sign_out(token).await.unwrap_or(false);
     let location = url("/sign-in", &[("done", if is_revoked { "signed-out" } else { "cookie-deleted" })]);
     Ok(Outcome::Redirect { location, cookie: Some(cookie(cx.visit, "", 0)) })
 }

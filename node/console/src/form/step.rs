@@ -81,7 +81,7 @@ fn aws_command(call: &Call, region: &str, endpoint: &str) -> String {
     let options = options.unwrap_or_else(|| vec![format!("--cli-input-json {}", quote(&input.to_string()))]);
     let mut lines = vec![format!("aws {} {}", call.service.signing_name(), kebab_case(call.operation))];
     lines.extend(options.into_iter().filter(|option| !option.is_empty()));
-    lines.push(format!("--region {} --endpoint-url {}", quote(region), quote(endpoint)));
+    lines.extend([format!("--region {}", quote(region)), format!("--endpoint-url {}", quote(endpoint))]);
     lines.join(" \\\n  ")
 }
 

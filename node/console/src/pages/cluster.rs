@@ -29,9 +29,10 @@ struct NodePicture<'a> {
 
 pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let status = cx.call::<GetStatus>(&GetStatusInput::default()).await?;
-    let mut regions = BTreeMap::<&str, Vec<&ClusterNode>>::new();
+    // The key puts the home region first.
+    let mut regions = BTreeMap::<(bool, &str), Vec<&ClusterNode>>::new();
     for node in &status.nodes {
-        regions.entry(&node.region).or_default().push(node);
+        regions.entry((node.region != cx.visit.home_region, &node.region)).or_default().push(node);
     }
     let mut page = Page::new("Cluster").live().intro(format!(
         "{} in {}. To add, drain, remove or promote a node, use the `flotilla` command.",
@@ -45,7 +46,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
             notice(Tone::Accent, format!("{name} is running, and has {blobs} ({size}) left to copy."))
         }));
     }
-    page.parts.extend(regions.iter().map(|(name, nodes)| region(cx, name, nodes)));
+    page.parts.extend(regions.iter().map(|((_, name), nodes)| region(cx, name, nodes)));
     // That check counts the copies of every pushed blob, which can take seconds.
     let recovery = deferred("Check disaster recovery", &url("/cluster/recovery", &[]));
     Ok(page
@@ -122,9 +123,14 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
             "Not set up",
             "No node has `node.dr = true`, so no region keeps every pushed image.".to_owned(),
         ),
-        Some(RegionRecovery { region, .. }) => {
-            (Tone::Warning, "Not safe", format!("If all other regions were lost now, {region} might lack something."))
+        Some(RegionRecovery { changes_behind: Some(0), blobs_behind: 0, .. }) => {
+            (Tone::Warning, "Unknown", "Nothing was found missing.".to_owned())
         }
+        Some(RegionRecovery { region, .. }) => (
+            Tone::Warning,
+            "Not safe",
+            format!("If all other regions were lost now, {region} would lack recent changes or blobs."),
+        ),
         None => (Tone::Good, "Safe", "If all other regions were lost now, nothing acknowledged would be.".to_owned()),
     };
     let rows = status.regions.iter().map(|region| {
@@ -132,12 +138,15 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
             text(&region.region) + region.dr.then(|| badge(Tone::Accent, "Recovery region")),
             text(format!("{} of {}", region.answering, region.nodes)),
             region.changes_behind.map_or_else(|| muted("Unknown"), |changes| text(number(changes))),
-            text(number(region.blobs_behind)) + (region.blobs_behind > 0).then(|| muted(bytes(region.bytes_behind))),
+            text(number(region.blobs_behind))
+                + (region.blobs_behind > 0).then(|| muted(format!("({})", bytes(region.bytes_behind)))),
             if region.safe { badge(Tone::Good, "Yes") } else { badge(Tone::Plain, "No") },
         ]
     });
     let table = table(["Region", "Nodes answering", "Changes behind", "Blobs behind", "Has everything"], rows, "");
     let partial = (!status.complete).then(|| paragraph("There are too many blobs to check them all."));
-    let card = card("Disaster recovery", badge(tone, verdict), paragraph(why) + partial + table);
+    // Live updates do not repeat this check, so the card says how old it is.
+    let aside = muted("Checked at") + exact_time(cx.visit.now) + muted("UTC") + badge(tone, verdict);
+    let card = card("Disaster recovery", aside, paragraph(why) + partial + table);
     Ok(Page::new("Disaster recovery").below("Cluster", url("/cluster", &[])).add(card).into())
 }

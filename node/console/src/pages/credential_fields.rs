@@ -17,11 +17,19 @@ pub(super) fn short_name(id: &str) -> &str {
 }
 
 pub(super) async fn fields(cx: &Context<'_>, current: Option<&str>) -> Result<[Field; 4], ApiError> {
-    let listed = cx.call_if_allowed::<ListSecrets>(Scope::Registry, &ListSecretsInput::default()).await?;
     // The API cannot take a credential away from a rule.
     let mut choices = vec![current.map_or_else(|| Choice::new("", "None"), |arn| Choice::new(arn, short_name(arn)))];
-    let others = listed.unwrap_or_default().secret_list.into_iter().filter(|secret| Some(&*secret.arn) != current);
-    choices.extend(others.map(|secret| Choice::new(secret.arn, short_name(&secret.name))));
+    let (mut others, mut input) = (Vec::new(), ListSecretsInput::default());
+    // This ends soon, because a cluster has at most 1,000 secrets.
+    while let Some(page) = cx.call_if_allowed::<ListSecrets>(Scope::Registry, &input).await? {
+        others.extend(page.secret_list);
+        let Some(token) = page.next_token else { break };
+        input.next_token = Some(token);
+    }
+    // A rule may name its secret without the random ending of the ARN.
+    others
+        .retain(|it| current.is_none_or(|arn| ![short_name(&it.arn), short_name(&it.name)].contains(&short_name(arn))));
+    choices.extend(others.into_iter().map(|secret| Choice::new(secret.arn, short_name(&secret.name))));
     choices.push(Choice::new(NEW, "New credential"));
     let errors = &["SecretNotFoundException", "UnableToAccessSecretException", "UnableToDecryptSecretValueException"];
     let of_new = |field: Field| field.shown_if("if-new-credential");

@@ -13,12 +13,15 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         Page::new("Explain a pull").intro("Shows each step of a pull, and where it would fail. Nothing is changed.");
     let page = page.add(filter(cx, inputs, "Explain"));
     let Some(image) = cx.query.optional("image") else { return Ok(page.into()) };
+    // A link on another site must not make the node use its credentials.
+    if cx.is_cross_origin && cx.query.optional("live").is_some() {
+        return Ok(Outcome::redirect(cx.url_with(&[("live", "")])));
+    }
     let input = ExplainImageInput {
         image,
         principal: cx.query.optional("principal"),
         namespace: cx.query.optional("namespace"),
-        // A link on another site must not make the node use its credentials.
-        live: cx.query.optional("live").is_some() && !cx.is_cross_origin,
+        live: cx.query.optional("live").is_some(),
         ..Default::default()
     };
     let found = match cx.call::<ExplainImage>(&input).await {
@@ -35,7 +38,12 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
             StepOutcome::Failed => badge(Tone::Bad, "Fails"),
             StepOutcome::Skipped => badge(Tone::Plain, "Skipped"),
         };
-        [text(step_name(step.step)), outcome, prose(&step.text) + step.hint.as_ref().map(|hint| detail(sentence(hint)))]
+        [
+            text(step_name(step.step)),
+            outcome,
+            prose(step.text.replace("use --live", "tick “Ask the upstream”"))
+                + step.hint.as_ref().map(|hint| detail(sentence(hint))),
+        ]
     });
     let blobs = found.blobs.iter().map(|blob| {
         let state = match blob.state {

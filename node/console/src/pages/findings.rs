@@ -21,8 +21,15 @@ const MAX_DESCRIPTION_CHARS: usize = 240;
 
 type SeverityCounts = BTreeMap<String, u64>;
 
+fn severity_name(severity: &str) -> String {
+    if severity.starts_with("UN") { "Unrated".to_owned() } else { words(severity) }
+}
+
 fn severity_badge(severity: &str) -> Html {
-    badge(SEVERITIES.iter().find(|(name, _)| *name == severity).map_or(Tone::Plain, |(_, tone)| *tone), words(severity))
+    badge(
+        SEVERITIES.iter().find(|(name, _)| *name == severity).map_or(Tone::Plain, |(_, tone)| *tone),
+        severity_name(severity),
+    )
 }
 
 /// Shows the number of findings of each severity.
@@ -30,16 +37,25 @@ pub(super) fn count_badges(counts: impl Fn(&str) -> Option<u64>) -> Html {
     let of = |(name, tone): &(&str, Tone)| {
         counts(name)
             .filter(|count| *count > 0)
-            .map(|count| badge(*tone, format!("{} {}", number(count), name.to_lowercase())))
+            .map(|count| badge(*tone, format!("{} {}", number(count), severity_name(name).to_lowercase())))
     };
     SEVERITIES.iter().filter_map(of).collect()
+}
+
+/// Returns why a finished scan may have missed something. The API adds that as a second sentence to its description.
+fn caveat(status: &ImageScanStatus) -> Option<&str> {
+    status.description.as_deref()?.split_once(". ").map(|(_, caveat)| caveat)
 }
 
 /// Shows the result of an image's scan, or nothing if there is none.
 pub(super) fn summary(image: &ImageDetail) -> Html {
     let counts = image.image_scan_findings_summary.as_ref().and_then(|it| it.finding_severity_counts.as_ref());
     let badges = count_badges(|severity| counts?.get(severity).copied());
-    match image.image_scan_status.as_ref().and_then(|it| it.status.as_deref()) {
+    let status = image.image_scan_status.clone().unwrap_or_default();
+    // Nearly every cached index lacks some platforms, which nobody uses.
+    let is_partial = caveat(&status).is_some_and(|caveat| !caveat.starts_with("It covers only the cached images"));
+    match status.status.as_deref() {
+        Some("COMPLETE" | "ACTIVE") if is_partial => badges + badge(Tone::Warning, "Partial scan"),
         Some("COMPLETE" | "ACTIVE") if badges.is_empty() => badge(Tone::Good, "No findings"),
         Some("COMPLETE" | "ACTIVE") | None => badges,
         Some("IN_PROGRESS" | "PENDING") => badge(Tone::Accent, "Scanning") + badges,
@@ -57,8 +73,8 @@ fn severity_choice(cx: &Context<'_>, counts: Option<&SeverityCounts>) -> Html {
     };
     let mut links = vec![to("", "All".to_owned(), counts.map(|counts| counts.values().sum()))];
     links.extend(SEVERITIES.iter().enumerate().filter_map(|(at, (name, _))| match counts {
-        Some(counts) => counts.get(*name).map(|count| to(name, words(name), Some(*count))),
-        None => (at < 4).then(|| to(name, words(name), None)),
+        Some(counts) => counts.get(*name).map(|count| to(name, severity_name(name), Some(*count))),
+        None => (at < 4).then(|| to(name, severity_name(name), None)),
     }));
     choice("Severity", links)
 }
@@ -83,7 +99,7 @@ pub(crate) async fn of_image(cx: &Context<'_>) -> Reply {
     };
     let ImageScanStatus { status, description } = &found.image_scan_status;
     let (page, tone) = match status.as_deref().unwrap_or_default() {
-        "COMPLETE" | "ACTIVE" => (page, None),
+        "COMPLETE" | "ACTIVE" => (page.add(caveat(&found.image_scan_status).map(|it| notice(Tone::Warning, it))), None),
         "IN_PROGRESS" | "PENDING" => (page.live(), Some(Tone::Accent)),
         _ => (page, Some(Tone::Warning)),
     };
@@ -157,7 +173,7 @@ async fn scanned_images(cx: &Context<'_>, page: Page) -> Result<Page, ApiError> 
     });
     let nothing = match (found.scanned, &found.next_token) {
         (_, Some(_)) => "Nothing was found so far. The list continues on the next page.",
-        (0, None) => "No image has been scanned yet. The page Scanning turns that on.",
+        (0, None) if input.next_token.is_none() => "None of the images that you may see has been scanned.",
         (_, None) => "None of these images has such findings.",
     };
     let table = table(["Image", "Findings", "Scanned"], rows, nothing);
@@ -195,7 +211,11 @@ async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page,
 
 pub(crate) async fn start_scan(cx: &Context<'_>) -> Reply {
     let image = image::describe(cx).await?;
-    let lead = format!("This checks `{}` against the current vulnerability database.", image::name(&image));
+    let lead = format!(
+        "This checks `{}` against the current vulnerability database. With enhanced scanning, only a failed scan can be \
+         started again.",
+        image::name(&image)
+    );
     let form = Form::new(cx, "Start scan", Vec::new()).lead(&lead);
     let next = image_url("/findings", &image.repository_name, &image.image_digest);
     let step = Step::new::<StartImageScan>(&image::input(&image));

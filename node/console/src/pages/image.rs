@@ -36,6 +36,10 @@ pub(super) fn name(image: &ImageDetail) -> String {
     }
 }
 
+pub(super) fn is_archived(image: &ImageDetail) -> bool {
+    image.image_status.as_deref() == Some("ARCHIVED")
+}
+
 fn label(image: &ImageDetail) -> &str {
     tags(image).first().map_or_else(|| short_digest(&image.image_digest), String::as_str)
 }
@@ -120,7 +124,7 @@ async fn summary(cx: &Context<'_>, image: &ImageDetail, content: &ImageContent) 
     let (repository, digest) = (&image.repository_name, &image.image_digest);
     let check = CheckImagesInput { repository_name: repository.clone(), image_digests: vec![digest.clone()] };
     let stored = match cx.call::<CheckImages>(&check).await?.complete.first() {
-        _ if image.image_status.as_deref() == Some("ARCHIVED") => badge(Tone::Plain, "Archived"),
+        _ if is_archived(image) => badge(Tone::Plain, "Archived"),
         Some(true) => badge(Tone::Good, "Complete") + detail("It needs no upstream."),
         _ => badge(Tone::Warning, "Incomplete") + detail("Some of its parts are on no reachable node."),
     };

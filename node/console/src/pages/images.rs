@@ -17,6 +17,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         repository_name: name.to_owned(),
         next_token: Some(batch.to_owned()).filter(|token| !token.is_empty()),
         max_results: Some(BATCH_SIZE),
+        filter: Some(ImagesFilter { tag_status: None, image_status: Some("ANY".to_owned()) }),
         ..Default::default()
     };
     let DescribeImagesOutput { image_details: mut images, next_token } = cx.call::<DescribeImages>(&input).await?;
@@ -69,7 +70,7 @@ async fn row(cx: &Context<'_>, image: &ImageDetail) -> Result<[Html; 7], ApiErro
     };
     Ok([
         name + (!tags.is_empty()).then(|| detail(short_digest(digest))),
-        text(image::kind(image)),
+        text(image::kind(image)) + image::is_archived(image).then(|| badge(Tone::Plain, "Archived")),
         image.image_size_in_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
         findings::summary(image),
         replication::of_image(cx, image).await?,
@@ -83,7 +84,10 @@ pub(crate) async fn delete(cx: &Context<'_>) -> Reply {
     let (name, tags) = (&image.repository_name, image::tags(&image));
     let mut choices = vec![Choice::new("", "The image with all its tags")];
     choices.extend(tags.iter().map(|tag| Choice::new(tag, format!("Only the tag {tag}"))));
-    let inputs = (tags.len() > 1).then(|| Field::new("imageTag", "What to delete", Control::Select(choices)));
+    // The field must exist even if the image has lost tags meanwhile. Otherwise the choice of one tag would be dropped,
+    // and the whole image deleted.
+    let has_choice = tags.len() > 1 || cx.submission.as_ref().is_some_and(|it| !it.get("imageTag").is_empty());
+    let inputs = has_choice.then(|| Field::new("imageTag", "What to delete", Control::Select(choices)));
     let warning =
         format!("This deletes `{}` in all regions. A cached image returns with its next pull.", image::name(&image));
     let form = Form::confirm(cx, "Delete image", &warning, inputs.into_iter().collect());

@@ -17,8 +17,13 @@ fn repository_input(name: &str) -> RepositoryInput {
 pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     let name = cx.query.get("name");
     let policy = cx.find::<GetLifecyclePolicy>(&repository_input(name)).await?.map(|it| it.lifecycle_policy_text);
-    let field = Field::json(FIELD, "Lifecycle policy (JSON)", 16, policy.as_deref().unwrap_or_default())
-        .help("Preview shows the images that this text would expire or archive, without saving it.");
+    let field = Field::json(
+        FIELD,
+        "Lifecycle policy (JSON)",
+        if policy.is_some() { 20 } else { 9 },
+        policy.as_deref().unwrap_or_default(),
+    )
+    .help("Preview shows the images that this text would expire or archive, without saving it.");
     let mut form = Form::new(cx, "Save policy", vec![field]).with_preview("Preview");
     let may_delete = policy.is_some() && cx.allows::<DeleteLifecyclePolicy>(Scope::Repository(name));
     let delete = may_delete.then(|| button(Tone::Bad, "Delete policy", &repository_url("/lifecycle/delete", name)));

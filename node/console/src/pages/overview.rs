@@ -7,11 +7,13 @@ use crate::chart::Chart;
 
 /// The times that the charts can show: the value in the URL, the label, a bar's seconds, and the number of bars.
 const RANGES: [(&str, &str, u64, u64); 4] = [
-    ("3h", "3 hours", 300, 36),
+    ("1h", "1 hour", 300, 12),
     ("", "24 hours", 1_800, 48),
     ("7d", "7 days", 14_400, 42),
     ("30d", "30 days", 86_400, 30),
 ];
+/// The first level of the replicated state that records traffic.
+const TRAFFIC_LEVEL: u64 = 10;
 /// An upstream needs attention if its rate limit allows fewer pulls than this.
 const FEW_PULLS: u64 = 20;
 
@@ -25,6 +27,8 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let mut page = Page::new("Overview").live().add(health(&status, problems.len()));
     if status.counts.repositories == 0 {
         page = page.add(next_step(cx).await?);
+    } else if status.cluster.level < TRAFFIC_LEVEL {
+        page = page.add(notice(Tone::Plain, "The charts appear once `flotilla upgrade finalize` has run."));
     } else {
         page.parts.extend(traffic(cx).await?);
     }
@@ -138,7 +142,7 @@ async fn traffic(cx: &Context<'_>) -> Result<Vec<Html>, ApiError> {
         Chart {
             title: "Image pulls",
             total: number(sum(|it| it.pulls)),
-            note: format!("on all nodes in the last {label}"),
+            note: format!("on all nodes in {label}"),
             values: values(|it| Some(it.pulls)),
             least_top: 10,
             format: number,
@@ -146,7 +150,7 @@ async fn traffic(cx: &Context<'_>) -> Result<Vec<Html>, ApiError> {
         Chart {
             title: "Hit ratio",
             total: permille(hits, misses).map_or_else(|| "No requests".to_owned(), percent),
-            note: format!("{} and {} from the upstreams", count(hits, "hit"), number(misses)),
+            note: format!("{} of {} came from the cache", number(hits), count(hits.saturating_add(misses), "request")),
             values: values(|it| permille(it.hits, it.misses)),
             least_top: 1_000,
             format: percent,

@@ -6,7 +6,8 @@ const REGISTRY_PATH: &str = "/registry/permissions";
 
 /// Returns the policy's field, and an example for a user who has no policy yet.
 fn editor(cx: &Context<'_>, policy: Option<&str>, example_statement: &str) -> (Field, Option<Html>) {
-    let field = Field::json("policyText", "Policy (JSON)", 18, policy.unwrap_or_default());
+    let field =
+        Field::json("policyText", "Policy (JSON)", if policy.is_some() { 22 } else { 9 }, policy.unwrap_or_default());
     let account = &cx.visit.account_id;
     let example = format!(
         "{{\"Version\": \"2012-10-17\", \"Statement\": [{{\n  \"Effect\": \"Allow\",\n  \

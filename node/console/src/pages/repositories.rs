@@ -51,11 +51,11 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         ]
     });
     let nothing = match (search, &found.next_token) {
-        (_, Some(_)) => "Nothing was found so far. The search continues on the next page.",
+        (_, Some(_)) => "Nothing was found so far. Search for a longer part of a name, or go to the next page.",
         ("", None) => "There are no repositories yet. A pull through a cache rule creates one, or you can.",
         (_, None) => "No repository has this text in its name.",
     };
-    let table = table(["Name", "Cached from", "Tags", "Encryption", "Created"], rows, nothing);
+    let table = table(["Name", "Cached from", "Tag mutability", "Encryption", "Created"], rows, nothing);
     let search = filter(cx, vec![Field::text("q", "Search repositories").placeholder("Part of a name")], "Search");
     Ok(list_page(cx).live().add(search).add(card("", None, table)).add(pager(cx, found.next_token.as_deref())).into())
 }
@@ -100,7 +100,7 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     let mut inputs = Vec::from(fields::mutability_fields(&repository.image_tag_mutability, exclusions));
     inputs.push(fields::scan_field(repository.image_scanning_configuration.scan_on_push));
     inputs.extend(old_tags.as_deref().map(fields::tags_field));
-    let form = Form::new(cx, "Save", inputs);
+    let mut form = Form::new(cx, "Save", inputs);
 
     let (image_tag_mutability, image_tag_mutability_exclusion_filters) = fields::mutability(&form);
     let mutability = PutImageTagMutabilityInput {
@@ -118,9 +118,12 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
         Step::new::<PutImageTagMutability>(&mutability).only_if(form.has_changed(fields::MUTABILITY)),
         Step::new::<PutImageScanningConfiguration>(&scanning).only_if(form.has_changed(&["scanOnPush"])),
     ];
-    if let Some(old_tags) = old_tags.filter(|_| form.has_changed(&["tags"])) {
-        steps.extend(tag_steps(resource_arn, &old_tags, fields::tags(&form)));
+    let tags = fields::tags(&form);
+    // Removing old tags comes first, and must not happen if the new ones will be refused.
+    if let Err(refused) = check_tags(&tags) {
+        form.report(&ApiError::new(refused.code(), refused.to_string()), "tags");
     }
+    steps.extend(tag_steps(resource_arn, &fields::parse_tags(form.initial("tags")), tags));
 
     let encryption = &repository.encryption_configuration;
     let about = facts(vec![

@@ -36,7 +36,8 @@ pub(super) fn describe_mutability(mode: &str) -> Html {
 }
 
 pub(super) fn scan_field(is_on: bool) -> Field {
-    Field::checkbox("scanOnPush", "Scan on push", is_on).help("Scans each image when it is pushed or first pulled.")
+    Field::checkbox("scanOnPush", "Scan on push", is_on)
+        .help("Scans each image when it is pushed or first pulled. Enhanced scanning ignores this setting.")
 }
 
 pub(super) fn scanning(form: &Form<'_>) -> ImageScanningConfiguration {
@@ -78,8 +79,12 @@ pub(super) fn tags_field(tags: &[Tag]) -> Field {
         .blamed_for(&["resourceTags", "tagKeys", "InvalidTagParameterException", "TooManyTagsException"])
 }
 
+pub(super) fn parse_tags(lines: &str) -> Vec<Tag> {
+    lines.lines().filter(|line| !line.trim().is_empty()).map(parse_tag).collect()
+}
+
 pub(super) fn tags(form: &Form<'_>) -> Vec<Tag> {
-    form.get("tags").lines().filter(|line| !line.trim().is_empty()).map(parse_tag).collect()
+    parse_tags(form.get("tags"))
 }
 
 /// A key may contain `=`, so a sign that follows a space has priority.

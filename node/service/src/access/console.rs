@@ -111,17 +111,19 @@ impl ConsoleSessions {
         Ok(session.map(|session| self.caller(visitor, &session.signed_in, session.claims.access_key)))
     }
 
-    /// Ends a session on all nodes. Below level 10 that cannot be recorded, and the token stays valid.
+    /// Ends a session on all nodes. Returns false below level 10, where that cannot be recorded and the token stays
+    /// valid.
     ///
     /// # Errors
     /// Fails if the end cannot be recorded, for example without a majority.
-    pub async fn sign_out(&self, visitor: &Caller, token: &str) -> Result<(), ServiceError> {
-        let Some(session) = self.open(Purpose::Console, token).await? else { return Ok(()) };
-        if !self.access.view.load().meta.records_used_tokens() || self.use_up(&session).await? {
+    pub async fn sign_out(&self, visitor: &Caller, token: &str) -> Result<bool, ServiceError> {
+        let Some(session) = self.open(Purpose::Console, token).await? else { return Ok(true) };
+        let can_record = self.access.view.load().meta.records_used_tokens();
+        if !can_record || self.use_up(&session).await? {
             let caller = self.caller(visitor, &session.signed_in, session.claims.access_key);
             self.audit.record_console_session(&caller, SIGN_OUT);
         }
-        Ok(())
+        Ok(can_record)
     }
 
     /// Returns the token of a link whose session acts as the caller. Root has no key on the node's Unix socket, so its
@@ -236,6 +238,10 @@ impl ConsoleSessions {
 
     /// Records the token as used up. Returns `false` if another request did so first.
     async fn use_up(&self, token: &ValidToken) -> Result<bool, ServiceError> {
+        // A proposal would time out, and might still use up a link later.
+        if self.access.proposer.is_isolated() {
+            return Err(ServiceError::Unavailable { retry_after: Duration::from_secs(5) });
+        }
         // Callers choose the names of their role sessions freely, so all sessions of a role share one limit.
         let role = token.signed_in.session.as_ref().and_then(|session| session.role.as_ref());
         let owner = role.map_or(&token.signed_in.principal.0, |(name, _)| name).clone();

@@ -29,6 +29,12 @@ impl Handle for CreateConsoleLink {
         }
         let (origin, is_private) = match (context.listener_kind, &app.browser_origin) {
             (ListenerKind::Socket, Some(origin)) => (origin, true),
+            // With a plain `http.public_url`, a caller on loopback is given that URL as its origin.
+            (_, Some(origin))
+                if context.private && context.origin.scheme != "https" && !context.origin.is_loopback() =>
+            {
+                (origin, true)
+            }
             _ => (&context.origin, context.private),
         };
         if origin.scheme != "https" && !(is_private && origin.is_loopback()) {

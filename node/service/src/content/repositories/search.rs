@@ -5,7 +5,7 @@ use flotilla_oci::Name;
 use flotilla_registry::Repository;
 use flotilla_state::View;
 
-use super::Repositories;
+use super::{MAX_SCANNED, Repositories};
 use crate::{Permit, ServiceError, access::Authorizer};
 
 /// Number of names that are taken from the view at a time.
@@ -41,12 +41,17 @@ fn search(
     mut after: Option<Name>,
     limit: usize,
 ) -> Result<(Vec<Repository>, Option<Name>), StoreError> {
-    let mut found: Vec<Repository> = Vec::new();
+    let (mut found, mut hidden): (Vec<Repository>, usize) = (Vec::new(), 0);
     for _ in 0..MAX_NAMES / PAGE_SIZE {
         let mut names = view.repository_names.page(after.as_ref(), PAGE_SIZE);
         for name in names.iter().filter(|name| name.as_str().contains(text)) {
             let Some(repository) = view.tables().repository(name)? else { continue };
             if !authorizer.can_see(&repository)? {
+                // Reading a row and evaluating the policies costs much more than comparing a name.
+                hidden += 1;
+                if hidden == MAX_SCANNED {
+                    return Ok((found, Some(repository.name)));
+                }
                 continue;
             }
             if found.len() == limit {
