@@ -24,8 +24,8 @@ pub struct UpstreamHealth {
 }
 
 impl UpstreamHealth {
-    /// Keeps the worse of each value. The lowest rate limit is usually the latest, and nodes forget theirs after at most
-    /// 15 minutes.
+    /// Keeps the worse of each value. The lowest rate limit is usually the latest, and nodes forget theirs after at
+    /// most 15 minutes.
     fn merge(&mut self, other: Self) {
         self.circuit_open |= other.circuit_open;
         self.reachability = self.reachability.max(other.reachability);

@@ -83,7 +83,10 @@ async fn an_image_is_described_as_far_as_the_caller_may_see_it() {
     let annotations = json!({ "annotations": { "long": "é".repeat(2_000) } });
     let image = push(&world, "own/app", "v1", &[CONFIG, b"layer"], annotations).await;
     let describe = async |key| world.json_as(key, Flotilla, "DescribeImageContent", tagged("own/app", "v1")).await;
-    let blob = |bytes: &[u8], nodes: Value| json!({ "digest": sha256(bytes), "mediaType": "a/b", "sizeBytes": bytes.len(), "copies": 1, "nodeNames": nodes });
+    let blob = |bytes: &[u8], nodes: Value| {
+        let (digest, size) = (sha256(bytes), bytes.len());
+        json!({ "digest": digest, "mediaType": "a/b", "sizeBytes": size, "copies": 1, "nodeNames": nodes })
+    };
     let mut expected = json!({
         "children": [], "blobs": [blob(CONFIG, json!(["n1"])), blob(b"layer", json!(["n1"]))], "truncated": false,
         "annotations": { "long": "é".repeat(1_024) + "…" }, "labels": { "owner": "team" }, "platform": "linux/arm64/v8",
