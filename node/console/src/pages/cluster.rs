@@ -121,7 +121,7 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
         _ if standby.is_empty() => (
             Tone::Warning,
             "Not set up",
-            "No node has `node.dr = true`, so no region keeps every pushed image.".to_owned(),
+            "No node has `node.dr = true`, so no region stands by to take over.".to_owned(),
         ),
         Some(RegionRecovery { changes_behind: Some(0), blobs_behind: 0, .. }) => {
             (Tone::Warning, "Unknown", "Nothing was found missing.".to_owned())

@@ -44,8 +44,10 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
 fn health(status: &GetStatusOutput, problems: usize) -> Html {
     let (nodes, silent) = (status.nodes.len() as u64, status.nodes.iter().filter(|node| node.report.is_none()).count());
     let repositories = count(status.counts.repositories, "repository");
-    let serving = match nodes {
-        1 => format!("One node serves {repositories}"),
+    let serving = match (nodes, status.counts.repositories) {
+        (1, 0) => "The only node is ready".to_owned(),
+        (_, 0) => format!("All {nodes} nodes are ready"),
+        (1, _) => format!("One node serves {repositories}"),
         _ => format!("All {nodes} nodes serve {repositories}"),
     };
     match (silent, problems) {
