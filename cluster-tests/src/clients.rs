@@ -1,6 +1,7 @@
 //! Wrappers for third-party programs: the clients that users pull with, and the servers that the benchmark compares
 //! with. Each handle owns its folder and processes, and never touches the machine's own daemons or configuration.
 
+mod browser;
 mod conda;
 mod containerd;
 mod docker;
@@ -11,6 +12,7 @@ mod registry;
 mod tool;
 mod trivy;
 
+pub use browser::Browser;
 pub use conda::{Cosign, Helm};
 pub use containerd::Containerd;
 pub use docker::Docker;

@@ -33,6 +33,8 @@ pub struct Builder {
     program: PathBuf,
     nodes: usize,
     regions: Vec<String>,
+    /// The region that is marked for disaster recovery.
+    recovery_region: String,
     /// The number of zones, to which nodes are assigned round-robin.
     zones: usize,
     seed: Option<u64>,
@@ -67,6 +69,7 @@ impl Builder {
             program: program.into(),
             nodes,
             regions,
+            recovery_region: "dr".to_owned(),
             zones: usize::MAX,
             seed: None,
             ends: Vec::new(),
@@ -92,6 +95,12 @@ impl Builder {
     #[must_use]
     pub fn regions(self, regions: &[&str]) -> Self {
         Self { regions: regions.iter().map(|region| (*region).to_owned()).collect(), ..self }
+    }
+
+    /// Marks `region` for disaster recovery, instead of the region named `dr`.
+    #[must_use]
+    pub fn recovery_region(self, region: &str) -> Self {
+        Self { recovery_region: region.to_owned(), ..self }
     }
 
     /// Assigns the nodes to `zones` zones round-robin.

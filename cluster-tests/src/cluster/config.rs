@@ -53,7 +53,7 @@ impl NodeSpec {
         let Builder { upstreams, http: http_keys, peer: peer_keys, extra_config, .. } = builder;
         let (data, is_open) = (data.display(), !http.ip().is_loopback());
         let place = region.as_ref().map_or_else(String::new, |region| {
-            let dr = if region == "dr" { "dr = true\n" } else { "" };
+            let dr = if *region == builder.recovery_region { "dr = true\n" } else { "" };
             format!("region = \"{region}\"\n{dr}")
         });
         // Clients of a node in another namespace do not come from loopback.

@@ -4,6 +4,7 @@ mod access;
 mod api;
 mod clients;
 mod cluster;
+mod console;
 mod durability;
 mod encryption;
 mod node;

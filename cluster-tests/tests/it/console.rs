@@ -1,0 +1,34 @@
+//! Tests the web console, in Chromium and over plain HTTP. The browser's part of each test is a script in
+//! `cluster-tests/browser`.
+
+mod browser;
+mod demo;
+mod fixture;
+mod refusals;
+mod sessions;
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+};
+
+use serde_json::json;
+
+use self::{browser::chromium, demo::Demo, fixture::browse};
+
+/// Saves a picture of every page in `target/screenshots`. If `FLOTILLA_DEMO` names a file, it instead writes the nodes'
+/// addresses and the keys there, and keeps the cluster running until the file is deleted.
+#[test]
+#[ignore = "makes pictures for people to look at"]
+fn screenshots() {
+    let Some(browser) = chromium() else { return };
+    let Some(demo) = Demo::start() else { return };
+    if let Some(file) = env::var_os("FLOTILLA_DEMO").map(PathBuf::from) {
+        fs::write(&file, format!("{:#}\n", demo.description())).unwrap();
+        return demo.pull_while(|| file.exists());
+    }
+    demo.wait_until_scanned();
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
+    let folder = env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from).join("screenshots");
+    browse(&browser, "screenshots.js", &demo.cluster, json!({"folder": folder}));
+}
