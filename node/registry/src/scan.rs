@@ -153,6 +153,25 @@ impl SeverityCounts {
 }
 
 impl Report {
+    /// Parses a stored report. This is not left to the callers, because this crate is optimised for speed.
+    ///
+    /// # Errors
+    /// Fails if `json` is not a report.
+    pub fn parse(json: &[u8]) -> serde_json::Result<Self> {
+        serde_json::from_slice(json)
+    }
+
+    /// Parses a report unless it cannot have a finding of the vulnerability `id`. Most reports do not mention a given
+    /// id, and searching their text is much quicker than parsing them.
+    ///
+    /// # Errors
+    /// As [`Report::parse`].
+    pub fn parse_if_it_mentions(json: &[u8], id: &str) -> serde_json::Result<Option<Self>> {
+        let text = String::from_utf8(json.to_ascii_uppercase());
+        let lacks_id = text.is_ok_and(|text| !text.contains(&id.to_ascii_uppercase()));
+        if lacks_id { Ok(None) } else { Self::parse(json).map(Some) }
+    }
+
     /// Returns the findings that a scan of this type shows. Basic scanning leaves out language packages.
     pub fn findings(&self, scan_type: ScanType) -> impl Iterator<Item = &Finding> {
         self.findings.iter().filter(move |finding| scan_type == ScanType::Enhanced || finding.package.manager == "OS")

@@ -30,13 +30,14 @@ struct Console {
 pub fn pages(flotilla: &Path, effort: Effort, table: &mut Table) {
     let (repositories, findings) = (effort.listed, effort.images * 5);
     // The image's repository and that of Trivy's database count too.
-    let full = Console::start(flotilla, 2..repositories, findings);
+    let mut full = Console::start(flotilla, 2..repositories, findings);
     let empty = Console::start(flotilla, repositories - 1..repositories, SEVERITIES.len());
     let counts = full.node.cluster.aws(0).flotilla("GetStatus", &json!({}))["counts"].take();
     assert_eq!(counts["repositories"], repositories);
 
     let image = Image::of_layers(0, vec![packages()]);
     let (digest, last) = (image.digest(), format!("r{}", repositories - 1));
+    let node_name = full.node.cluster.name(0).to_owned();
     let of_image = format!("name={REPOSITORY}&digest={digest}");
     let filters = "severity=HIGH&q=package1&fixable=on";
     // Each expected text is one that the request does not contain, because a page that fails may repeat its request.
@@ -51,11 +52,16 @@ pub fn pages(flotilla: &Path, effort: Effort, table: &mut Table) {
         ("findings of an image, filtered", format!("/image/findings?{of_image}&{filters}"), &id(1)),
         ("images with findings", "/findings".into(), REPOSITORY),
         ("search for a vulnerability", format!("/findings?id={}", id(1)), REPOSITORY),
-        ("cluster", "/cluster".into(), full.node.cluster.name(0)),
+        ("cluster", "/cluster".into(), &node_name),
         ("events", "/events".into(), REPOSITORY),
         ("audit log", "/audit".into(), "CreatePullThroughCacheRule"),
     ];
     for (name, path, expected) in pages {
+        if name == "search for a vulnerability" {
+            // The pages before it have left the parsed report in memory.
+            assert!(full.node.cluster.node_mut(0).terminate().success(), "a clean end");
+            full.node.cluster.restart(0);
+        }
         let (mut on_full, mut on_empty) = (Vec::new(), Vec::new());
         for _ in 0..effort.rounds * REQUESTS_PER_ROUND {
             for (console, times) in [(&full, &mut on_full), (&empty, &mut on_empty)] {

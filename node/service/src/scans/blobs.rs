@@ -10,7 +10,10 @@ use aws_lc_rs::digest::{SHA256, digest};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use flotilla_base::{ByteLen, NodeId, text};
 use flotilla_oci::{Algorithm, Digest};
-use flotilla_registry::{kms::PublicKey, scan::Report};
+use flotilla_registry::{
+    kms::PublicKey,
+    scan::{Finding, Report},
+};
 use flotilla_runtime::{Blocking, TtlCache};
 use flotilla_state::ScanBlob;
 use flotilla_storage::BlobStore;
@@ -92,13 +95,28 @@ impl ScanBlobs {
         if let Some(report) = self.reports.get(&blob.digest) {
             return Ok(report);
         }
-        let report = Arc::new(self.decode(blob, |json| Ok(serde_json::from_slice::<Report>(&json)?)).await?);
+        let report = Arc::new(self.decode(blob, |json| Ok(Report::parse(&json)?)).await?);
         self.reports.put(blob.digest, report.clone(), CACHE_TTL);
         Ok(report)
     }
 
+    /// Returns the findings of the vulnerability `id` in a report.
+    ///
+    /// # Errors
+    /// As [`ScanBlobs::json`].
+    pub(super) async fn findings_of(&self, blob: &ScanBlob, id: &str) -> Result<Vec<Finding>, ServiceError> {
+        let mut report = self.reports.get(&blob.digest);
+        if report.is_none() {
+            let id = id.to_owned();
+            report = self.decode(blob, move |json| Ok(Report::parse_if_it_mentions(&json, &id)?)).await?.map(Arc::new);
+            report.iter().for_each(|report| self.reports.put(blob.digest, report.clone(), CACHE_TTL));
+        }
+        let findings = report.iter().flat_map(|report| &report.findings);
+        Ok(findings.filter(|finding| finding.id.eq_ignore_ascii_case(id)).cloned().collect())
+    }
+
     /// Decompresses a blob and passes it to `parse`, on a thread for blocking work.
-    pub(super) async fn decode<T: Send + 'static>(
+    async fn decode<T: Send + 'static>(
         &self,
         blob: &ScanBlob,
         parse: impl FnOnce(Vec<u8>) -> io::Result<T> + Send + 'static,

@@ -6,7 +6,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     document::ScanType,
-    scan::{Finding, Report, Severity},
+    scan::{Finding, Severity},
 };
 use tokio::time::Instant;
 
@@ -74,8 +74,7 @@ impl Scans {
                 (Some(_), Some((known, findings))) if *known == digest => findings.clone(),
                 (Some(result), _) if result.all_counts.at_least(Severity::Undefined) == 0 => Some(Vec::new()),
                 (Some(result), _) => {
-                    let id = id.to_owned();
-                    let findings = self.blobs.decode(&result.report, move |json| findings_of(&id, json)).await.ok();
+                    let findings = self.blobs.findings_of(&result.report, id).await.ok();
                     latest.insert((digest, findings)).1.clone()
                 }
             };
@@ -89,14 +88,4 @@ impl Scans {
         }
         Ok(SearchPage { next: page.next.filter(|_| !is_last), ..page })
     }
-}
-
-fn findings_of(id: &str, json: Vec<u8>) -> std::io::Result<Vec<Finding>> {
-    // Most reports do not mention the id, and searching their text is much quicker than parsing them.
-    if !String::from_utf8_lossy(&json.to_ascii_uppercase()).contains(&id.to_ascii_uppercase()) {
-        return Ok(Vec::new());
-    }
-    let mut findings = serde_json::from_slice::<Report>(&json)?.findings;
-    findings.retain(|finding| finding.id.eq_ignore_ascii_case(id));
-    Ok(findings)
 }
