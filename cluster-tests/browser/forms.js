@@ -249,6 +249,8 @@ await run({
     const [[, reason]] = await submitAndCompare(page, "Block image", { Reason }, { read, undo });
     assert.equal(reason, Reason);
     await page.getByText(Reason).waitFor();
+    await go(page, "Repositories", repositoryName);
+    assert.match(await row(page, "Blocked").innerText(), /^v1\b/);
     await go(page, "Repositories", "Blocked images", "Unblock");
     await submit(page, "Unblock");
     assert.deepEqual(await read(), []);

@@ -42,8 +42,8 @@ impl Context<'_> {
         if self.allows::<O>(scope) { self.call::<O>(input).await.map(Some) } else { Ok(None) }
     }
 
-    /// Reads something that may not exist, such as a policy. Before the API reports something as missing, it asks the leader. Without a
-    /// majority that fails, and this node's own state is the best answer.
+    /// Reads something that may not exist, such as a policy. Before the API reports something as missing, it asks the
+    /// leader. Without a majority that fails, and this node's own state is the best answer.
     pub(crate) async fn find<O: Operation>(&self, input: &O::Input) -> Result<Option<O::Output>, ApiError> {
         match self.call::<O>(input).await {
             Err(error) if error.code == ErrorCode::REPOSITORY_NOT_FOUND => Err(error),

@@ -119,7 +119,7 @@ impl<'a> Form<'a> {
         self.fields.iter().any(|field| names.contains(&field.name) && field.value != field.initial)
     }
 
-    /// Returns why the form was submitted: `save`, `preview` or `command`. It is empty if the form is only being opened.
+    /// Returns why the form was submitted: `save`, `preview` or `command`. It is empty if it is only being opened.
     pub(crate) fn intent(&self) -> &'a str {
         let of =
             |submission: &'a Parameters| Some(submission.get("intent")).filter(|it| !it.is_empty()).unwrap_or("save");

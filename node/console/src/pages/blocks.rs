@@ -16,6 +16,22 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     Ok(repositories::list_page(cx).add(card("", None, table)).add(pager(cx, found.next_token.as_deref())).into())
 }
 
+/// Returns the names of the blocks, as far as the user may see them and they fit on one page.
+pub(super) async fn names(cx: &Context<'_>) -> Result<Vec<String>, ApiError> {
+    let input = ListBlockedImagesInput { next_token: None, max_results: Some(1_000) };
+    let found = cx.call_if_allowed::<ListBlockedImages>(Scope::Registry, &input).await?.unwrap_or_default();
+    Ok(found.blocked_images.into_iter().map(|block| block.image).collect())
+}
+
+/// Returns whether the block with this name applies to an image. A blocked digest applies in every repository.
+pub(super) fn covers(block: &str, image: &ImageDetail) -> bool {
+    match (block.split_once('@'), block.split_once(':')) {
+        (Some((_, digest)), _) => digest == image.image_digest,
+        (None, Some((name, tag))) => name == image.repository_name && image::tags(image).iter().any(|it| it == tag),
+        (None, None) => block == image.repository_name,
+    }
+}
+
 pub(crate) async fn block(cx: &Context<'_>) -> Reply {
     let image = image::describe(cx).await?;
     let (name, digest) = (&image.repository_name, &image.image_digest);

@@ -212,8 +212,8 @@ async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page,
 pub(crate) async fn start_scan(cx: &Context<'_>) -> Reply {
     let image = image::describe(cx).await?;
     let lead = format!(
-        "This checks `{}` against the current vulnerability database. With enhanced scanning, only a failed scan can be \
-         started again.",
+        "This checks `{}` against the current vulnerability database. With enhanced scanning, only a failed scan can \
+         be started again.",
         image::name(&image)
     );
     let form = Form::new(cx, "Start scan", Vec::new()).lead(&lead);

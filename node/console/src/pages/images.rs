@@ -1,6 +1,6 @@
 //! Lists and deletes the images of a repository.
 
-use super::{findings, image, prelude::*, replication, repositories};
+use super::{blocks, findings, image, prelude::*, replication, repositories};
 
 /// The API lists images by digest. To show the newest first, this many are read and sorted at a time.
 const BATCH_SIZE: i64 = 1_000;
@@ -35,9 +35,9 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         false => next_token.map(|token| format!("0.{token}")),
     };
 
-    let mut rows = Vec::new();
+    let (mut rows, blocks) = (Vec::new(), blocks::names(cx).await?);
     for image in images.iter().skip(skipped).take(ROWS) {
-        rows.push(row(cx, image).await?);
+        rows.push(row(cx, image, &blocks).await?);
     }
     let page = repositories::repository_page(cx, name).live();
     if is_empty {
@@ -60,7 +60,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
         .into())
 }
 
-async fn row(cx: &Context<'_>, image: &ImageDetail) -> Result<[Html; 7], ApiError> {
+async fn row(cx: &Context<'_>, image: &ImageDetail, blocks: &[String]) -> Result<[Html; 7], ApiError> {
     let (digest, tags) = (&image.image_digest, image::tags(image));
     let href = image_url("", &image.repository_name, digest);
     let name = match tags.split_at_checked(MAX_TAGS) {
@@ -69,7 +69,8 @@ async fn row(cx: &Context<'_>, image: &ImageDetail) -> Result<[Html; 7], ApiErro
         _ => link(tags.join(", "), &href),
     };
     Ok([
-        name + (!tags.is_empty()).then(|| detail(short_digest(digest))),
+        name + blocks.iter().any(|block| blocks::covers(block, image)).then(|| badge(Tone::Bad, "Blocked"))
+            + (!tags.is_empty()).then(|| detail(short_digest(digest))),
         text(image::kind(image)) + image::is_archived(image).then(|| badge(Tone::Plain, "Archived")),
         image.image_size_in_bytes.map(|size| text(bytes(size))).unwrap_or_default(),
         findings::summary(image),
