@@ -189,6 +189,8 @@ fn plain_http_from_another_machine_has_no_session_even_if_the_apis_allow_it() {
     let form = over("http").get("/console/sign-in");
     assert!(form.text().contains("not encrypted") && !form.text().contains("secretAccessKey"), "{}", form.text());
     assert_no_session(&sign_in(&over("http"), &root), 403);
+    let link = Aws { client: over("http"), ..Aws::root(&flotilla) }.try_flotilla("CreateConsoleLink", &json!({}));
+    assert!(format!("{link:?}").contains("refuses to sign in over plain HTTP"), "{link:?}");
     let cookie = cookie(&sign_in(&over("https"), &root));
     assert_eq!(["https", "http"].map(|scheme| is_signed_in(&over(scheme).with("Cookie", &cookie))), [true, false]);
 }

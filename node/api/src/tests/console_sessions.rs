@@ -205,18 +205,17 @@ async fn below_level_10_keys_sign_in_and_links_are_refused() {
 
 #[tokio::test]
 async fn no_link_is_made_that_the_console_would_refuse() {
-    let changes: [(fn(&mut HttpConfig), _); 2] = [
-        (|http| http.console = false, "`http.console`"),
-        (|http| (http.public_url, http.allow_plaintext) = (Some("http://r.example".into()), true), "plain HTTP"),
-    ];
-    for (change, reason) in changes {
+    let link = async |change: fn(&mut HttpConfig)| {
         let world = World::with(false, |mut listeners| {
             change(&mut listeners.http);
             listeners
         });
-        let refused = world.await.call::<CreateConsoleLink>(&NoInput {}).await.unwrap_err();
-        assert!(refused.message.contains(reason), "{refused:?}");
-    }
+        world.await.call::<CreateConsoleLink>(&NoInput {}).await
+    };
+    let refused = link(|http| http.console = false).await.unwrap_err();
+    assert!(refused.message.contains("`http.console`"), "{refused:?}");
+    let url = link(|http| http.public_url = Some("http://r.example".into())).await.unwrap().url;
+    assert!(url.0.starts_with("http://127.0.0.1:"), "a caller on loopback needs no plain public URL");
 }
 
 #[tokio::test]
