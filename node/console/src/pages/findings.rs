@@ -183,10 +183,11 @@ async fn scanned_images(cx: &Context<'_>, page: Page) -> Result<Page, ApiError> 
 
 async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page, ApiError> {
     let input = FindVulnerableImagesInput { vulnerability_id: id.to_owned(), next_token: cx.query.optional("after") };
-    let found = match cx.call::<FindVulnerableImages>(&input).await {
+    let mut found = match cx.call::<FindVulnerableImages>(&input).await {
         Ok(found) => found,
         Err(error) => return Ok(page.failed(&error)),
     };
+    found.images.sort_by(|a, b| (&a.repository_name, &a.image_tags).cmp(&(&b.repository_name, &b.image_tags)));
     let rows = found.images.iter().flat_map(|image| image.packages.iter().map(move |package| (image, package)));
     let rows = rows.map(|(image, package)| {
         [
