@@ -44,7 +44,7 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         return response;
     }
     let visitor = context.caller(PrincipalArn::anonymous());
-    // `http.allow_plaintext` does not apply: whoever reads the cookie on its way can act as the user for hours.
+    // `http.allow_plaintext` does not apply, because an eavesdropper could use the cookie to act as the user for hours.
     let user = match flotilla_console::session_token(&head.headers).filter(|_| context.private) {
         // This fails only for a key that this node does not know and cannot ask about, so the session is of no use.
         Some(token) => app.services.console.resume(&visitor, token).await.ok().flatten(),
