@@ -5,6 +5,7 @@ mod api;
 mod clients;
 mod cluster;
 mod console;
+mod deploy;
 mod durability;
 mod encryption;
 mod node;
