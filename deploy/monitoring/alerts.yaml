@@ -1,0 +1,252 @@
+# Prometheus alert rules for Flotilla; docs/metrics.md says how to install them.
+# Alerts keep the labels of their scrape target, so one copy of this file serves any number of clusters.
+groups:
+  - name: flotilla-nodes
+    rules:
+      - alert: FlotillaNodeDown
+        expr: up{job=~".*flotilla.*"} == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Prometheus cannot scrape {{ $labels.instance }}."
+          runbook_url: docs/troubleshooting.md#flotillanodedown
+
+      - alert: FlotillaMetricsMissing
+        expr: absent(flotilla_raft_has_leader)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus has no metrics of any Flotilla node."
+          runbook_url: docs/troubleshooting.md#flotillametricsmissing
+
+      - alert: FlotillaNoLeader
+        expr: flotilla_raft_has_leader == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has no leader, and refuses pushes and changes."
+          runbook_url: docs/troubleshooting.md#flotillanoleader
+
+      - alert: FlotillaRaftStopped
+        expr: flotilla_raft_stopped == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has stopped applying changes."
+          runbook_url: docs/troubleshooting.md#flotillaraftstopped
+
+      - alert: FlotillaClockWrong
+        expr: flotilla_clock_wrong == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock of {{ $labels.instance }} is more than 5 s off."
+          runbook_url: docs/troubleshooting.md#flotillaclockwrong
+
+      - alert: FlotillaPeerUnreachable
+        expr: flotilla_peer_suspects > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach every other node."
+          runbook_url: docs/troubleshooting.md#flotillapeerunreachable
+
+      # Where `for` is longer than the range, a single burst of events does not fire the alert.
+      - alert: FlotillaPeersRefused
+        expr: increase(flotilla_peer_refused_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps refusing peers ({{ $labels.reason }})."
+          runbook_url: docs/troubleshooting.md#flotillapeersrefused
+
+      - alert: FlotillaNodeLagging
+        expr: increase(flotilla_visibility_timeouts_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Changes through {{ $labels.instance }} keep waiting for a slow node."
+          runbook_url: docs/troubleshooting.md#flotillanodelagging
+
+      - alert: FlotillaFetchesUncoordinated
+        expr: increase(flotilla_fills_ungoverned_total[10m]) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps fetching blobs without a lease."
+          runbook_url: docs/troubleshooting.md#flotillafetchesuncoordinated
+
+      - alert: FlotillaCertificateExpiring
+        expr: flotilla_certificate_expiry_seconds - time() < 7 * 86400
+        labels:
+          severity: warning
+        annotations:
+          summary: "The {{ $labels.purpose }} certificate of {{ $labels.instance }} expires within a week."
+          runbook_url: docs/troubleshooting.md#flotillacertificateexpiring
+
+  - name: flotilla-pulls
+    rules:
+      - alert: FlotillaPullsFailing
+        expr: |
+          sum without (kind, result) (rate(flotilla_pulls_total{result="error"}[5m]))
+            / sum without (kind, result) (rate(flotilla_pulls_total[5m])) > 0.01
+        for: 10m
+        labels:
+          severity: critical
+        annotations:
+          summary: "More than 1% of the pulls from {{ $labels.instance }} fail."
+          runbook_url: docs/troubleshooting.md#flotillapullsfailing
+
+      - alert: FlotillaServingStale
+        expr: sum without (kind, result) (increase(flotilla_pulls_total{result="stale"}[10m])) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} keeps serving tags that it could not check upstream."
+          runbook_url: docs/troubleshooting.md#flotillaservingstale
+
+      # This gauge and the next change only with a request, so they say nothing about an unused upstream.
+      - alert: FlotillaUpstreamFailing
+        expr: |
+          flotilla_upstream_circuit_open == 1
+            and sum without (code) (increase(flotilla_upstream_requests_total[15m])) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Requests from {{ $labels.instance }} to {{ $labels.upstream }} keep failing."
+          runbook_url: docs/troubleshooting.md#flotillaupstreamfailing
+
+      - alert: FlotillaUpstreamRateLimitLow
+        expr: |
+          flotilla_upstream_ratelimit_remaining < 20
+            and sum without (code) (increase(flotilla_upstream_requests_total[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has fewer than 20 requests left at {{ $labels.upstream }}."
+          runbook_url: docs/troubleshooting.md#flotillaupstreamratelimitlow
+
+  - name: flotilla-storage
+    rules:
+      - alert: FlotillaDiskFullOrFailing
+        expr: increase(flotilla_passthrough_total{reason=~"disk_.*"}[10m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot store blobs ({{ $labels.reason }})."
+          runbook_url: docs/troubleshooting.md#flotilladiskfullorfailing
+
+      # Eviction starts at storage.high_watermark, 90% by default. Keep this threshold above it.
+      - alert: FlotillaCacheCrowdedOut
+        expr: sum without (class) (flotilla_storage_bytes) > 0.95 * (flotilla_storage_capacity_bytes > 0)
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Blobs that cannot be evicted fill the disk of {{ $labels.instance }}."
+          runbook_url: docs/troubleshooting.md#flotillacachecrowdedout
+
+      - alert: FlotillaBlobsDamaged
+        expr: increase(flotilla_blobs_damaged_total[1d]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} found damaged or missing blobs in the last day."
+          runbook_url: docs/troubleshooting.md#flotillablobsdamaged
+
+      - alert: FlotillaBlobsUnrecoverable
+        expr: flotilla_blobs_unrecoverable > 0 or flotilla_blobs_lost > 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} knows of durable blobs that have no good copy."
+          runbook_url: docs/troubleshooting.md#flotillablobsunrecoverable
+
+      - alert: FlotillaBlobsUnderReplicated
+        expr: flotilla_blobs_under_replicated > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} lacks blobs of which only one copy is left."
+          runbook_url: docs/troubleshooting.md#flotillablobsunderreplicated
+
+      - alert: FlotillaBlobsMisplaced
+        expr: flotilla_blobs_misplaced > 0
+        for: 6h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has lacked some of its blobs for six hours."
+          runbook_url: docs/troubleshooting.md#flotillablobsmisplaced
+
+      # The gauge is 0 until the first scrub ends, for which a new node also gets two weeks.
+      - alert: FlotillaScrubOverdue
+        expr: |
+          time() - (flotilla_scrub_verified_timestamp_seconds > 0) > 14 * 86400
+            or (flotilla_scrub_verified_timestamp_seconds == 0
+              and flotilla_scrub_verified_timestamp_seconds offset 14d == 0)
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has not verified all its blobs in two weeks."
+          runbook_url: docs/troubleshooting.md#flotillascruboverdue
+
+  - name: flotilla-background
+    rules:
+      - alert: FlotillaReplicationLagging
+        expr: flotilla_replication_lag_seconds > 900
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "An image has waited over 15 minutes for {{ $labels.instance }} to replicate it."
+          runbook_url: docs/troubleshooting.md#flotillareplicationlagging
+
+      - alert: FlotillaRecoveryRegionBlocksChanges
+        expr: flotilla_dr_lease_lapsed == 1 or increase(flotilla_dr_unacknowledged_total[5m]) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Changes through {{ $labels.instance }} wait for a disaster recovery region."
+          runbook_url: docs/troubleshooting.md#flotillarecoveryregionblockschanges
+
+      # Every node reports the cluster's value.
+      - alert: FlotillaScanDatabaseOld
+        expr: max without (instance, pod) (flotilla_scan_database_age_seconds) > 3 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The vulnerability database is more than three days old."
+          runbook_url: docs/troubleshooting.md#flotillascandatabaseold
+
+      - alert: FlotillaEventsLost
+        expr: |
+          sum without (result) (increase(flotilla_event_deliveries_total{result="dead"}[1h])) > 0
+            or increase(flotilla_events_missed_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} gave up delivering events in the last hour."
+          runbook_url: docs/troubleshooting.md#flotillaeventslost
+
+      - alert: FlotillaAuditRecordsLost
+        expr: increase(flotilla_audit_lost_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not write audit records in the last hour."
+          runbook_url: docs/troubleshooting.md#flotillaauditrecordslost
