@@ -13,7 +13,7 @@ mod tool;
 mod trivy;
 
 pub use browser::Browser;
-pub use conda::{Cosign, Helm};
+pub use conda::{Cosign, Helm, installed};
 pub use containerd::Containerd;
 pub use docker::Docker;
 pub use moto::Moto;

@@ -10,6 +10,7 @@
 pub mod aws;
 pub mod clients;
 pub mod cluster;
+pub mod container;
 pub mod content;
 pub mod http;
 pub mod image;

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use super::{Tool, find, run};
 
 /// Finds a program that `cluster-tests/run` installed from conda-forge, or else one on `PATH`.
-pub(super) fn installed(name: &str) -> Option<Tool> {
+pub fn installed(name: &str) -> Option<Tool> {
     let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
     let target = env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from);
     Some(target.join("conda/bin").join(name)).filter(|file| file.is_file()).map(Tool).or_else(|| find(name))

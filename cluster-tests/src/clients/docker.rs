@@ -24,28 +24,48 @@ impl Docker {
 
     /// Like [`Docker::start`], but first calls `prepare` with the folder that contains `daemon.json`.
     pub fn start_with(prepare: impl FnOnce(&Path)) -> Option<Self> {
+        Self::launch(&[], prepare)
+    }
+
+    /// Starts a daemon whose containers have networks and published ports. It changes the firewall, so `launcher` must
+    /// be a command that enters a private network namespace.
+    pub fn start_in_namespace(launcher: &[String]) -> Option<Self> {
+        Self::launch(launcher, |_| ())
+    }
+
+    fn launch(launcher: &[String], prepare: impl FnOnce(&Path)) -> Option<Self> {
         let (client, server) = (find("docker")?, find("dockerd")?);
         if !is_root() {
             return None;
         }
         let folder = TempDir::new().expect("a temporary folder");
         let at = |name: &str| folder.path().join(name);
-        let config = json!({
+        let mut config = json!({
             "data-root": at("data"),
             "exec-root": at("exec"),
             "pidfile": at("pid"),
             "hosts": [format!("unix://{}", at("docker.sock").display())],
-            "iptables": false,
-            "bridge": "none",
-            // The vfs driver works even where overlay mounts are not allowed.
-            "storage-driver": "vfs",
         });
+        let mut command = match launcher.split_first() {
+            Some((program, arguments)) => {
+                let mut command = Command::new(program);
+                command.args(arguments).arg(&server.0);
+                command
+            }
+            None => {
+                config["iptables"] = json!(false);
+                config["bridge"] = json!("none");
+                // The vfs driver works even where overlay mounts are not allowed.
+                config["storage-driver"] = json!("vfs");
+                Command::new(&server.0)
+            }
+        };
         let file = at("daemon.json");
         fs::write(&file, config.to_string()).expect("a configuration file");
         prepare(folder.path());
         let socket = at("docker.sock");
         let ready = || std::os::unix::net::UnixStream::connect(&socket).is_ok();
-        let daemon = Daemon::start(Command::new(&server.0).arg("--config-file").arg(&file), folder.path(), ready);
+        let daemon = Daemon::start(command.arg("--config-file").arg(&file), folder.path(), ready);
         Some(Self { _daemon: daemon, client: client.0, folder })
     }
 

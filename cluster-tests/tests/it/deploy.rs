@@ -1,1 +1,7 @@
 //! Tests of the ways to install and run Flotilla: containers, Compose, Kubernetes, packages and monitoring.
+
+mod command_line;
+mod compose;
+mod container;
+mod monitoring;
+mod packages;
