@@ -1,0 +1,95 @@
+#!/bin/sh
+# The steps of the chart's Jobs: apply, drain or remove. The Job's deadline bounds every wait.
+# The image has a POSIX shell and coreutils, but not necessarily grep, sed or jq.
+set -euf
+
+# The volume is empty for a public CA, and until cert-manager has issued the certificate.
+trust_ca() {
+    if [ -s /etc/flotilla/ca/ca.crt ]; then export AWS_CA_BUNDLE=/etc/flotilla/ca/ca.crt; fi
+}
+
+await_cluster() {
+    reported=
+    until trust_ca && reason=$(flotilla ready 2>&1); do
+        [ "$reason" = "$reported" ] || echo "waiting for the cluster: $reason"
+        reported=$reason
+        sleep 1
+    done
+}
+
+# LOGINS has a line "PREFIX SECRET PARAMETER" per rule with a login, and RULE_OPTIONS a line "PREFIX OPTION..." per rule.
+apply() {
+    await_cluster
+    set --
+    while read -r prefix secret parameter; do
+        [ -n "$prefix" ] || continue
+        login=/etc/flotilla/logins/$secret
+        username=$(cat "$login/username")
+        stored=$(flotilla secret put "helm/$prefix" --username="$username" --password-file "$login/password" --json)
+        arn=arn:${stored#*\"arn:}
+        set -- "$@" --parameter "$parameter=${arn%%\"*}"
+    done <<EOF
+$LOGINS
+EOF
+    printf '%s' "$TEMPLATE" | flotilla apply --file - --stack helm --prune "$@"
+    # CloudFormation has no properties for these options.
+    while read -r options; do
+        # shellcheck disable=SC2086 # The schema allows no white space within an option.
+        [ -z "$options" ] || flotilla rule set $options >/dev/null
+    done <<EOF
+$RULE_OPTIONS
+EOF
+}
+
+# Prints the lines of `flotilla node list` for this release's nodes whose pods are beyond REPLICAS.
+surplus_nodes() {
+    trust_ca
+    nodes=$(flotilla node list) || return
+    echo "$nodes" | while read -r name rest; do
+        ordinal=${name#"$NODE_PREFIX"}
+        case $ordinal in "$name" | '' | *[!0-9]*) continue ;; esac
+        if [ "$ordinal" -ge "$REPLICAS" ]; then echo "$name $rest"; fi
+    done
+}
+
+# Sets `surplus`. A cluster that does not answer must not block the upgrade that repairs it, unless pods would go.
+find_surplus() {
+    surplus=$(surplus_nodes) && return
+    if [ "$IS_SHRINKING" = true ]; then
+        echo "the cluster must answer before it can shrink" >&2
+        exit 1
+    fi
+    echo "the cluster does not answer, so no node leaves it"
+    exit 0
+}
+
+drain() {
+    find_surplus
+    echo "$surplus" | while read -r name _; do
+        [ -z "$name" ] || flotilla node drain "$name" --wait
+    done
+}
+
+remove() {
+    find_surplus
+    while [ -n "$surplus" ]; do
+        echo "$surplus" | while read -r name state; do
+            case $state in
+            # Wait until the pod stops. A running node that is removed would restart and join again.
+            *" drained"*"not heard"* | *" drained"*stopping*) flotilla node remove "$name" ;;
+            *" drained"*) sleep 1 ;;
+            *)
+                echo "$name was not drained, so it stays a member. Restore the number of replicas, then lower it." >&2
+                exit 1
+                ;;
+            esac
+        done
+        surplus=$(surplus_nodes)
+    done
+}
+
+case $1 in
+apply) apply ;;
+drain) drain ;;
+remove) remove ;;
+esac

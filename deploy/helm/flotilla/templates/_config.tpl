@@ -1,0 +1,53 @@
+{{/* Writes a value as inline TOML. Helm's toToml would write the whole numbers of a values file as floats. */}}
+{{- define "flotilla.toml" -}}
+{{- if kindIs "map" . -}}
+  {{- $pairs := list -}}
+  {{- range $key, $value := . -}}
+    {{- if not (kindIs "invalid" $value) -}}
+      {{- $pairs = append $pairs (printf "%s = %s" (toJson $key) (include "flotilla.toml" $value)) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- printf "{ %s }" (join ", " $pairs) -}}
+{{- else if kindIs "slice" . -}}
+  {{- $items := list -}}
+  {{- range . }}{{ $items = append $items (include "flotilla.toml" .) }}{{ end -}}
+  {{- printf "[%s]" (join ", " $items) -}}
+{{- else -}}
+  {{- toJson . -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The configuration that all nodes share, as JSON. The StatefulSet's variables add what differs between pods. */}}
+{{- define "flotilla.config" -}}
+{{- $values := .Values -}}
+
+{{- $cluster := dict "bootstrap_secret_file" "/etc/flotilla/keys/bootstrap-secret" -}}
+{{- $_ := set $cluster "join" (append $values.region.join (printf "%s:5100" (include "flotilla.headlessHost" .))) -}}
+{{- if not $values.region.join -}}
+  {{- $seeds := list -}}
+  {{- range until (min 3 $values.replicas | int) -}}
+    {{- $seeds = append $seeds (printf "%s-%d.%s:5100" (include "flotilla.name" $) . (include "flotilla.podDomain" $)) -}}
+  {{- end -}}
+  {{- $_ := set $cluster "seeds" $seeds -}}
+  {{- $_ := set $cluster "root_credentials_file" "/etc/flotilla/keys/credentials" -}}
+{{- end -}}
+
+{{- $rules := include "flotilla.rules" . | fromJson | keys | sortAlpha -}}
+{{- $anonymous := dict "pull" false -}}
+{{- if and $values.anonymousPull.enabled $rules -}}
+  {{- $private := list "127.0.0.0/8" "::1/128" "10.0.0.0/8" "172.16.0.0/12" "192.168.0.0/16" "100.64.0.0/10" "fc00::/7" -}}
+  {{- $anonymous = dict "pull" true "rules" $rules "networks" ($values.anonymousPull.networks | default $private) -}}
+{{- end -}}
+
+{{- $tls := dict "cert_file" "/etc/flotilla/tls/tls.crt" "key_file" "/etc/flotilla/tls/tls.key" -}}
+{{- $config := dict
+  "node" (dict "region" $values.region.name "dr" $values.region.dr)
+  "cluster" $cluster
+  "peer" (dict "listen" (list "0.0.0.0:5100"))
+  "http" (dict "listen" (list "0.0.0.0:5000") "tls" $tls "allowed_hosts" (include "flotilla.hosts" . | fromJsonArray))
+  "mirror" (dict "listen" (list "0.0.0.0:5001"))
+  "admin" (dict "listen" (list "0.0.0.0:9100"))
+  "access" (dict "anonymous" $anonymous)
+-}}
+{{- mergeOverwrite $config (deepCopy $values.config) | toJson -}}
+{{- end -}}

@@ -1,0 +1,104 @@
+{{/* The name of the StatefulSet and the client Service. Its length leaves room for suffixes. */}}
+{{- define "flotilla.name" -}}
+{{- $default := ternary .Release.Name (printf "%s-flotilla" .Release.Name) (contains "flotilla" .Release.Name) -}}
+{{- .Values.fullnameOverride | default $default | replace "." "-" | trunc 45 | trimSuffix "-" -}}
+{{- end -}}
+
+{{/* The labels that select the pods of one component. Takes (list $ COMPONENT). */}}
+{{- define "flotilla.selector" -}}
+app.kubernetes.io/name: flotilla
+app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/component: {{ last . }}
+{{- end -}}
+
+{{/* Takes (list $ COMPONENT). */}}
+{{- define "flotilla.labels" -}}
+{{- $ := first . -}}
+{{ include "flotilla.selector" . }}
+app.kubernetes.io/version: {{ $.Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ $.Release.Service }}
+helm.sh/chart: {{ printf "%s-%s" $.Chart.Name $.Chart.Version | replace "+" "_" }}
+{{- end -}}
+
+{{/* A resource's name, namespace and labels. Takes (list $ COMPONENT NAME_SUFFIX). */}}
+{{- define "flotilla.metadata" -}}
+{{- $ := first . -}}
+name: {{ print (include "flotilla.name" $) (last .) | quote }}
+namespace: {{ $.Release.Namespace | quote }}
+labels:
+  {{- include "flotilla.labels" (initial .) | nindent 2 }}
+{{- end -}}
+
+{{/* The settings that all containers share. */}}
+{{- define "flotilla.container" -}}
+{{- $image := .Values.image -}}
+{{- $repository := required "set image.repository to where you pushed Flotilla's image" $image.repository -}}
+{{- $version := ternary (print "@" $image.digest) (print ":" ($image.tag | default .Chart.AppVersion)) (ne $image.digest "") -}}
+image: {{ print $repository $version | quote }}
+imagePullPolicy: {{ $image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end -}}
+
+{{/* Quotes a container's argument or variable. Kubernetes would otherwise expand $(NAME) and shorten $$ in it. */}}
+{{- define "flotilla.literal" -}}
+{{- . | replace "$" "$$" | toJson -}}
+{{- end -}}
+
+{{- define "flotilla.keysSecret" -}}
+{{- .Values.existingSecret | default (printf "%s-keys" (include "flotilla.name" .)) -}}
+{{- end -}}
+
+{{- define "flotilla.tlsSecret" -}}
+{{- ternary .Values.tls.secretName (printf "%s-tls" (include "flotilla.name" .)) (eq .Values.tls.mode "secret") -}}
+{{- end -}}
+
+{{- define "flotilla.serviceHost" -}}
+{{- include "flotilla.name" . }}.{{ .Release.Namespace }}.svc
+{{- end -}}
+
+{{- define "flotilla.serviceUrl" -}}
+https://{{ include "flotilla.serviceHost" . }}:{{ int .Values.service.port }}
+{{- end -}}
+
+{{- define "flotilla.headlessHost" -}}
+{{- include "flotilla.name" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{/* The domain of the pods' names. */}}
+{{- define "flotilla.podDomain" -}}
+{{- .Values.region.peerDomain | default (include "flotilla.headlessHost" .) -}}
+{{- end -}}
+
+{{/*
+What precedes a pod's name in its node's name. Releases in two Kubernetes clusters often have the same pod names, and a
+new node would replace an unreachable member of the same name.
+*/}}
+{{- define "flotilla.nodePrefix" -}}
+{{- if .Values.region.join }}{{ .Values.region.name }}-{{ end -}}
+{{- end -}}
+
+{{/* The names under which clients reach the Service, as a JSON list. */}}
+{{- define "flotilla.hosts" -}}
+{{- $name := include "flotilla.name" . -}}
+{{- $service := include "flotilla.serviceHost" . -}}
+{{- $hosts := list $service (printf "%s.%s" $service .Values.clusterDomain) (printf "%s.%s" $name .Release.Namespace) $name -}}
+{{- if .Values.ingress.enabled }}{{ $hosts = append $hosts .Values.ingress.host }}{{ end -}}
+{{- concat $hosts .Values.hosts | uniq | toJson -}}
+{{- end -}}
+
+{{/* The names in the certificate, as a JSON list. `localhost` serves `kubectl port-forward`. */}}
+{{- define "flotilla.certificateNames" -}}
+{{- $pods := printf "*.%s" (include "flotilla.podDomain" .) -}}
+{{- concat (include "flotilla.hosts" . | fromJsonArray) (list $pods "localhost") | toJson -}}
+{{- end -}}
+
+{{/* The rules that are not null, as a JSON object. */}}
+{{- define "flotilla.rules" -}}
+{{- $rules := dict -}}
+{{- range $prefix, $rule := .Values.rules }}{{ if $rule }}{{ $_ := set $rules $prefix $rule }}{{ end }}{{ end -}}
+{{- toJson $rules -}}
+{{- end -}}

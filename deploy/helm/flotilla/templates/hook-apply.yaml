@@ -1,0 +1,53 @@
+{{- /* Rules and templates belong to the whole cluster, so only the release that creates it applies them. */}}
+{{- if not .Values.region.join }}
+{{- $resources := deepCopy .Values.extraResources }}
+{{- $parameters := dict }}
+{{- $logins := list }}
+{{- $loginLines := list }}
+{{- $optionLines := list }}
+
+{{- range $prefix, $rule := include "flotilla.rules" . | fromJson }}
+  {{- /* A logical id has only letters and digits. The hash keeps the prefixes a-b and ab apart. */}}
+  {{- $id := printf "Rule%s%s" (regexReplaceAll "[^A-Za-z0-9]" $prefix "") (sha256sum $prefix | trunc 6) }}
+  {{- $properties := dict "EcrRepositoryPrefix" $prefix "UpstreamRegistryUrl" $rule.upstream }}
+  {{- with $rule.upstreamPrefix }}{{ $_ := set $properties "UpstreamRepositoryPrefix" . }}{{ end }}
+  {{- with $rule.loginSecret }}
+    {{- $parameter := printf "%sLogin" $id }}
+    {{- $_ := set $parameters $parameter (dict "Type" "String") }}
+    {{- $_ := set $properties "CredentialArn" (dict "Ref" $parameter) }}
+    {{- $logins = append $logins . }}
+    {{- $loginLines = append $loginLines (printf "%s %s %s" $prefix . $parameter) }}
+  {{- end }}
+  {{- $_ := set $resources $id (dict "Type" "AWS::ECR::PullThroughCacheRule" "Properties" $properties) }}
+
+  {{- /* Every option is given, so that one which leaves the values returns to its default. */}}
+  {{- $words := list $prefix (printf "--prefetch=%s" ($rule.prefetch | default "pulled")) }}
+  {{- range list "mirror" "anonymous" "allowPush" "offline" }}
+    {{- $words = append $words (printf "--%s=%t" (kebabcase .) (dig . false $rule)) }}
+  {{- end }}
+  {{- range list "allow" "deny" }}
+    {{- $globs := dig . list $rule }}
+    {{- $words = append $words (ternary (printf "--no-%s" .) (printf "--%s=%s" . (join "," $globs)) (empty $globs)) }}
+  {{- end }}
+  {{- $optionLines = append $optionLines (join " " $words) }}
+{{- end }}
+
+{{- range $prefix, $template := .Values.templates }}
+  {{- if $template }}
+    {{- $id := printf "Template%s%s" (regexReplaceAll "[^A-Za-z0-9]" $prefix "") (sha256sum $prefix | trunc 6) }}
+    {{- $properties := merge (dict "Prefix" $prefix) $template }}
+    {{- $_ := set $resources $id (dict "Type" "AWS::ECR::RepositoryCreationTemplate" "Properties" $properties) }}
+  {{- end }}
+{{- end }}
+
+{{- $env := dict
+  "TEMPLATE" (dict "Parameters" $parameters "Resources" $resources | toJson)
+  "LOGINS" (join "\n" $loginLines)
+  "RULE_OPTIONS" (join "\n" $optionLines)
+}}
+{{- /* The retries cover a rule that needs a change of the configuration, which reaches the pods one by one. */}}
+{{ include "flotilla.hook" (dict
+  "root" . "step" "apply" "events" "post-install,post-upgrade,post-rollback" "weight" 2 "retries" 4
+  "env" $env "logins" (uniq $logins)
+) }}
+{{- end }}

@@ -1,0 +1,88 @@
+{{- if .Values.mirror.enabled }}
+{{- $mirror := .Values.mirror }}
+apiVersion: apps/v1
+kind: DaemonSet
+metadata:
+  {{- include "flotilla.metadata" (list . "mirror" "-mirror") | nindent 2 }}
+spec:
+  selector:
+    matchLabels:
+      {{- include "flotilla.selector" (list . "mirror") | nindent 6 }}
+  updateStrategy:
+    rollingUpdate: {maxUnavailable: 10%}
+  template:
+    metadata:
+      labels:
+        {{- merge (include "flotilla.selector" (list . "mirror") | fromYaml) .Values.podLabels | toYaml | nindent 8 }}
+    spec:
+      automountServiceAccountToken: false
+      # The Service's address comes from these variables.
+      enableServiceLinks: true
+      # Root owns the machine's files, so it needs no capability to change them.
+      securityContext:
+        runAsUser: 0
+        runAsGroup: 0
+        seccompProfile: {type: RuntimeDefault}
+      imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
+      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $mirror.nodeSelector | toJson }}
+      tolerations: {{ toJson $mirror.tolerations }}
+      {{- with .Values.priorityClassName }}
+      priorityClassName: {{ quote . }}
+      {{- end }}
+      containers:
+        - name: mirror
+          {{- include "flotilla.container" . | nindent 10 }}
+          command: [sh, -c, {{ include "flotilla.literal" (.Files.Get "files/mirror.sh") }}, mirror.sh]
+          args:
+            {{- range $mirror.registries }}
+            - {{ printf "--registry=%s" . | quote }}
+            {{- end }}
+            {{- if $mirror.loginSecret }}
+            - --authorization-file=/etc/flotilla/login/credentials
+            {{- end }}
+          env:
+            - name: HOSTS_DIR
+              value: {{ quote $mirror.hostsDir }}
+            - name: ENDPOINT
+              value: {{ $mirror.endpoint | default (include "flotilla.serviceUrl" .) | quote }}
+            {{- if not $mirror.endpoint }}
+            - name: SERVICE_NAME
+              value: {{ include "flotilla.serviceHost" . | quote }}
+            - name: SERVICE_ADDRESS
+              value: $({{ include "flotilla.name" . | upper | replace "-" "_" }}_SERVICE_HOST)
+            {{- end }}
+          startupProbe:
+            exec:
+              command: [sh, -c, test -e /run/flotilla/ready]
+            periodSeconds: 1
+            timeoutSeconds: 5
+            failureThreshold: 60
+          resources:
+            requests: {cpu: 1m, memory: 8Mi}
+            limits: {memory: 128Mi}
+          volumeMounts:
+            # The path is the same as on the machine, because hosts.toml names the CA's file.
+            - {name: hosts-dir, mountPath: {{ quote $mirror.hostsDir }}}
+            - {name: ca, mountPath: /etc/flotilla/ca, readOnly: true}
+            - {name: run, mountPath: /run/flotilla}
+            {{- if not $mirror.endpoint }}
+            - {name: etc-hosts, mountPath: /machine/hosts}
+            {{- end }}
+            {{- if $mirror.loginSecret }}
+            - {name: login, mountPath: /etc/flotilla/login, readOnly: true}
+            {{- end }}
+      volumes:
+        - name: hosts-dir
+          hostPath: {path: {{ quote $mirror.hostsDir }}, type: DirectoryOrCreate}
+        {{- include "flotilla.caVolume" . | nindent 8 }}
+        - name: run
+          emptyDir: {}
+        {{- if not $mirror.endpoint }}
+        - name: etc-hosts
+          hostPath: {path: /etc/hosts, type: File}
+        {{- end }}
+        {{- with $mirror.loginSecret }}
+        - name: login
+          secret: {secretName: {{ quote . }}, defaultMode: 0400}
+        {{- end }}
+{{- end }}

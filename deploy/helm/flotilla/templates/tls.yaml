@@ -1,0 +1,49 @@
+{{- $name := include "flotilla.name" . }}
+{{- $names := include "flotilla.certificateNames" . | fromJsonArray }}
+{{- if eq .Values.tls.mode "internal" }}
+{{- /*
+The chart has its own CA instead of using http.tls = "internal". The cluster's CA exists only once the nodes run, and
+the Jobs and the DaemonSet could not fetch it over a connection that they can verify.
+*/}}
+{{- $ca := dict }}
+{{- with (lookup "v1" "Secret" .Release.Namespace (printf "%s-ca" $name)).data }}
+{{- $ca = buildCustomCert (get . "tls.crt") (get . "tls.key") }}
+{{- else }}
+{{- $ca = genCA (printf "%s CA" $name) 3650 }}
+{{- end }}
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "flotilla.metadata" (list . "node" "-ca") | nindent 2 }}
+  annotations:
+    # Clients trust this CA, so it must survive a reinstallation.
+    helm.sh/resource-policy: keep
+type: kubernetes.io/tls
+immutable: true
+data:
+  tls.crt: {{ b64enc $ca.Cert }}
+  tls.key: {{ b64enc $ca.Key }}
+---
+{{- /* Each upgrade issues a certificate for the current names. The nodes load it without a restart. */}}
+{{- $certificate := genSignedCert $name (list "127.0.0.1") $names 3650 $ca }}
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "flotilla.metadata" (list . "node" "-tls") | nindent 2 }}
+type: kubernetes.io/tls
+data:
+  ca.crt: {{ b64enc $ca.Cert }}
+  tls.crt: {{ b64enc $certificate.Cert }}
+  tls.key: {{ b64enc $certificate.Key }}
+{{- else if eq .Values.tls.mode "certManager" }}
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- include "flotilla.metadata" (list . "node" "") | nindent 2 }}
+spec:
+  secretName: {{ include "flotilla.tlsSecret" . | quote }}
+  issuerRef: {{ toJson .Values.tls.issuerRef }}
+  commonName: {{ $name | quote }}
+  dnsNames: {{ toJson $names }}
+  ipAddresses: [127.0.0.1]
+{{- end }}

@@ -1,0 +1,161 @@
+# docs/kubernetes.md explains these values by task, and values.schema.json checks them.
+
+image:
+  # Required. Build deploy/container/Dockerfile, and push it to a registry other than this cluster.
+  repository: ""
+  # Default: the chart's appVersion. A digest ("sha256:…") overrides the tag.
+  tag: ""
+  digest: ""
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+
+# The number of nodes. Three survive the loss of one. An upgrade to fewer nodes first moves the others' blobs.
+replicas: 3
+
+# Each node's volume. Kubernetes does not let an upgrade change these values.
+persistence:
+  size: 50Gi
+  # Default: the cluster's default class. It should be an SSD, and must not be NFS.
+  storageClass: ""
+
+# A Secret with the keys `bootstrap-secret` and `credentials` (root's keys). Default: the chart generates one.
+existingSecret: ""
+
+tls:
+  # internal: the chart generates a CA and a certificate.
+  # secret: secretName holds tls.crt, tls.key and, for a private CA, ca.crt.
+  # certManager: issuerRef issues the certificate. It must sign the Service's names, which no public CA does.
+  mode: internal
+  secretName: ""
+  issuerRef: {}
+
+# Further DNS names under which clients reach the Service. They go into the certificate and http.allowed_hosts.
+hosts: []
+
+# Cache rules by prefix. Set one to null to drop it. Besides `upstream`, a rule may have:
+#   upstreamPrefix  replaces the rule's prefix in the name at the upstream
+#   loginSecret     a Secret with the keys `username` and `password` for the upstream
+#   mirror, anonymous, allowPush, offline, allow, deny, prefetch    as in `flotilla rule set --help`
+rules:
+  docker-hub: {upstream: registry-1.docker.io, mirror: true}
+  ecr-public: {upstream: public.ecr.aws, mirror: true}
+  ghcr: {upstream: ghcr.io, mirror: true}
+  k8s: {upstream: registry.k8s.io, mirror: true}
+  quay: {upstream: quay.io, mirror: true}
+
+# Repository creation templates by prefix, with the properties of AWS::ECR::RepositoryCreationTemplate. For example:
+#   team: {AppliedFor: [CREATE_ON_PUSH], ImageTagMutability: IMMUTABLE}
+templates: {}
+
+# Further CloudFormation resources for `flotilla apply`, by logical id. They appear in a Job, so put no secret here.
+extraResources: {}
+
+# Pulls without a login. They cover only the rules above, never your own repositories.
+anonymousPull:
+  enabled: true
+  # Default: loopback and all private networks. Required with an Ingress, a NodePort or a LoadBalancer.
+  networks: []
+
+region:
+  # Fixed once the nodes have joined, like dr.
+  name: us-east-1
+  dr: false
+  # Peer addresses (host:port) in an existing cluster. This release then joins it, and applies no rules or templates.
+  join: []
+  # A domain in which POD.DOMAIN resolves to each pod from all regions. Default: that of the headless Service.
+  peerDomain: ""
+
+# Any key of `flotilla config default`, such as {storage: {max_bytes: 40 GiB}}. It overrides what the chart sets, and
+# goes into a ConfigMap: pass secrets through extraEnv or extraVolumes.
+config: {}
+
+service:
+  type: ClusterIP
+  port: 5000
+  # The port for docker's registry-mirrors.
+  mirrorPort: 5001
+  annotations: {}
+  # For a NodePort or LoadBalancer. Local keeps the clients' addresses.
+  externalTrafficPolicy: Local
+
+ingress:
+  enabled: false
+  className: ""
+  host: ""
+  # The Secret with the certificate for the host. Default: the controller's own.
+  secretName: ""
+  # The controller must speak HTTPS to the nodes, and must neither limit nor buffer uploads.
+  annotations:
+    nginx.ingress.kubernetes.io/backend-protocol: HTTPS
+    nginx.ingress.kubernetes.io/proxy-body-size: "0"
+    nginx.ingress.kubernetes.io/proxy-request-buffering: "off"
+
+# Each list holds NetworkPolicy peers.
+networkPolicy:
+  enabled: false
+  # Who may reach the registry. Default: everyone. Image pulls come from the machines' addresses, not from pods.
+  clients: []
+  # Who may read the metrics. Default: every pod.
+  monitoring: []
+  # The pods of other regions.
+  peers: []
+
+monitoring:
+  # These two need the Prometheus Operator.
+  serviceMonitor: false
+  prometheusRule: false
+  # A ConfigMap for Grafana's dashboard sidecar.
+  dashboard: false
+  # The labels by which your Prometheus selects them.
+  labels: {}
+
+# A DaemonSet that makes containerd on every machine pull through the cache. It runs as root and writes to the machine.
+mirror:
+  enabled: false
+  # The config_path of containerd's registry settings.
+  hostsDir: /etc/containerd/certs.d
+  # Default: every registry that has no folder of its own in hostsDir.
+  registries: []
+  # A URL that the machines can reach. Default: the Service, whose name is then added to their /etc/hosts.
+  endpoint: ""
+  # A Secret whose key `credentials` holds a robot's key. Default: anonymous pulls.
+  loginSecret: ""
+  nodeSelector: {}
+  tolerations: [{operator: Exists}]
+
+# The Jobs that apply the rules, and that drain and remove nodes.
+hooks:
+  # A URL that the certificate covers. Default: the Service.
+  endpoint: ""
+  # How long each Job may run. Helm's --timeout applies too.
+  timeoutSeconds: 3600
+
+resources:
+  requests: {cpu: 250m, memory: 512Mi}
+
+# How long an updated pod must be ready before the next one stops. It should exceed the time that DNS answers are cached.
+minReadySeconds: 35
+
+# Default: spread over zones and over machines where possible.
+topologySpreadConstraints: []
+affinity: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
+  # Otherwise kubelet makes the node's keys readable by the group at each start, and the node refuses them.
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+clusterDomain: cluster.local
+# The name of the resources. Default: the release's name, followed by "-flotilla" unless it contains that word.
+fullnameOverride: ""
