@@ -3,10 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, Parser};
+use clap::{Args, CommandFactory, FromArgMatches, Parser};
 
 use crate::{
-    command::ClientCommand,
+    command::{ClientCommand, with_delete_aliases},
     error::CliError,
     options::ClientOptions,
     settings::{DATA_FOLDER, Environment},
@@ -14,6 +14,8 @@ use crate::{
 
 /// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
+/// The variable that sets `node.data_dir` for `flotilla serve`. It takes precedence over [`DEFAULT_FOLDERS`].
+const DATA_VARIABLE: &str = "FLOTILLA_NODE_DATA_DIR";
 /// The default data folders:
 /// - `n1`, inside [`DATA_FOLDER`], is where `flotilla dev` keeps its first node.
 /// - `/var/lib/flotilla` is the folder in the output of `flotilla config default`.
@@ -21,7 +23,7 @@ const DEFAULT_FOLDERS: [&str; 2] = ["n1", "/var/lib/flotilla"];
 
 #[derive(Args, Clone, Debug)]
 pub struct AdminOptions {
-    /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla
+    /// Data folder of the node; default: FLOTILLA_NODE_DATA_DIR, then ./flotilla-data/n1, then /var/lib/flotilla
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// The command to run, such as `key list`
@@ -49,8 +51,10 @@ pub(crate) fn parse_command(
     environment: &Environment,
 ) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
     let name = ["flotilla admin".to_owned()];
+    let matches =
+        with_delete_aliases(AdminCommandLine::command()).try_get_matches_from(name.into_iter().chain(admin.line));
     let AdminCommandLine { options: own, command } =
-        match AdminCommandLine::try_parse_from(name.into_iter().chain(admin.line)) {
+        match matches.and_then(|matches| AdminCommandLine::from_arg_matches(&matches)) {
             Ok(line) => line,
             Err(error) if error.use_stderr() => return Err(CliError::Usage(error.to_string())),
             Err(help) => return help.print().map(|()| None).map_err(CliError::Write),
@@ -67,12 +71,16 @@ pub(crate) fn parse_command(
 
 /// Returns the default data folder of a node on this machine, whether or not the node is running.
 pub fn default_data_folder() -> PathBuf {
+    if let Some(folder) = std::env::var_os(DATA_VARIABLE).filter(|folder| !folder.is_empty()) {
+        return folder.into();
+    }
     let [first, last] = DEFAULT_FOLDERS.map(|folder| Path::new(DATA_FOLDER).join(folder));
     if first.is_dir() { first } else { last }
 }
 
 /// Returns the path of the admin socket in the folder `data`, or in a default data folder if `data` is `None`.
 pub(crate) fn socket(data: Option<PathBuf>, environment: &Environment) -> PathBuf {
+    let data = data.or_else(|| environment.get(DATA_VARIABLE).map(PathBuf::from));
     let folder = data.map(|data| environment.path(data)).unwrap_or_else(|| {
         let folders = DEFAULT_FOLDERS.map(|folder| environment.path(DATA_FOLDER).join(folder));
         let [first, last] = folders;

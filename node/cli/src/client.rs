@@ -13,7 +13,7 @@ use flotilla_aws::{
     sigv4::{self, Credentials},
 };
 use flotilla_base::{Secret, Timestamp};
-use http::{Method, Request, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
 use serde::de::DeserializeOwned;
 
@@ -147,11 +147,17 @@ impl Client {
 
 /// Returns whether the node's `/readyz` reports that it is ready.
 pub(crate) async fn is_ready(transport: &Transport) -> bool {
+    readiness(transport).await.is_ok_and(|reply| reply.status() == StatusCode::OK)
+}
+
+/// Returns the answer of the node's `/readyz`.
+pub(crate) async fn readiness(transport: &Transport) -> Result<Response<Bytes>, TransportError> {
     let request = Request::builder()
         .uri(transport.endpoint().with_path("/readyz"))
+        .header(header::HOST, transport.endpoint().authority())
         .body(Full::default())
         .expect("an endpoint with a path is a valid request");
-    transport.exchange(request, READY_TIMEOUT).await.is_ok_and(|reply| reply.status() == StatusCode::OK)
+    transport.exchange(request, READY_TIMEOUT).await
 }
 
 /// Returns the current time, for signatures and ages. This is the only place where the crate reads the wall clock.

@@ -5,6 +5,7 @@ pub(crate) mod audit;
 pub(crate) mod authority;
 pub(crate) mod doctor;
 pub(crate) mod node;
+pub(crate) mod ready;
 pub(crate) mod scrub;
 pub(crate) mod status;
 pub(crate) mod token;

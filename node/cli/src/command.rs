@@ -1,4 +1,4 @@
-use clap::Subcommand;
+use clap::{Command, Subcommand};
 
 use crate::{
     access::{
@@ -21,6 +21,19 @@ use crate::{
     },
     rewrite::RewriteOptions,
 };
+
+/// The words that name the deletion of a thing, whatever the thing is.
+const DELETE_WORDS: [&str; 3] = ["delete", "remove", "rm"];
+
+/// Makes every command below `command` that deletes something answer to `delete`, `remove` and `rm`.
+pub fn with_delete_aliases(command: Command) -> Command {
+    command.mut_subcommands(|command| {
+        let name = command.get_name().to_owned();
+        // Revoking is the only way to delete a join token.
+        let deletes = DELETE_WORDS.contains(&name.as_str()) || name == "revoke";
+        with_delete_aliases(command.visible_aliases(DELETE_WORDS.into_iter().filter(|word| deletes && *word != name)))
+    })
+}
 
 /// The commands that act as a client of a node.
 #[derive(Subcommand, Clone, Debug)]
@@ -128,6 +141,15 @@ pub enum ClientCommand {
 
     /// Show the node and its cluster: readiness, nodes, storage, upstreams
     Status(StatusOptions),
+
+    /// Check that a node is ready to serve, for health checks; needs no keys
+    #[command(
+        after_long_help = "Exits with 0 if the node is ready, with 1 and the reason if it is not, and with 3 if \
+        no node answers within two seconds.\n\nExamples:\n  \
+        flotilla ready --endpoint http://127.0.0.1:9100\n  \
+        flotilla admin --data /var/lib/flotilla ready    # whatever the node's ports and certificates are"
+    )]
+    Ready,
 
     /// The nodes of the cluster: list, maintenance, drain, remove, approve
     #[command(subcommand)]

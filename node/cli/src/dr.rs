@@ -99,7 +99,7 @@ pub struct PromoteOptions {
     /// Skip the prompt, and confirm that the lost nodes are switched off
     #[arg(long)]
     pub yes: bool,
-    /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla
+    /// Data folder of the node; default: FLOTILLA_NODE_DATA_DIR, then ./flotilla-data/n1, then /var/lib/flotilla
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// Milliseconds between polls while the node restarts

@@ -4,8 +4,8 @@
 //! Start at `command.rs`, which lists the commands, and `run.rs`, which dispatches each command to its module.
 //!
 //! Invariants:
-//! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`] and [`connect`] read the process's
-//!   own environment.
+//! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`] and
+//!   [`default_data_folder`] read the process's own environment.
 //! - Standard output carries only results: tables, or the API's JSON with `--json`. Notes go to standard error.
 //! - Control characters in text from a server never reach the terminal.
 //! - Every wait is bounded.
@@ -57,7 +57,7 @@ pub use cluster::{
     token::TokenCommand,
     upgrade::UpgradeCommand,
 };
-pub use command::ClientCommand;
+pub use command::{ClientCommand, with_delete_aliases};
 pub use dr::{DrCommand, PromoteOptions, divergence::DivergenceOptions, drill::DrillOptions};
 pub use error::{CliError, EXIT_CONFIG};
 pub use flotilla_aws::sigv4::Credentials;

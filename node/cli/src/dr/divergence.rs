@@ -6,7 +6,7 @@ use clap::Args;
 /// log.
 #[derive(Args, Clone, Debug, Default)]
 pub struct DivergenceOptions {
-    /// Data folder of the node (node.data_dir); default: ./flotilla-data/n1, then /var/lib/flotilla
+    /// Data folder of the node; default: FLOTILLA_NODE_DATA_DIR, then ./flotilla-data/n1, then /var/lib/flotilla
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
     /// List only the changes after this entry of the Raft log
