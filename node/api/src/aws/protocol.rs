@@ -19,6 +19,11 @@ pub(super) enum Protocol {
 const CLOUDWATCH_HINT: &str = "Only CloudWatch's ListMetrics, GetMetricStatistics and GetMetricData are served here; \
     all other metrics are at /metrics";
 
+/// `cdk deploy` reads its bootstrap version from Systems Manager before it calls CloudFormation, so this is the error
+/// that its user sees.
+const SYSTEMS_MANAGER_HINT: &str =
+    "Systems Manager is not served here; instead of `cdk deploy`, use `cdk synth && flotilla apply -f cdk.out`";
+
 /// Error messages for calls to AWS services that are unsupported or only partly supported. Each key identifies a
 /// service by its `X-Amz-Target` prefix or its Query API version.
 const UNSERVED_SERVICES: [(&str, &str); 10] = [
@@ -28,7 +33,7 @@ const UNSERVED_SERVICES: [(&str, &str); 10] = [
     ("2010-05-08", "Only IAM users, roles, their policies and access keys are served here"),
     ("secretsmanager", "Only the Secrets Manager operations needed for cache rule credentials are served here"),
     ("TrentService", "Only the KMS operations that manage keys and aliases are served here"),
-    ("AmazonSSM", "Systems Manager is not served here"),
+    ("AmazonSSM", SYSTEMS_MANAGER_HINT),
     ("AWSEvents", "Only EventBridge's rules, API destinations and connections are served here"),
     ("SpencerFrontendService", "ECR Public is not served here: this is a private registry's API"),
     ("2016-11-15", "EC2 is not served here"),
