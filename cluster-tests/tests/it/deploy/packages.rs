@@ -1,0 +1,138 @@
+//! Builds a release with `deploy/release`, installs its files, and runs the README's main job with them.
+//!
+//! The variable `FLOTILLA_RELEASE_PROGRAM` names a binary to package instead of the one under test.
+
+use std::{env, fs, path::Path, process::Command};
+
+use cluster_tests::{
+    Image, Upstream,
+    clients::{Daemon, Docker, Python, find, free_port, is_root, required, run},
+};
+use tempfile::TempDir;
+
+use crate::support::common::DOCKER_HUB;
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Covers the folders that an installation changes with overlays, and hides the machine's systemd in `/run`. The size
+/// is only a limit; it makes the node find the free space that it reserves.
+const OVERLAYS: &str = r#"
+mkdir layers && mount -t tmpfs -o size=64g layers layers && mount -t tmpfs run /run
+for folder in /etc /usr /var/cache /var/lib /var/log; do
+    mkdir -p "layers$folder/upper" "layers$folder/work"
+    mount -t overlay -o "lowerdir=$folder,upperdir=layers$folder/upper,workdir=layers$folder/work" overlay "$folder"
+done
+touch mounted && exec sleep 900"#;
+
+/// A mount namespace in which programs can be installed without changing the machine.
+struct Machine {
+    namespace: Daemon,
+    home: TempDir,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let home = TempDir::new().unwrap();
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--mount", "--propagation", "private", "bash", "-ec", OVERLAYS]).current_dir(&home);
+        Self { namespace: Daemon::start(&mut unshare, home.path(), || home.path().join("mounted").exists()), home }
+    }
+
+    fn shell(&self, script: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &self.namespace.pid().to_string(), "bash", "-euo", "pipefail", "-c"]);
+        command.arg(format!("cd\n{script}")).env_clear().env("HOME", self.home.path());
+        command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        command
+    }
+
+    #[track_caller]
+    fn run(&self, script: &str) -> String {
+        run(&mut self.shell(script))
+    }
+
+    /// Runs the `ExecStart` of the installed unit as the unit's `User`.
+    fn start_service(&self) -> Daemon {
+        let unit = self.run("systemctl --root / enable flotilla; cat /etc/systemd/system/*.wants/flotilla.service");
+        let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        let (user, start) = (value("User="), value("ExecStart="));
+        let mut service =
+            self.shell(&format!("cd /; exec setpriv --reuid {user} --regid {user} --init-groups {start}"));
+        let is_ready = || self.shell("flotilla admin ready").output().unwrap().status.success();
+        Daemon::start(&mut service, self.home.path(), is_ready)
+    }
+}
+
+/// Returns the commands of the first shell block that follows `marker` in `page`.
+fn block<'a>(page: &'a str, marker: &str) -> &'a str {
+    page.split_once(marker).unwrap().1.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0
+}
+
+#[test]
+fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
+    let tools = find("dpkg-shlibdeps").and(find("systemctl")).filter(|_| is_root());
+    let Some(_) = required(tools, "dpkg-dev with systemctl, as root") else { return };
+    let Some(python) = required(Python::find(), "the aws command line") else { return };
+    let Some(docker) = required(Docker::start(), "docker with its dockerd, as root") else { return };
+    let machine = Machine::new();
+    let program = env::var("FLOTILLA_RELEASE_PROGRAM").unwrap_or_else(|_| crate::FLOTILLA.to_owned());
+    let mut release = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/release"));
+    release.args(["--program", &program, "--output"]).arg(machine.home.path());
+    // Compressing a debug build with xz would take a minute.
+    run(release.env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
+    assert_eq!(machine.run("sha256sum --check SHA256SUMS").matches(": OK").count(), 3);
+    assert!(machine.run(&format!("tar -tf flotilla-{VERSION}.tgz")).contains("flotilla/Chart.yaml\n"));
+
+    machine.run("dpkg --no-triggers --install flotilla_*.deb");
+    assert_eq!(machine.run("dpkg --verify flotilla; stat -c '%U %a' /var/lib/flotilla"), "flotilla 700\n");
+    assert!(machine.run("dpkg-query --show --showformat '${Depends}' flotilla").contains("libc6 (>= 2."));
+    assert_eq!(machine.run("systemctl --root / is-enabled flotilla || true"), "disabled\n");
+    machine.run(
+        "cd /usr/share; ls man/man1/flotilla-rule-add.1.gz bash-completion/completions/flotilla \
+         zsh/vendor-completions/_flotilla fish/vendor_completions.d/flotilla.fish",
+    );
+    assert!(machine.run("docker-credential-flotilla --help").contains("credential helper"));
+
+    // The only edits to the installed configuration are a free port and a stand-in for Docker Hub.
+    let (hub, image) = (Upstream::start(), Image::oci(2410, &[100_000]));
+    hub.put("library/nginx", "latest", &image);
+    let address = format!("127.0.0.1:{}", free_port());
+    let installed = machine.run("cat /etc/flotilla/flotilla.toml");
+    assert!(installed.contains("listen = [\"127.0.0.1:5000\"]"), "{installed}");
+    let edited = installed.replace("127.0.0.1:5000", &address);
+    let edited = format!("{edited}[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n", hub.url());
+    fs::write(machine.home.path().join("edited.toml"), &edited).unwrap();
+    machine.run("cat edited.toml >/etc/flotilla/flotilla.toml");
+
+    let main_job =
+        block(include_str!("../../../../README.md"), "<!-- ci: main-job -->").replace("127.0.0.1:5000", &address);
+    machine.run("runuser -u flotilla -- flotilla cluster init --config /etc/flotilla/flotilla.toml");
+    let service = machine.start_service();
+    // The service takes the place of `flotilla dev`.
+    let of_service = format!("flotilla env --data /var/lib/flotilla --endpoint http://{address}");
+    let mut job = machine
+        .shell(&main_job.replace("flotilla dev &", "PATH=$AWS_PROGRAMS:$PATH").replace("flotilla env", &of_service));
+    job.env("AWS_PROGRAMS", python.programs()).env("AWS_EC2_METADATA_DISABLED", "true");
+    let printed = run(job.env("DOCKER_HOST", docker.address()).env("DOCKER_CONFIG", docker.config()));
+    assert!(printed.contains(&format!("Digest: {}", image.digest())), "{printed}");
+    let manifest = format!("http://{address}/v2/my-docker-hub/library/nginx/manifests/latest");
+    assert_eq!(machine.run(&format!("curl -so /dev/null -w '%{{http_code}}' {manifest}")), "401", "without a login");
+    drop(service);
+
+    machine.run(
+        "dpkg-deb --raw-extract flotilla_*.deb next; sed -i 's/^Version: .*/Version: 99/' next/DEBIAN/control
+         dpkg-deb -Znone --build next; dpkg --no-triggers --install next.deb",
+    );
+    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "after an upgrade");
+    machine.run("dpkg --no-triggers --remove flotilla; test ! -e /usr/bin/flotilla");
+    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "after a removal");
+    machine.run("dpkg --no-triggers --purge flotilla");
+    assert_eq!(machine.run("find /etc -name '*flotilla*'"), "", "after a purge");
+
+    // The tarball, installed as the manual says, serves the data that the package left.
+    machine.run(block(include_str!("../../../../docs/install.md"), "<!-- ci: tarball -->"));
+    machine.run("cat edited.toml >/etc/flotilla/flotilla.toml");
+    let _service = machine.start_service();
+    let images = machine.run("/usr/local/bin/flotilla admin image list my-docker-hub/library/nginx --json");
+    assert!(images.contains(image.digest()), "{images}");
+}
