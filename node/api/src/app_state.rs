@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 use crate::{
     aws,
     http::{ListenersConfig, Origin, RequestContext, observe::Observer, request_body::MemoryBudget},
-    metrics::{ApiMetrics, CertificateLabels},
+    metrics::{ApiMetrics, CertificateLabels, register_node_info},
 };
 
 /// Header that lists the clusters that a request has passed through. Each cluster's upstream client appends its own id.
@@ -84,6 +84,7 @@ impl AppState {
     ) -> Self {
         let metrics = ApiMetrics::register(&mut registry);
         let node = admin.cluster.node();
+        register_node_info(&mut registry, node);
         let observer = Observer { node: node.name.clone(), region: node.region.clone(), metrics };
         Self {
             services,
@@ -140,6 +141,7 @@ impl AppState {
 
     /// Updates the metrics that change independently of requests.
     pub(crate) fn refresh_metrics(&self) {
+        self.services.pull.refresh_metrics();
         if let Some(ends_at) = self.admin.cluster.certificate_ends_at() {
             let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
             let labels = CertificateLabels { purpose: "peer" };

@@ -76,6 +76,9 @@ struct ReasonLabels {
 impl RemovedBlobs {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let removed = Self::default();
+        for reason in ["unreferenced", "moved"] {
+            drop(removed.0.get_or_create(&ReasonLabels { reason }));
+        }
         registry.register(
             "flotilla_blobs_removed",
             "Blobs deleted from this node because it no longer has to keep them, by reason",
@@ -120,6 +123,9 @@ pub(crate) struct Lag {
 impl EventMetrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self { deliveries: Family::default(), missed: Counter::default(), waiting: Family::default() };
+        for result in ["delivered", "failed", "dead"] {
+            drop(metrics.deliveries.get_or_create(&ResultLabels { result }));
+        }
         registry.register(
             "flotilla_event_deliveries",
             "Attempts to deliver an event to a receiver, by result",

@@ -64,6 +64,16 @@ impl RefusalCounter {
 impl PeerMetrics {
     pub fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        for reason in PeerRefusal::labels() {
+            drop(metrics.refusals.0.get_or_create(&ReasonLabels { reason }));
+        }
+        for class in Class::ALL {
+            for labels in [Direction::In, Direction::Out].map(|direction| TrafficLabels::new(class, direction)) {
+                drop(metrics.connections.get_or_create(&labels));
+                drop(metrics.exchanges.get_or_create(&labels));
+                drop(metrics.bytes.get_or_create(&labels));
+            }
+        }
         registry.register(
             "flotilla_peer_refused",
             "Refused connections and requests, by reason",
@@ -111,6 +121,10 @@ impl PeerMetrics {
     /// Updates the round-trip time, MTU and packet loss metrics of a connection. Returns its total number of lost
     /// packets, which must be passed as `lost_before` in the next call for that connection.
     pub(crate) fn observe_path(&self, peer: NodeId, class: Class, path: &quinn::PathStats, lost_before: u64) -> u64 {
+        // The peer's other connections open on demand, and may lose packets before they are first observed.
+        for class in Class::ALL {
+            drop(self.lost_packets.get_or_create(&PathLabels { peer: peer.to_string(), class: class.label() }));
+        }
         let labels = PathLabels { peer: peer.to_string(), class: class.label() };
         self.rtt.get_or_create(&labels).set(path.rtt.as_secs_f64());
         self.mtu.get_or_create(&labels).set(i64::from(path.current_mtu));

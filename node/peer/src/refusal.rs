@@ -63,6 +63,11 @@ const ALL: [(PeerRefusal, &str); 16] = [
 const FIRST_CODE: u32 = 0x100;
 
 impl PeerRefusal {
+    /// Returns the metric labels of all refusals.
+    pub(crate) fn labels() -> impl Iterator<Item = &'static str> {
+        ALL.iter().map(|(_, label)| *label)
+    }
+
     /// Returns the metric label. Labels must never be renamed.
     pub fn label(self) -> &'static str {
         ALL.iter().find(|(refusal, _)| *refusal == self).map_or("other", |(_, label)| label)

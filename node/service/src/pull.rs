@@ -225,6 +225,12 @@ impl Pull {
         }
     }
 
+    /// Exports the counters of upstreams and repositories that this node has not used yet, so that a scraper sees them
+    /// at zero before their first event.
+    pub fn refresh_metrics(&self) {
+        self.context.refresh_metrics();
+    }
+
     /// Counts a pull whose name maps to no repository. `kind` is `manifest` or `blob`.
     pub fn count_unmapped(&self, kind: &'static str) {
         self.context.metrics.unmapped(kind);

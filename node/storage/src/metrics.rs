@@ -23,6 +23,9 @@ pub(crate) struct Metrics {
 impl Metrics {
     pub(crate) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        for copy in ["edge", "replica"] {
+            metrics.evicted_early(copy, 0);
+        }
         registry.register("flotilla_storage_bytes", "Bytes of blobs on this node's disk", metrics.bytes.clone());
         registry.register(
             "flotilla_storage_free_bytes",

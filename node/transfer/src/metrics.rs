@@ -74,6 +74,15 @@ impl Metrics {
             fills: Family::default(),
             passthrough: Family::default(),
         };
+        for result in ["granted", "held", "ungoverned", "lost"] {
+            drop(metrics.leases.get_or_create(&FillLabels { result }));
+        }
+        for result in ["sealed", "passed", "paused", "stopped", "failed"] {
+            drop(metrics.fills.get_or_create(&FillLabels { result }));
+        }
+        for reason in ["disk_full", "disk_failed", "rescue", "unproven"] {
+            drop(metrics.passthrough.get_or_create(&ReasonLabels { reason }));
+        }
         registry.register("flotilla_fills_in_flight", "Blobs being fetched into the store", metrics.in_flight.clone());
         registry.register(
             "flotilla_fill_duplicates",

@@ -6,6 +6,32 @@ use prometheus_client::{
     registry::Registry,
 };
 
+/// The values of `code` whose series start at zero: the statuses that registries usually send, and the failures without
+/// a response. An upstream may send any of 500 statuses, so the others appear with their first response.
+const USUAL_CODES: [&str; 21] = [
+    "200", "206", "302", "307", "400", "401", "403", "404", "429", "500", "502", "503", "504", "resolve", "connect",
+    "tls", "proxy", "refused", "timeout", "cut", "invalid",
+];
+
+/// The values of `BlockReason::label`.
+const BLOCK_REASONS: [&str; 15] = [
+    "own",
+    "drill",
+    "downgrade",
+    "userinfo",
+    "fragment",
+    "redirects",
+    "realm",
+    "unspecified",
+    "loopback",
+    "link-local",
+    "metadata",
+    "private",
+    "shared",
+    "multicast",
+    "reserved",
+];
+
 /// The metrics of all upstreams, labelled by host. The number of label values is bounded, because only hosts that a
 /// cache rule names can appear.
 #[derive(Clone)]
@@ -58,6 +84,9 @@ impl Metrics {
             circuit_open: Family::default(),
             blocked: Family::default(),
         };
+        for reason in BLOCK_REASONS {
+            drop(metrics.blocked.get_or_create(&BlockedLabels { reason }));
+        }
         registry.register(
             "flotilla_upstream_requests",
             "Requests sent for an upstream, by HTTP status, or by the kind of failure if there was no response",
@@ -82,7 +111,11 @@ impl Metrics {
         metrics
     }
 
+    /// Returns the metrics of `upstream`. Its series start at zero, unless they exist.
     pub(crate) fn host(&self, upstream: &Arc<str>) -> HostMetrics {
+        for code in USUAL_CODES {
+            drop(self.requests.get_or_create(&RequestLabels { upstream: upstream.to_string(), code: code.to_owned() }));
+        }
         let label = HostLabels { upstream: upstream.to_string() };
         HostMetrics {
             upstream: upstream.clone(),

@@ -181,6 +181,11 @@ impl Upstreams {
         ClientProfile { number: shared.next_number(), tls: system_tls.clone(), metrics }
     }
 
+    /// Exports the metrics of `host`, even if it has not been contacted yet.
+    pub fn export_metrics(&self, host: &str) {
+        self.0.metrics.host(&canonical(host).into());
+    }
+
     /// Returns the counter of the body bytes received for all registries together.
     pub fn received_bytes(&self) -> Counter {
         self.0.metrics.total_bytes.clone()

@@ -31,6 +31,9 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self { answers: Family::default() };
+        for answer in ["admitted", "waiting", "refused", "unknown_token", "unproven", "malformed", "failed"] {
+            drop(metrics.answers.get_or_create(&Labels { answer }));
+        }
         registry.register(
             "flotilla_enrolments",
             "Requests to join the cluster or to renew a member's credentials, by answer",

@@ -50,7 +50,7 @@ async fn denied_pulls_are_counted_but_login_challenges_are_not() {
         assert_eq!(world.get(path, lines).await.status, 401);
     }
     let metrics = world.get("/metrics", &[]).await;
-    let denied: Vec<&str> = metrics.text().lines().filter(|line| line.contains("\"denied\"")).collect();
+    let denied: Vec<&str> = metrics.text().lines().filter(|line| line.contains("result=\"denied\"")).collect();
     assert_eq!(denied.len(), 2, "{denied:?}");
     assert!(denied.iter().all(|line| line.ends_with(" 1")), "{denied:?}");
 }

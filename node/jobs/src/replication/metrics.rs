@@ -25,6 +25,9 @@ struct ResultLabels {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        for result in ["complete", "failed", "later", "unwanted"] {
+            drop(metrics.images.get_or_create(&ResultLabels { result }));
+        }
         registry.register(
             "flotilla_replication_images",
             "Attempts of this node to replicate an image to its region, by result",

@@ -322,7 +322,9 @@ impl Fleet {
 
     pub(super) fn assert_no_upstream_was_asked(&self) {
         for node in self.nodes.values() {
-            let asked = node.metrics().lines().any(|line| line.starts_with("flotilla_upstream_requests_total{"));
+            let is_request =
+                |line: &str| line.starts_with("flotilla_upstream_requests_total{") && !line.ends_with(" 0");
+            let asked = node.metrics().lines().any(is_request);
             assert!(!asked, "{}", node.metrics());
         }
     }

@@ -19,6 +19,9 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self { records: Family::default(), lost: Counter::default() };
+        for outcome in ["done", "unknown", "denied", "wrong_key", "lost"] {
+            drop(metrics.records.get_or_create(&OutcomeLabels { outcome }));
+        }
         registry.register(
             "flotilla_audit_records",
             "Changes and refusals recorded in the audit log, by outcome",

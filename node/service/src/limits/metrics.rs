@@ -27,6 +27,11 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self { limited: Family::default(), entries: Family::default() };
+        for what in Limit::ALL.map(Limit::as_str) {
+            for who in ["anonymous", "principal"] {
+                drop(metrics.limited.get_or_create(&LimitedLabels { what, who }));
+            }
+        }
         registry.register(
             "flotilla_limited",
             "Requests that were refused or deferred because the caller reached a rate limit, by limit",

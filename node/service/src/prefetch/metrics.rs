@@ -17,6 +17,9 @@ pub(super) struct Metrics {
 impl Metrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let metrics = Self::default();
+        for result in ["done", "failed"] {
+            drop(metrics.ended.get_or_create(&[("result", result)]));
+        }
         registry.register(
             "flotilla_prefetches_running",
             "Images that this node is prefetching or will try again",

@@ -93,6 +93,14 @@ impl PullContext {
         ttl.mul_f64(jitter_factor(repository, tag))
     }
 
+    pub(super) fn refresh_metrics(&self) {
+        let view = self.view.load();
+        for rule in view.rules.iter() {
+            self.upstreams.export_metrics(&rule.upstream_host);
+        }
+        self.metrics.export_repositories(&view);
+    }
+
     pub(super) fn is_circuit_open(&self, origin: &Origin) -> bool {
         let view = self.view.load();
         view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))

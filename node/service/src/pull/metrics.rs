@@ -2,6 +2,7 @@
 
 use flotilla_oci::Name;
 use flotilla_registry::Refusal;
+use flotilla_state::View;
 use prometheus_client::{
     encoding::EncodeLabelSet,
     metrics::{counter::Counter, family::Family, gauge::Gauge},
@@ -10,6 +11,9 @@ use prometheus_client::{
 
 use super::Freshness;
 use crate::ServiceError;
+
+/// The number of repository names that are read at a time. New views wait during each read.
+const NAMES_PER_PAGE: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Kind {
@@ -54,6 +58,11 @@ impl Metrics {
             links_failed: Counter::default(),
             unrecorded: Gauge::default(),
         };
+        for kind in ["manifest", "blob"] {
+            for result in ["hit", "miss", "stale", "passthrough", "denied", "notfound", "error"] {
+                drop(metrics.pulls.get_or_create(&PullLabels { kind, result }));
+            }
+        }
         registry.register("flotilla_pulls", "Pulls of manifests and blobs, by result", metrics.pulls.clone());
         registry.register(
             "flotilla_blob_links_failed",
@@ -66,6 +75,18 @@ impl Metrics {
             metrics.unrecorded.clone(),
         );
         metrics
+    }
+
+    /// Starts the series of every repository at zero, unless it exists or repositories are not counted.
+    pub(super) fn export_repositories(&self, view: &View) {
+        let Some(repositories) = &self.repositories else { return };
+        let mut page = view.repository_names.page(None, NAMES_PER_PAGE);
+        while let Some(last) = page.last() {
+            for name in &page {
+                drop(repositories.get_or_create(&RepositoryLabels { repository: name.as_str().to_owned() }));
+            }
+            page = view.repository_names.page(Some(last), NAMES_PER_PAGE);
+        }
     }
 
     /// Counts one manifest pull for the repository. Blob pulls are not counted per repository.
