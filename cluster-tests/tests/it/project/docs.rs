@@ -30,16 +30,16 @@ const STABLE_METRICS: [&str; 14] = [
     "flotilla_raft_has_leader",
 ];
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-fn read(file: &str) -> String {
+pub(crate) fn read(file: &str) -> String {
     fs::read_to_string(root().join(file)).unwrap_or_else(|error| panic!("{file}: {error}"))
 }
 
 /// Returns the cells of every table row in the section of `file` that starts at `heading`.
-fn rows(file: &str, heading: &str) -> Vec<Vec<String>> {
+pub(crate) fn rows(file: &str, heading: &str) -> Vec<Vec<String>> {
     let text = read(file);
     let (_, section) = text.split_once(heading).unwrap_or_else(|| panic!("{file} has no '{heading}'"));
     let section = section.split("\n## ").next().unwrap_or_default();
@@ -48,18 +48,19 @@ fn rows(file: &str, heading: &str) -> Vec<Vec<String>> {
 }
 
 /// Returns the substrings of `cell` that are enclosed in backticks.
-fn quoted(cell: &str) -> Vec<String> {
+pub(crate) fn quoted(cell: &str) -> Vec<String> {
     cell.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[derive(Debug, PartialEq)]
-struct Documented {
-    kind: String,
-    labels: BTreeSet<String>,
+pub(crate) struct Documented {
+    pub kind: String,
+    pub labels: BTreeSet<String>,
+    pub meaning: String,
 }
 
 /// Returns the metrics listed in `docs/metrics.md`, keyed by series name.
-fn documented() -> BTreeMap<String, Documented> {
+pub(crate) fn documented() -> BTreeMap<String, Documented> {
     let text = read("docs/metrics.md");
     let rows = text.lines().filter(|line| line.starts_with("| `flotilla_"));
     rows.map(|row| {
@@ -68,7 +69,7 @@ fn documented() -> BTreeMap<String, Documented> {
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
         let labels = labels.trim_end_matches('}').split(',').filter(|label| !label.is_empty());
         let labels = labels.map(str::to_owned).collect();
-        (name.to_owned(), Documented { kind: cells[1].to_owned(), labels })
+        (name.to_owned(), Documented { kind: cells[1].to_owned(), labels, meaning: cells[2].to_owned() })
     })
     .collect()
 }
