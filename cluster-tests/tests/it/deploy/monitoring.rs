@@ -148,8 +148,9 @@ fn the_dashboard_and_the_alerts_work_in_a_prometheus_that_scrapes_two_clusters()
         wait_for_stat(&busy, "Nodes up", |nodes| nodes == 3.0);
         // `increase()` extrapolates a little. It would yield 0 if the only failure had created its series.
         wait_for_stat(&busy, "Failed pulls", |pulls| (1.0..2.0).contains(&pulls));
-        wait_for_stat(&busy, "Hit ratio", |ratio| (0.5..1.0).contains(&ratio));
-        wait_for_stat(&busy, "Traffic saved", |bytes| (4.5..6.5).contains(&(bytes / MIB as f64)));
+        wait_for_stat(&busy, "Hit ratio", |ratio| (0.4..1.0).contains(&ratio));
+        // Clients received 6 MiB. The upstream sent 1 MiB, or more if a busy machine made nodes fetch without a lease.
+        wait_for_stat(&busy, "Traffic saved", |bytes| (2.5..5.9).contains(&(bytes / MIB as f64)));
         for (choice, expected) in [(("region", "us-east-1"), 2.0), (("node", "n2"), 1.0)] {
             let part = Dashboard::open(prometheus, &[("cluster", &busy_id), choice]);
             wait_for_stat(&part, "Nodes up", |nodes| nodes == expected);
