@@ -33,7 +33,7 @@ RUN ["sh", "-ec", "\
     chown 10001:10001 /var/lib/flotilla /var/lib/flotilla-secrets; \
     echo flotilla:x:10001:10001::/var/lib/flotilla:/sbin/nologin >>/etc/passwd; \
     echo flotilla:x:10001: >>/etc/group; \
-    test -e /bin/sh || ln -s $(command -v sh) /bin/sh"]
+    test -e /bin/sh || ln -s /busybox/sh /bin/sh"]
 COPY --chmod=644 LICENSE /usr/share/doc/flotilla/
 COPY --chmod=644 deploy/container/flotilla.toml /etc/flotilla/
 COPY --chmod=755 deploy/container/flotilla-quickstart /usr/local/bin/
