@@ -1,8 +1,8 @@
 //! Builds a release with `deploy/release`, installs its files, and runs the README's main job with them.
 //!
-//! The variable `FLOTILLA_RELEASE_PROGRAM` names a binary to package instead of the one under test.
+//! The variable `FLOTILLA_RELEASE_PROGRAM` names a binary to install instead of the one under test.
 
-use std::{env, fs, path::Path, process::Command};
+use std::{env, fs, path::PathBuf, process::Command};
 
 use cluster_tests::{
     Image, Upstream,
@@ -10,6 +10,7 @@ use cluster_tests::{
 };
 use tempfile::TempDir;
 
+use super::command_line::source;
 use crate::support::common::DOCKER_HUB;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -63,21 +64,66 @@ impl Machine {
     }
 }
 
-/// Returns the commands of the first shell block that follows `marker` in `page`.
-fn block<'a>(page: &'a str, marker: &str) -> &'a str {
-    page.split_once(marker).unwrap().1.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0
+/// Returns the commands of the shell block that follows `<!-- ci: NAME -->` in the page `path`.
+fn block(path: &str, name: &str) -> String {
+    let page = fs::read_to_string(source(path)).unwrap();
+    let (_, rest) = page.split_once(&format!("<!-- ci: {name} -->\n```sh\n")).unwrap();
+    rest.split_once("```").unwrap().0.to_owned()
+}
+
+/// The README's main job, with its clients, a stand-in for Docker Hub, and a free port in place of 5000.
+struct MainJob {
+    python: Python,
+    docker: Docker,
+    hub: Upstream,
+    image: Image,
+    port: u16,
+}
+
+impl MainJob {
+    fn prepare() -> Option<Self> {
+        let python = required(Python::find(), "the aws command line")?;
+        let docker = required(Docker::start(), "docker with its dockerd, as root")?;
+        let (hub, image) = (Upstream::start(), Image::oci(2410, &[100_000]));
+        hub.put("library/nginx", "latest", &image);
+        Some(Self { python, docker, hub, image, port: free_port() })
+    }
+
+    /// Runs the job with `start` in place of its first line, and with `env_options` for `flotilla env`.
+    fn run(&self, machine: &Machine, start: &str, env_options: &str) {
+        let job = block("README.md", "main-job").replace(":5000", &format!(":{}", self.port));
+        let job =
+            job.strip_prefix("flotilla dev &").unwrap().replace("flotilla env", &format!("flotilla env {env_options}"));
+        let mut job = machine.shell(&format!("PATH=$AWS_PROGRAMS:$PATH\n{start}{job}"));
+        job.env("AWS_PROGRAMS", self.python.programs()).env("AWS_EC2_METADATA_DISABLED", "true");
+        let printed = run(job.env("DOCKER_HOST", self.docker.address()).env("DOCKER_CONFIG", self.docker.config()));
+        assert!(printed.contains(&format!("Digest: {}", self.image.digest())), "{printed}");
+    }
+}
+
+fn program() -> PathBuf {
+    let program = env::var_os("FLOTILLA_RELEASE_PROGRAM").unwrap_or_else(|| crate::FLOTILLA.into());
+    fs::canonicalize(program).expect("FLOTILLA_RELEASE_PROGRAM is the absolute path of a program")
+}
+
+#[test]
+#[ignore = "meant for the result of `cargo install`, which takes minutes; `clients::readme` covers the debug build"]
+fn the_program_alone_runs_the_main_job() {
+    let Some(job) = MainJob::prepare() else { return };
+    let machine = Machine::new();
+    run(machine.shell("install \"$PROGRAM\" /usr/local/bin/flotilla").env("PROGRAM", program()));
+    let options = format!("--port {} --upstream {DOCKER_HUB}={}", job.port, job.hub.url());
+    job.run(&machine, &format!("trap 'kill $! && wait' EXIT; flotilla dev {options} &"), "");
 }
 
 #[test]
 fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     let tools = find("dpkg-shlibdeps").and(find("systemctl")).filter(|_| is_root());
     let Some(_) = required(tools, "dpkg-dev with systemctl, as root") else { return };
-    let Some(python) = required(Python::find(), "the aws command line") else { return };
-    let Some(docker) = required(Docker::start(), "docker with its dockerd, as root") else { return };
+    let Some(job) = MainJob::prepare() else { return };
     let machine = Machine::new();
-    let program = env::var("FLOTILLA_RELEASE_PROGRAM").unwrap_or_else(|_| crate::FLOTILLA.to_owned());
-    let mut release = Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/release"));
-    release.args(["--program", &program, "--output"]).arg(machine.home.path());
+    let mut release = Command::new(source("deploy/release"));
+    release.arg("--program").arg(program()).arg("--output").arg(machine.home.path());
     // Compressing a debug build with xz would take a minute.
     run(release.env("DPKG_DEB_COMPRESSOR_TYPE", "none"));
     assert_eq!(machine.run("sha256sum --check SHA256SUMS").matches(": OK").count(), 3);
@@ -94,27 +140,17 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     assert!(machine.run("docker-credential-flotilla --help").contains("credential helper"));
 
     // The only edits to the installed configuration are a free port and a stand-in for Docker Hub.
-    let (hub, image) = (Upstream::start(), Image::oci(2410, &[100_000]));
-    hub.put("library/nginx", "latest", &image);
-    let address = format!("127.0.0.1:{}", free_port());
+    let address = format!("127.0.0.1:{}", job.port);
     let installed = machine.run("cat /etc/flotilla/flotilla.toml");
     assert!(installed.contains("listen = [\"127.0.0.1:5000\"]"), "{installed}");
     let edited = installed.replace("127.0.0.1:5000", &address);
-    let edited = format!("{edited}[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n", hub.url());
+    let edited = format!("{edited}[upstream.hosts.\"{DOCKER_HUB}\"]\nbase_url = \"{}\"\n", job.hub.url());
     fs::write(machine.home.path().join("edited.toml"), &edited).unwrap();
     machine.run("cat edited.toml >/etc/flotilla/flotilla.toml");
 
-    let main_job =
-        block(include_str!("../../../../README.md"), "<!-- ci: main-job -->").replace("127.0.0.1:5000", &address);
     machine.run("runuser -u flotilla -- flotilla cluster init --config /etc/flotilla/flotilla.toml");
     let service = machine.start_service();
-    // The service takes the place of `flotilla dev`.
-    let of_service = format!("flotilla env --data /var/lib/flotilla --endpoint http://{address}");
-    let mut job = machine
-        .shell(&main_job.replace("flotilla dev &", "PATH=$AWS_PROGRAMS:$PATH").replace("flotilla env", &of_service));
-    job.env("AWS_PROGRAMS", python.programs()).env("AWS_EC2_METADATA_DISABLED", "true");
-    let printed = run(job.env("DOCKER_HOST", docker.address()).env("DOCKER_CONFIG", docker.config()));
-    assert!(printed.contains(&format!("Digest: {}", image.digest())), "{printed}");
+    job.run(&machine, "", &format!("--data /var/lib/flotilla --endpoint http://{address}"));
     let manifest = format!("http://{address}/v2/my-docker-hub/library/nginx/manifests/latest");
     assert_eq!(machine.run(&format!("curl -so /dev/null -w '%{{http_code}}' {manifest}")), "401", "without a login");
     drop(service);
@@ -130,9 +166,9 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     assert_eq!(machine.run("find /etc -name '*flotilla*'"), "", "after a purge");
 
     // The tarball, installed as the manual says, serves the data that the package left.
-    machine.run(block(include_str!("../../../../docs/install.md"), "<!-- ci: tarball -->"));
+    machine.run(&block("docs/install.md", "tarball"));
     machine.run("cat edited.toml >/etc/flotilla/flotilla.toml");
     let _service = machine.start_service();
     let images = machine.run("/usr/local/bin/flotilla admin image list my-docker-hub/library/nginx --json");
-    assert!(images.contains(image.digest()), "{images}");
+    assert!(images.contains(job.image.digest()), "{images}");
 }
