@@ -10,6 +10,7 @@ pub struct ConsensusConfig {
     pub profile: Profile,
     /// How much the Raft log may grow before it is compacted. Compacting writes a snapshot of the state and deletes old
     /// log entries. Recent entries are kept, up to this same size. Default: 64 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub compact_after: ByteLen,
     /// Maximum number of queued operations. Further callers are told to retry. Default: 1,024.
     pub max_pending: usize,

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 pub struct RepairConfig {
     /// Maximum bytes per second that this node copies from other nodes for repair and rebalancing. Pulls are not
     /// counted. Default: 64 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub bytes_per_second: ByteLen,
     /// Number of blobs that are copied at once. Default: 2.
     pub concurrent: usize,
@@ -18,6 +19,7 @@ pub struct RepairConfig {
     pub scrub_every_seconds: u64,
     /// Maximum bytes per second that this node reads to check its blobs for damage. It checks them during a scrub, and
     /// when another node is about to leave the cluster. Default: 128 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub scrub_bytes_per_second: ByteLen,
 }
 
@@ -40,6 +42,7 @@ impl Default for RepairConfig {
 pub struct ReplicationConfig {
     /// Maximum bytes per second that this region copies from other regions for replication and repair. The limit is
     /// split equally among the region's nodes. Client pulls do not count towards it. Default: no limit.
+    #[serde(deserialize_with = "optional_size")]
     pub bandwidth: Option<ByteLen>,
     /// Number of blobs that are copied at once. Default: 4.
     pub concurrent: usize,
@@ -79,8 +82,10 @@ pub struct EventsConfig {
     /// folder. Default: none.
     pub file: Option<PathBuf>,
     /// The size at which the event file is rotated. Default: 16 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub file_bytes: ByteLen,
     /// Maximum total size of the event files. The oldest are deleted first. Default: 128 MiB.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub all_files_bytes: ByteLen,
     /// For how many seconds after an event its delivery is retried. After that, the event is written to the dead letter
     /// file. Default: 3600.
@@ -91,4 +96,8 @@ impl Default for EventsConfig {
     fn default() -> Self {
         Self { file: None, file_bytes: ByteLen::mib(16), all_files_bytes: ByteLen::mib(128), retry_seconds: 3_600 }
     }
+}
+
+fn optional_size<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<ByteLen>, D::Error> {
+    flotilla_base::readable_size(deserializer).map(Some)
 }

@@ -60,6 +60,7 @@ pub struct AuditConfig {
     ///
     /// Half of the space is for records of changes, a quarter for images imported from upstreams, and a quarter for
     /// refused requests.
+    #[serde(deserialize_with = "flotilla_base::readable_size")]
     pub max_bytes: ByteLen,
 }
 
