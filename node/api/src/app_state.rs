@@ -51,7 +51,7 @@ pub struct AppState {
     allow_plaintext: bool,
     /// Whether the web console is served (`http.console`).
     pub(crate) has_console: bool,
-    /// The address for console links that are requested on the Unix socket. It is set once the listeners are bound.
+    /// The address that replies on the Unix socket name, as in console links. It is set once the listeners are bound.
     pub(crate) browser_origin: Option<Origin>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.

@@ -17,10 +17,13 @@ const WELCOME: &str = "flotilla: a pull through container registry cache\n\n\
     /healthz /readyz /metrics        for those who run it\n";
 
 pub(crate) fn serve<B>(app: &AppState, context: &RequestContext, request: &Request<B>) -> Response<Body> {
-    context.log.update(|fields| fields.api = "operations");
     let at = context.listener_kind;
-    let details = matches!(at, ListenerKind::Admin | ListenerKind::Socket)
-        || (at == ListenerKind::Registry && !app.has_admin_listener);
+    let is_for_operators = matches!(at, ListenerKind::Admin | ListenerKind::Socket);
+    context.log.update(|fields| {
+        fields.api = "operations";
+        fields.is_probe = is_for_operators && matches!(request.uri().path(), "/healthz" | "/readyz");
+    });
+    let details = is_for_operators || (at == ListenerKind::Registry && !app.has_admin_listener);
     match request.uri().path() {
         "/" if at != ListenerKind::Mirror => plain(StatusCode::OK, WELCOME),
         // Liveness only means that the process responds.

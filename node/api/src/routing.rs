@@ -39,7 +39,14 @@ impl RequestHandler for AppState {
 }
 
 impl AppState {
-    async fn route(&self, context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+    async fn route(&self, mut context: RequestContext, request: Request<Incoming>) -> Response<Body> {
+        // No client can pull through the socket, so replies name an address that clients can use.
+        if context.listener_kind == ListenerKind::Socket
+            && context.origin.is_loopback()
+            && let Some(origin) = &self.browser_origin
+        {
+            context.origin = origin.clone();
+        }
         let path = request.uri().path();
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
         let is_registry = !matches!(context.listener_kind, ListenerKind::Admin | ListenerKind::Socket);

@@ -75,6 +75,19 @@ fn mirror_and_admin_have_separate_listeners() {
 }
 
 #[test]
+fn the_admin_socket_names_the_client_address_and_passed_health_checks_are_not_logged() {
+    let site = ServeFixture::new("");
+    let flotilla = site.builder().arg("--init").start();
+    let admin =
+        |line: &[&str]| flotilla.run(&[&["admin", "--data", flotilla.folder().to_str().unwrap()], line].concat());
+    admin(&["ready"]);
+    let created = admin(&["repository", "create", "app", "--json"]);
+    assert!(created.contains(&format!("\"{}/app\"", flotilla.host())), "{created}");
+    wait_for("the later call's log line", WAIT_TIMEOUT, || log_contains(&flotilla, &["CreateRepository"]));
+    assert!(!log_contains(&flotilla, &["path=\"/readyz\""]));
+}
+
+#[test]
 fn sighup_applies_reloadable_settings_and_logs_those_that_need_a_restart() {
     let site = ServeFixture::new("");
     let flotilla = site.builder().arg("--init").start();

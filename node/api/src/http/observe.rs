@@ -33,6 +33,8 @@ const CLIENT_GONE: u16 = 499;
 #[derive(Debug, Default)]
 pub(crate) struct LogFields {
     pub(crate) api: &'static str,
+    /// Whether this is a health check on an admin listener. Those come every few seconds, so only failures are logged.
+    pub(crate) is_probe: bool,
     /// The AWS operation, for calls to the AWS API.
     pub(crate) operation: Option<&'static str>,
     pub(crate) principal: Option<String>,
@@ -131,6 +133,9 @@ impl Drop for Observation {
         }
         if let Some(counter) = fields.served_bytes.filter(|_| status < 300) {
             counter.inc_by(self.bytes);
+        }
+        if fields.is_probe && status == 200 {
+            return;
         }
         tracing::info!(
             target: "flotilla::access",
