@@ -20,10 +20,11 @@ impl Admin {
         let proposer = Proposer::new(parts).with_audit(audit);
         let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
         let authorities = Authorities { proposer: proposer.clone(), ..authorities };
+        let cluster = Arc::new(Cluster::new(parts, authorities.clone(), proposer));
         Self {
             backups: Backups::new(parts, audit),
-            cluster: Arc::new(Cluster::new(parts, authorities.clone(), proposer)),
-            enrolment: Arc::new(Enrolment::new(authorities.clone(), registry)),
+            enrolment: Arc::new(Enrolment::new(authorities.clone(), registry).with_cluster(cluster.clone())),
+            cluster,
             authorities,
         }
     }

@@ -17,7 +17,10 @@ mod tests;
 mod tokens;
 mod upstreams;
 
-use std::sync::{Arc, OnceLock};
+use std::{
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
 
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
 pub use cache::{CacheReport, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
@@ -79,6 +82,7 @@ pub struct Cluster {
     work: OnceLock<BacklogSource>,
     integrity: OnceLock<Arc<dyn Integrity>>,
     conversion: OnceLock<ConversionSource>,
+    bootstrap_secret_file: OnceLock<PathBuf>,
     /// Allows only one rotation of the cluster key at a time.
     rotating: Semaphore,
     proposer: Proposer,
@@ -121,6 +125,7 @@ impl Cluster {
             work: OnceLock::new(),
             integrity: OnceLock::new(),
             conversion: OnceLock::new(),
+            bootstrap_secret_file: OnceLock::new(),
             rotating: Semaphore::new(1),
             proposer,
         }

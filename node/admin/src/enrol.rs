@@ -7,6 +7,7 @@
 //! - A repeated request with the same key pair gets the same response, and does not use up the token again.
 //! - A token is reported as unknown only after this node has caught up with the leader.
 
+mod bootstrap;
 mod metrics;
 #[cfg(test)]
 mod tests;
@@ -24,10 +25,10 @@ use flotilla_state::{ClusterNode, Join, JoinRequest, JoinToken, Op, Outcome, Pro
 use ipnet::IpNet;
 use prometheus_client::registry::Registry;
 use subtle::ConstantTimeEq;
-pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinParams, RejoinParams};
+pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinParams, RejoinParams, SeedStatus};
 
 use crate::{
-    Authorities, NodeCredentials,
+    Authorities, Cluster, NodeCredentials,
     authorities::is_bad_request,
     enrol::metrics::{EnrolOutcome, Metrics},
     sha256::sha256,
@@ -39,6 +40,8 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 pub struct Enrolment {
     authorities: Authorities,
+    /// `None` if only join tokens admit nodes.
+    cluster: Option<Arc<Cluster>>,
     metrics: Metrics,
 }
 
@@ -79,7 +82,12 @@ impl Enrol for Enrolment {
 
 impl Enrolment {
     pub fn new(authorities: Authorities, registry: &mut Registry) -> Self {
-        Self { authorities, metrics: Metrics::register(registry) }
+        Self { authorities, cluster: None, metrics: Metrics::register(registry) }
+    }
+
+    /// Also admits nodes that have the bootstrap secret, once `cluster` has been given one.
+    pub(crate) fn with_cluster(self, cluster: Arc<Cluster>) -> Self {
+        Self { cluster: Some(cluster), ..self }
     }
 
     fn view(&self) -> Arc<View> {
@@ -111,6 +119,7 @@ impl Enrolment {
                 self.rejoin(node, proven.spki, *params).await
             }
             (EnrolRequest::Promoted(promotion), _) => Ok(self.handle_promotion_notice(&proven.spki, &promotion).await),
+            (EnrolRequest::Probe { nonce }, _) => Ok(self.answer_probe(&proven.spki, &nonce).await),
             (EnrolRequest::Renew { .. } | EnrolRequest::Rejoin(_) | EnrolRequest::Return(_), None) => {
                 Ok(EnrolAnswer::Unproven)
             }
@@ -140,6 +149,18 @@ impl Enrolment {
         if spki != proven {
             return Ok(EnrolAnswer::Unproven);
         }
+        match self.is_bootstrap_join(&spki, &params.secret).await {
+            true => self.join_with_bootstrap_secret(from, spki, params).await,
+            false => self.join_with_token(from, spki, params).await,
+        }
+    }
+
+    async fn join_with_token(
+        &self,
+        from: SocketAddr,
+        spki: [u8; 32],
+        params: JoinParams,
+    ) -> Result<EnrolAnswer, ServiceError> {
         let token = self.find_token(params.secret.as_ref()).await?;
         if !is_allowed_source(&token, from) || token.name.as_ref().is_some_and(|name| *name != params.name) {
             return Err(Refusal::JoinTokenOfAnother.into());
@@ -285,6 +306,7 @@ impl Enrolment {
                 });
             }
             EnrolAnswer::Unproven => self.metrics.count(EnrolOutcome::Unproven),
+            EnrolAnswer::Seed { .. } => {}
             EnrolAnswer::LeftBehind => tracing::warn!(%from, "another node was promoted; this node was left behind"),
         }
     }

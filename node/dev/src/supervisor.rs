@@ -219,7 +219,7 @@ impl Supervisor<'_> {
         let path = |path: PathBuf| path.display().to_string();
         let mut arguments = vec!["serve".to_owned(), "--config".to_owned()];
         arguments.push(path(layout::config_file(&self.arguments.data, &member.node.name)));
-        arguments.push("--until-stdin-ends".to_owned());
+        arguments.extend(["--file-only", "--until-stdin-ends"].map(str::to_owned));
         if member.node.is_founder {
             arguments.extend(["--init", "--import-by-rule"].map(str::to_owned));
             arguments.extend(["--credentials".to_owned(), path(self.arguments.data.join("credentials"))]);

@@ -6,7 +6,8 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
+use clap_complete::Shell;
 use flotilla_api::BindError;
 use flotilla_base::causes;
 use flotilla_cli::{ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
@@ -21,7 +22,7 @@ use flotilla_state::CLUSTER_VERSION;
 use crate::{
     Config, StartError, config,
     config::reload::LIVE_KEYS,
-    dev,
+    dev, help,
     node::{NodeError, start_for_drill},
     peer_check, serve,
     serve::ServeArguments,
@@ -34,7 +35,8 @@ const ABOUT: &str = "A pull through cache for container images that behaves like
     Start with `flotilla dev`, then follow what it prints.";
 
 #[derive(Parser)]
-#[command(name = "flotilla", version, about = "A pull through cache for container images", long_about = ABOUT)]
+#[command(name = "flotilla", version = version())]
+#[command(about = "A pull through cache for container images", long_about = ABOUT)]
 struct Arguments {
     #[command(flatten)]
     client: ClientOptions,
@@ -44,8 +46,9 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a ready-to-use registry on 127.0.0.1 that caches the public registries, allows anonymous pulls, and keeps
-    /// its data in ./flotilla-data
+    /// Run a ready-to-use registry on 127.0.0.1 that caches the public registries
+    ///
+    /// It allows anonymous pulls, and keeps its data in ./flotilla-data.
     Dev(DevArguments),
     /// Run a node from a configuration file
     Serve(ServeArguments),
@@ -62,6 +65,22 @@ enum Command {
     Backup(BackupArguments),
     /// Create the first node of a new cluster from a backup
     Restore(RestoreArguments),
+    /// Print a script that makes a shell complete commands and options
+    #[command(after_help = "Examples:\n  \
+        source <(flotilla completions bash)    # in ~/.bashrc\n  \
+        source <(flotilla completions zsh)     # in ~/.zshrc, after compinit\n  \
+        flotilla completions fish > ~/.config/fish/completions/flotilla.fish")]
+    Completions {
+        /// The shell that will read the script
+        shell: Shell,
+    },
+    /// Write a manual page for every command
+    #[command(after_help = "Example:\n  flotilla man-pages ~/.local/share/man/man1 && man flotilla-rule-add")]
+    ManPages {
+        /// Folder for the pages; it is created if necessary
+        #[arg(value_name = "DIR", value_hint = ValueHint::DirPath)]
+        folder: PathBuf,
+    },
     #[command(flatten)]
     Client(ClientCommand),
 }
@@ -71,8 +90,8 @@ enum ClusterCommand {
     /// Create a cluster in an empty data folder, write root's keys, and exit; `flotilla serve` then runs its first node
     Init {
         /// The configuration file of the first node
-        #[arg(long, value_name = "FILE")]
-        config: PathBuf,
+        #[arg(long, value_name = "FILE", env = "FLOTILLA_CONFIG")]
+        config: Option<PathBuf>,
         /// File for root's keys; default: `credentials` in the data folder. An existing file supplies the keys,
         /// otherwise new keys are written to it
         #[arg(long, value_name = "FILE")]
@@ -98,8 +117,9 @@ enum PeerCommand {
 enum ConfigCommand {
     /// Read a configuration file and the files that it names, as `serve` would, and report any problems
     Check {
-        /// The configuration file
-        file: PathBuf,
+        /// The configuration file; the FLOTILLA_… variables are checked with it, or without one
+        #[arg(env = "FLOTILLA_CONFIG")]
+        file: Option<PathBuf>,
         /// Also list the keys that SIGHUP applies to a running node; the rest needs a restart
         #[arg(long)]
         live: bool,
@@ -120,12 +140,13 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     if command_line.get(1).is_some_and(|command| command == sandbox::COMMAND) {
         return sandbox::main(&command_line[2..]);
     }
-    let Arguments { client, command } = Arguments::parse_from(command_line);
+    let matches = program().get_matches_from(command_line);
+    let Arguments { client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     match command {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
         Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),
         Command::Cluster(ClusterCommand::Init { config, credentials }) => {
-            node_exit(serve::init_cluster(&config, credentials, max_level))
+            node_exit(serve::init_cluster(config.as_deref(), credentials, max_level))
         }
         Command::Peer(PeerCommand::Check { address, config }) => {
             report_peer_check(peer_check::run(config.as_deref(), &address))
@@ -133,12 +154,24 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         Command::Config(command) => run_config_command(&command),
         Command::Backup(arguments) => backup::run(&arguments, &client),
         Command::Restore(arguments) => backup::restore(&arguments, &client, max_level),
+        Command::Completions { shell } => report_written(help::print_completions(program(), shell)),
+        Command::ManPages { folder } => report_written(help::write_man_pages(program(), &folder)),
         Command::Client(ClientCommand::Dr(DrCommand::Drill(options))) => {
             backup::drill(&options, &client, max_level, start_for_drill)
         }
         Command::Client(ClientCommand::Dr(DrCommand::Divergence(options))) => divergence::run(&options, &client),
         Command::Client(command) => flotilla_cli::main(command, &client),
     }
+}
+
+/// Returns the version, with the commit if `build.rs` found one.
+fn version() -> &'static str {
+    option_env!("FLOTILLA_VERSION_WITH_COMMIT").unwrap_or(env!("CARGO_PKG_VERSION"))
+}
+
+/// Returns the tree of all commands, from which the parser, the help, the completions and the manual pages are made.
+pub(crate) fn program() -> clap::Command {
+    help::grouped(flotilla_cli::with_delete_aliases(Arguments::command()))
 }
 
 /// Returns the program's arguments. If the program runs as docker's credential helper, inserts the subcommand
@@ -156,6 +189,14 @@ fn node_exit(result: Result<(), NodeError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     print_error(&error);
     if is_permanent(&error) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
+}
+
+#[expect(clippy::print_stderr, reason = "prints the command's output")]
+fn report_written(outcome: Result<(), String>) -> ExitCode {
+    let Err(why) = outcome else { return ExitCode::SUCCESS };
+    eprintln!("flotilla: {why}");
+    // The client commands also exit with 2 if they cannot write a file.
+    ExitCode::from(2)
 }
 
 fn is_permanent(error: &NodeError) -> bool {
@@ -193,10 +234,10 @@ fn run_config_command(command: &ConfigCommand) -> ExitCode {
             print!("{}", config::DEFAULT_FILE);
             ExitCode::SUCCESS
         }
-        ConfigCommand::Check { file, live } => match Config::read(file) {
-            Ok(config) if !report_problems(file, &config) => ExitCode::from(EXIT_CONFIG),
+        ConfigCommand::Check { file, live } => match Config::read(file.as_deref()) {
+            Ok(config) if !report_problems(config_source(file), &config) => ExitCode::from(EXIT_CONFIG),
             Ok(_) => {
-                println!("{}: ok", file.display());
+                println!("{}: ok", config_source(file).display());
                 for key in LIVE_KEYS.iter().filter(|_| *live) {
                     println!("live {key}");
                 }
@@ -210,10 +251,15 @@ fn run_config_command(command: &ConfigCommand) -> ExitCode {
     }
 }
 
+/// Returns what messages call the configuration that is being checked.
+fn config_source(file: &Option<PathBuf>) -> &Path {
+    file.as_deref().unwrap_or(Path::new("the environment"))
+}
+
 /// Prints the warnings about `config` and the problems with its paths, and returns whether it can be used.
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_problems(file: &Path, config: &Config) -> bool {
-    if let Some(warning) = config.plain_mirror_warning() {
+    for warning in config.warnings() {
         eprintln!("warning: {warning}");
     }
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -234,7 +280,6 @@ fn print_error(error: &dyn std::error::Error) {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
     use flotilla_registry::Refusal;
 
     use super::*;
@@ -242,7 +287,24 @@ mod tests {
 
     #[test]
     fn the_command_line_is_well_formed() {
-        Arguments::command().debug_assert();
+        program().debug_assert();
+    }
+
+    /// Returns the path of each command below `command` that answers to a word for deleting, and checks that it answers
+    /// to all three.
+    fn deleting_commands(path: &str, command: &clap::Command) -> Vec<String> {
+        let names = ["delete", "remove", "rm"].map(|word| command.find_subcommand(word).map(clap::Command::get_name));
+        assert!(names.iter().all(|name| *name == names[0]), "{path}: {names:?}");
+        let below = command.get_subcommands().flat_map(|c| deleting_commands(&format!("{path} {}", c.get_name()), c));
+        names[0].map(|name| format!("{path} {name}")).into_iter().chain(below).collect()
+    }
+
+    #[test]
+    fn delete_remove_and_rm_are_one_command_on_every_noun() {
+        let found = deleting_commands("flotilla", &program());
+        for path in ["flotilla image delete", "flotilla events rule remove", "flotilla token revoke"] {
+            assert!(found.iter().any(|found| found == path), "{path}: {found:?}");
+        }
     }
 
     #[test]

@@ -256,6 +256,9 @@ pub async fn assemble(
     admin.cluster.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
+        if let Some(file) = &config.cluster.bootstrap_secret_file {
+            admin.cluster.set_bootstrap_secret_file(file.clone());
+        }
         port.quic().set_enrol_handler(admin.enrolment.clone());
         port.serve(services.mount(admin.cluster.mount(transfer.mount(consensus.mount(router)))), view);
         let upkeep = MembershipUpkeep { host: host.clone(), node, consensus: consensus.clone() };

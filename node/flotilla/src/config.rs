@@ -1,20 +1,18 @@
-//! Reads `flotilla.toml`. Most sections are defined by the crate that uses them, and this module combines them. Unknown
-//! keys are errors.
+//! The configuration, from `flotilla.toml` and the environment. Most sections are defined by the crate that uses them,
+//! and this module combines them. Unknown keys in the file are errors.
 
 mod check;
 pub(crate) mod environment;
+mod load;
 mod paths;
 pub(crate) mod reload;
 pub(crate) mod toml_error;
+pub(crate) mod variables;
 
-use std::{
-    net::SocketAddr,
-    path::{Path, PathBuf},
-    time::Duration,
-};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use flotilla_api::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
-use flotilla_base::{ByteLen, readable_size, text};
+use flotilla_base::{ByteLen, readable_size};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
@@ -24,10 +22,13 @@ use flotilla_storage::Watermarks;
 use flotilla_upstream::UpstreamConfig;
 use serde::{Deserialize, Deserializer};
 
-use crate::config::reload::ConfigValues;
-
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
 pub const DEFAULT_FILE: &str = include_str!("default.toml");
+
+/// Returns [`DEFAULT_FILE`] with its optional keys uncommented, so that it has every key.
+fn default_file_with_examples() -> String {
+    DEFAULT_FILE.replace("\n#: ", "\n")
+}
 
 /// Maximum size of a configuration file.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
@@ -76,6 +77,9 @@ pub struct Config {
     pub kms: KmsConfig,
     #[serde(default)]
     pub log: LogConfig,
+    /// Environment variables that look like those of a key, but name none.
+    #[serde(skip)]
+    pub unknown_variables: Vec<String>,
 }
 
 /// `[node]`: this node's identity and data folder.
@@ -108,7 +112,7 @@ pub struct NodeConfig {
     pub keyring_passphrase_command: Vec<String>,
 }
 
-/// `[cluster]`: how to create or join a cluster. It applies only while the data folder is empty.
+/// `[cluster]`: how to create or join a cluster.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct ClusterConfig {
@@ -118,6 +122,12 @@ pub struct ClusterConfig {
     pub join: Vec<String>,
     /// The file with the join token. It is read only while the data folder is empty.
     pub join_token_file: Option<PathBuf>,
+    /// The file with the secret that admits nodes without a token. Members read it too, at each join request.
+    pub bootstrap_secret_file: Option<PathBuf>,
+    /// Peer addresses of the nodes that create the cluster together, each naming one node.
+    pub seeds: Vec<String>,
+    /// The file with root's keys, as `serve --credentials`.
+    pub root_credentials_file: Option<PathBuf>,
 }
 
 /// `[peer]`: how nodes reach each other.
@@ -186,6 +196,8 @@ pub enum ConfigError {
     Read { path: PathBuf, source: std::io::Error },
     #[error("{}: {reason}", path.display())]
     Parse { path: PathBuf, reason: String },
+    #[error("{name}: {reason}")]
+    Environment { name: String, reason: String },
     #[error("{key}: {reason}")]
     Value { key: &'static str, reason: String },
 }
@@ -204,7 +216,14 @@ fn default_zone() -> String {
 
 impl Default for ClusterConfig {
     fn default() -> Self {
-        Self { account_id: "000000000000".to_owned(), join: vec![], join_token_file: None }
+        Self {
+            account_id: "000000000000".to_owned(),
+            join: vec![],
+            join_token_file: None,
+            bootstrap_secret_file: None,
+            seeds: vec![],
+            root_credentials_file: None,
+        }
     }
 }
 
@@ -276,30 +295,8 @@ impl Config {
             scanning: ScanningConfig::default(),
             kms: KmsConfig::default(),
             log: LogConfig::default(),
+            unknown_variables: vec![],
         }
-    }
-
-    /// Reads and validates a configuration file, without binding ports or touching the data folder.
-    ///
-    /// # Errors
-    /// A [`ConfigError`] that names the file, the key and the reason.
-    pub fn read(path: &Path) -> Result<Self, ConfigError> {
-        Self::read_with_keys(path).map(|(config, _)| config)
-    }
-
-    /// Like [`Config::read`], but also returns the flattened keys, which a reload compares to find changes.
-    ///
-    /// # Errors
-    /// Same as [`Config::read`].
-    pub fn read_with_keys(path: &Path) -> Result<(Self, ConfigValues), ConfigError> {
-        let read = |source| ConfigError::Read { path: path.to_owned(), source };
-        let text = std::fs::File::open(path).and_then(|file| text::read(file, FILE_LIMIT)).map_err(read)?;
-        let parse = |reason: String| ConfigError::Parse { path: path.to_owned(), reason };
-        let unreadable = |error| parse(toml_error::explain(&text, &error));
-        let config: Self = toml::from_str(&text).map_err(unreadable)?;
-        config.check().map_err(|error| parse(error.to_string()))?;
-        let keys = ConfigValues::of(&text).map_err(unreadable)?;
-        Ok((config, keys))
     }
 
     pub fn api_config(&self) -> ListenersConfig {
@@ -321,7 +318,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("flotilla.toml");
         std::fs::write(&path, text).unwrap();
-        Config::read(&path).map_err(|error| error.to_string())
+        Config::read(Some(&path)).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -332,7 +329,10 @@ mod tests {
         let utf16: Vec<u8> = format!("\u{feff}{text}").encode_utf16().flat_map(u16::to_le_bytes).collect();
         for bytes in [utf16, [b"# f\xfcr alle\r\n", text.as_bytes()].concat()] {
             std::fs::write(&path, bytes).unwrap();
-            assert_eq!(format!("{:?}", Config::read(&path).unwrap()), format!("{:?}", parsed(DEFAULT_FILE).unwrap()));
+            assert_eq!(
+                format!("{:?}", Config::read(Some(&path)).unwrap()),
+                format!("{:?}", parsed(DEFAULT_FILE).unwrap())
+            );
         }
     }
 
@@ -343,17 +343,25 @@ mod tests {
         assert_eq!(format!("{printed:?}"), format!("{default:?}"));
 
         // The file must also parse with its optional keys uncommented, which proves that those keys exist.
-        let all: String = DEFAULT_FILE
-            .lines()
-            .map(|line| line.strip_prefix("#: ").unwrap_or(line))
-            .map(|line| format!("{line}\n"))
-            .collect();
-        parsed(&all).unwrap();
+        parsed(&default_file_with_examples()).unwrap();
     }
 
     #[test]
     fn the_documentation_contains_the_default_file() {
         assert!(include_str!("../../../docs/configuration.md").contains(DEFAULT_FILE));
+    }
+
+    #[test]
+    fn sizes_may_have_units() {
+        let is_size = |key: &str| key.contains("bytes") || ["bandwidth", "compact_after"].contains(&key);
+        let with_unit = |line: &str| match line.split_once(" = ") {
+            Some((key, _)) if is_size(key) && !["max_header_bytes", "max_uri_bytes"].contains(&key) => {
+                format!("{key} = \"1 GiB\"\n")
+            }
+            _ => format!("{line}\n"),
+        };
+        let config = parsed(&default_file_with_examples().lines().map(with_unit).collect::<String>()).unwrap();
+        assert_eq!(config.replication.bandwidth, Some(ByteLen::mib(1024)));
     }
 
     #[test]
@@ -400,6 +408,9 @@ mod tests {
             (&format!("{node}[nonsense]\n"), "nonsense"),
             (&format!("{node}[cluster]\njoin = [\"n1\"]\n"), "'n1' is not a host and a port"),
             (&format!("{node}[cluster]\njoin = [\"n1:5100\"]\n"), "peer.listen"),
+            (&format!("{node}[cluster]\nseeds = [\"n1\"]\n"), "cluster.seeds: 'n1' is not a host and a port"),
+            (&format!("{node}[cluster]\nseeds = [\"n1:5100\"]\n"), "cluster.bootstrap_secret_file"),
+            (&format!("{node}[cluster]\nseeds = [\"n1:5100\"]\nbootstrap_secret_file = 's'"), "peer.listen"),
             (&format!("{node}[peer]\nlisten = [\"0.0.0.0:5100\"]\n"), "advertise"),
             (&format!("{node}[peer]\nadvertise = [\"[::1:5100\"]\n"), "[::1:5100"),
             (&format!("{node}[peer]\nmtu = 100\n"), "mtu"),

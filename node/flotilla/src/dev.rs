@@ -23,7 +23,8 @@ pub fn run(arguments: &DevArguments, max_level: u16) -> Result<(), NodeError> {
         Next::RunSingle => run_single(arguments, max_level),
         Next::Serve { config, credentials } => {
             let arguments = ServeArguments {
-                config,
+                config: Some(config),
+                file_only: true,
                 init: false,
                 join: vec![],
                 token_file: None,
@@ -117,7 +118,7 @@ mod tests {
         let places: Vec<(&str, &str)> = nodes.iter().map(|node| (node.region.as_str(), node.zone.as_str())).collect();
         assert_eq!(places, [("r1", "a"), ("r2", "a"), ("r1", "b")]);
         for node in &nodes {
-            let config = Config::read(&config_file(dir.path(), &node.name)).unwrap();
+            let config = Config::read(Some(&config_file(dir.path(), &node.name))).unwrap();
             assert_eq!((&config.node.name, &config.http.listen), (&node.name, &vec![node.http]));
             assert_eq!(config.cluster.join.len(), if node.name == "n1" { 0 } else { 2 });
             assert_eq!(config.storage.max_bytes, Some(arguments.max_bytes));

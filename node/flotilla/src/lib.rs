@@ -8,6 +8,7 @@ mod args;
 mod assemble;
 mod config;
 mod dev;
+mod help;
 mod member;
 mod node;
 mod passphrase;

@@ -6,6 +6,7 @@
 //! After a crash at any step, the next start can continue. That works because the node's key is written first and never
 //! changes, and its certificate is written last.
 
+mod bootstrap;
 mod config_drift;
 mod directory;
 mod founding;
@@ -18,6 +19,8 @@ mod upkeep;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
+use bootstrap::Bootstrap;
+pub(crate) use bootstrap::forget_membership;
 pub(crate) use config_drift::warn_on_config_drift;
 pub(crate) use directory::MemberDirectory;
 use flotilla_admin::Authorities;
@@ -61,7 +64,7 @@ pub enum MemberError {
     Found(#[source] ProposeError),
     #[error("cannot get a certificate for this node")]
     Certify(#[source] ServiceError),
-    #[error("joining needs a token: cluster.join_token_file, or --token-file")]
+    #[error("joining needs a token: cluster.join_token_file, --token-file, or cluster.bootstrap_secret_file")]
     NoToken,
     #[error("{} holds no join token", path.display())]
     Token { path: PathBuf, source: InvalidJoinToken },
@@ -204,26 +207,43 @@ pub async fn establish_membership(
         }
         return Ok(Membership { node_credentials: Some(NodeCredentials { identity, seed_peers }), founded: false });
     }
-    let group = BootstrapGroup::start(host, options, folder).await?;
+    let group = LocalGroup::start(host, options, folder).await?;
     let is_founded = group.consensus.view().load().is_founded();
-    if is_founded || options.init || config.cluster.join.is_empty() {
+    let cluster = &config.cluster;
+    if is_founded || options.init || (cluster.join.is_empty() && cluster.seeds.is_empty()) {
+        if !is_founded && !options.init {
+            group.stop().await;
+            return Err(StartError::NotFounded(folder.path().to_owned()));
+        }
         let membership = group.become_first_member(host, folder, options, key).await;
         group.stop().await;
         return membership;
     }
     group.stop().await;
-    let node_credentials = joining::join(host, folder, options, key).await?;
+    let uses_token = cluster.join_token_file.is_some() && cluster.seeds.is_empty();
+    let node_credentials = match cluster.bootstrap_secret_file.as_ref().filter(|_| !uses_token) {
+        None => joining::join(host, folder, options, key).await?,
+        Some(secret_file) => match bootstrap::run(host, folder, options, secret_file, key.clone()).await? {
+            Bootstrap::Joined(node_credentials) => node_credentials,
+            Bootstrap::MustFound => {
+                let group = LocalGroup::start(host, options, folder).await?;
+                let membership = group.become_first_member(host, folder, options, key).await;
+                group.stop().await;
+                return membership;
+            }
+        },
+    };
     Ok(Membership { node_credentials: Some(node_credentials), founded: false })
 }
 
 /// A temporary Raft group whose only member is this node. A node without a certificate cannot start normally, so it
 /// uses this group to read its stored state and to found a cluster.
-struct BootstrapGroup {
+struct LocalGroup {
     host: Host,
     consensus: Arc<Consensus>,
 }
 
-impl BootstrapGroup {
+impl LocalGroup {
     async fn start(host: &Host, options: &MembershipOptions<'_>, folder: &DataFolder) -> Result<Self, StartError> {
         // This Raft group is temporary. Give it its own set of tasks, so that they can be stopped before the node
         // starts normally.
@@ -248,15 +268,15 @@ impl BootstrapGroup {
     ) -> Result<Membership, StartError> {
         let view = self.consensus.view();
         let founds = !view.load().is_founded();
-        if founds && !options.init {
-            return Err(StartError::NotFounded(folder.path().to_owned()));
-        }
         if !founds && view.load().cluster.present().count() > 1 {
             return Err(MemberError::NoCertificate(folder.path().to_owned()).into());
         }
         let keyring = Arc::new(host.blocking.run(folder.keyring(host)).await?);
         if founds {
-            joining::refuse_second_cluster(host, &options.config.cluster.join, &key).await?;
+            // Without `init`, the seeds have decided, and the addresses in `cluster.join` were probed with them.
+            if options.init {
+                joining::refuse_second_cluster(host, &options.config.cluster.join, &key).await?;
+            }
             assemble::found_cluster(options.config, host, folder, options.credentials, &keyring, &self.consensus)
                 .await?;
         }

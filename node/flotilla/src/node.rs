@@ -18,7 +18,7 @@ use flotilla_base::ByteLen;
 use flotilla_cli::{CheckStatus, DoctorOptions};
 use flotilla_consensus::Consensus;
 use flotilla_dev::{DevError, LocalNode};
-use flotilla_peer::PeerRefusal;
+use flotilla_peer::{EnrolError, PeerRefusal};
 use flotilla_recovery::divergence_point;
 use flotilla_runtime::{
     Host,
@@ -32,7 +32,8 @@ use tokio::sync::watch;
 pub(crate) use self::embedded::start_for_drill;
 use self::shutdown::{StopOutcome, after_promotion, after_refusal, close_listeners, shut_down};
 use crate::{
-    Addresses, AssembledNode, Config, ConfigError, PeerPort, ProcessContext, StartError, StartOptions, assemble,
+    Addresses, AssembledNode, Config, ConfigError, MemberError, PeerPort, ProcessContext, StartError, StartOptions,
+    assemble,
     config::{environment::EnvironmentProxies, reload::Reloader},
     member,
     member::{MembershipOptions, maintenance},
@@ -73,6 +74,20 @@ pub enum NodeError {
     Dev(#[from] DevError),
 }
 
+impl NodeError {
+    /// Returns whether the cluster has removed this node. A node whose certificate has expired learns that at renewal.
+    fn is_removal(&self) -> bool {
+        matches!(
+            self,
+            Self::NotAdmitted(PeerRefusal::Removed)
+                | Self::Start(StartError::Member(MemberError::Enrol(EnrolError::Refused {
+                    refusal: PeerRefusal::Removed,
+                    ..
+                })))
+        )
+    }
+}
+
 /// The options for running a node.
 pub struct RunOptions {
     pub config: Config,
@@ -92,7 +107,8 @@ pub struct RunOptions {
 impl RunOptions {
     /// Returns the options for serving an existing data folder, with all other options off.
     pub fn of(config: Config, max_level: u16) -> Self {
-        let credentials = config.node.data_dir.join("credentials");
+        let configured = config.cluster.root_credentials_file.clone();
+        let credentials = configured.unwrap_or_else(|| config.node.data_dir.join("credentials"));
         Self { config, credentials, init: false, init_only: false, reloader: None, until_stdin_ends: false, max_level }
     }
 }
@@ -204,7 +220,7 @@ async fn run_process(
     };
     // Bind the ports first, so that a busy port is reported before the data folder is modified.
     let bound = BoundListeners::take_over(run_options.config.api_config(), sockets)?;
-    if let Some(warning) = run_options.config.plain_mirror_warning() {
+    for warning in run_options.config.warnings() {
         tracing::warn!("{warning}");
     }
     choose_free_ports(&mut run_options.config.peer.listen).map_err(NodeError::PeerPort)?;
@@ -215,7 +231,12 @@ async fn run_process(
     };
     folder.passphrase = passphrase::for_keyring(&host, &run_options.config.node, &folder).await?;
     let addresses = Addresses::of(&run_options.config, &bound.addresses());
-    match run_node(run_options, &host, &mut folder, &addresses, bound, &mut signals, &level, ready).await? {
+    let has_bootstrap_secret = run_options.config.cluster.bootstrap_secret_file.is_some();
+    let outcome = run_node(run_options, &host, &mut folder, &addresses, bound, &mut signals, &level, ready).await;
+    if has_bootstrap_secret && outcome.as_ref().is_err_and(NodeError::is_removal) {
+        member::forget_membership(&host, &folder).await.map_err(StartError::from)?;
+    }
+    match outcome? {
         StopOutcome::Stopped => Ok(NextAction::Exit),
         StopOutcome::Restart(sockets) => Ok(NextAction::Reexec(sockets)),
         StopOutcome::Rejoin { others, is_lost, epoch } => tokio::select! {

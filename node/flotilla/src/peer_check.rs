@@ -28,7 +28,7 @@ type Finding = Result<String, String>;
 /// # Errors
 /// A [`NodeError`] if the check cannot be started.
 pub fn run(config: Option<&Path>, address: &str) -> Result<Finding, NodeError> {
-    let config = config.map(Config::read).transpose()?;
+    let config = config.map(|file| Config::read(Some(file))).transpose()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(NodeError::Runtime)?;
     runtime.block_on(async {
         let host = Host::system();

@@ -1,4 +1,4 @@
-//! `flotilla serve`, which runs a node from a configuration file, and `flotilla cluster init`, which only creates the
+//! `flotilla serve`, which runs a node from its configuration, and `flotilla cluster init`, which only creates the
 //! cluster.
 
 use std::path::{Path, PathBuf};
@@ -7,16 +7,20 @@ use clap::Args;
 
 use crate::{
     Config, ConfigError,
-    config::reload::Reloader,
+    config::{reload::Reloader, variables::Variables},
     node,
     node::{NodeError, ReadyNode, RunOptions},
 };
 
 #[derive(Args)]
 pub struct ServeArguments {
-    /// The configuration file; `flotilla config default` prints one
-    #[arg(long, value_name = "FILE")]
-    pub config: PathBuf,
+    /// The configuration file; `flotilla config default` prints one. Variables such as FLOTILLA_NODE_DATA_DIR override
+    /// its keys, or replace it
+    #[arg(long, value_name = "FILE", env = "FLOTILLA_CONFIG")]
+    pub config: Option<PathBuf>,
+    /// Whether to ignore the configuration in the environment, which is not meant for the nodes of `flotilla dev`.
+    #[arg(long, hide = true)]
+    pub file_only: bool,
     /// Create a cluster if the data folder is empty; without this flag, a node with an empty folder must join a cluster
     #[arg(long)]
     pub init: bool,
@@ -28,7 +32,7 @@ pub struct ServeArguments {
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// File for root's keys when a cluster is created. If the file exists, the keys are read from it; otherwise new
-    /// keys are written to it. Default: `credentials` in the data folder
+    /// keys are written to it. Default: cluster.root_credentials_file, or `credentials` in the data folder
     #[arg(long, value_name = "FILE")]
     pub credentials: Option<PathBuf>,
     /// Create the same default rules as `flotilla dev`
@@ -47,7 +51,8 @@ pub struct ServeArguments {
 /// # Errors
 /// Any [`NodeError`]. An invalid configuration is reported before any port is bound.
 pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> {
-    let (mut config, keys) = Config::read_with_keys(&arguments.config)?;
+    let variables = if arguments.file_only { Variables::default() } else { Variables::from_env()? };
+    let (mut config, keys) = Config::load(arguments.config.as_deref(), &variables)?;
     for address in &arguments.join {
         config.cluster.join.push(address.clone());
     }
@@ -56,11 +61,9 @@ pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> 
     }
     config.check_joining().map_err(|reason| ConfigError::Value { key: "--join", reason })?;
     let plan = RunOptions {
-        credentials: arguments.credentials.clone().unwrap_or_else(|| config.node.data_dir.join("credentials")),
-        init: arguments.init,
-        reloader: Some(Reloader::new(&arguments.config, keys)),
+        reloader: Some(Reloader::new(arguments.config.clone(), variables, keys)),
         until_stdin_ends: arguments.until_stdin_ends,
-        ..RunOptions::of(config, max_level)
+        ..run_options(config, arguments.init, arguments.credentials.clone(), max_level)?
     };
     node::run(plan, async |ready| {
         if arguments.import_by_rule {
@@ -78,21 +81,29 @@ pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> 
 ///
 /// # Errors
 /// Fails if the node cannot start, or if the folder already belongs to a cluster.
-pub fn init_cluster(file: &Path, credentials: Option<PathBuf>, max_level: u16) -> Result<(), NodeError> {
-    let config = Config::read(file)?;
-    let credentials = credentials.unwrap_or_else(|| config.node.data_dir.join("credentials"));
-    let plan = RunOptions {
-        credentials: credentials.clone(),
-        init: true,
-        init_only: true,
-        ..RunOptions::of(config, max_level)
-    };
+pub fn init_cluster(file: Option<&Path>, credentials: Option<PathBuf>, max_level: u16) -> Result<(), NodeError> {
+    let plan = RunOptions { init_only: true, ..run_options(Config::read(file)?, true, credentials, max_level)? };
+    let credentials = plan.credentials.clone();
     node::run(plan, async |_| Ok(()))?;
     #[expect(clippy::print_stdout, reason = "prints the command's output")]
     {
         println!("founded: root's keys are in {}", credentials.display());
     }
     Ok(())
+}
+
+fn run_options(
+    mut config: Config,
+    init: bool,
+    credentials: Option<PathBuf>,
+    max_level: u16,
+) -> Result<RunOptions, NodeError> {
+    if init && !config.cluster.seeds.is_empty() {
+        let reason = "the seeds create the cluster themselves: run `flotilla serve` without --init".to_owned();
+        return Err(ConfigError::Value { key: "cluster.seeds", reason }.into());
+    }
+    config.cluster.root_credentials_file = credentials.or(config.cluster.root_credentials_file);
+    Ok(RunOptions { init, ..RunOptions::of(config, max_level) })
 }
 
 #[expect(clippy::print_stdout, reason = "prints the lines that scripts wait for")]

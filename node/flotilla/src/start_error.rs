@@ -15,8 +15,8 @@ pub enum StartError {
     #[error("cannot open the replicated state")]
     Consensus(#[from] flotilla_consensus::StartError),
     #[error(
-        "{} contains no cluster: create one with `serve --init`, or join one with `serve --join HOST:PORT \
-         --token-file FILE`",
+        "{} contains no cluster: create one with `serve --init`, join one with `serve --join HOST:PORT \
+         --token-file FILE`, or set cluster.seeds",
         .0.display()
     )]
     NotFounded(std::path::PathBuf),

@@ -7,17 +7,20 @@
 //! Both sides authenticate each other:
 //! - A new node checks the server's certificate authority against the fingerprint in its join token.
 //! - A member checks the server's public key, which it already knows.
+//! - A node with a bootstrap secret first probes the server, and so learns that fingerprint.
 //! - The server checks that the client owns its key pair, so a stolen request is useless.
 
 mod client;
+mod responder;
 mod server;
 
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-pub use client::{EnrolError, join, renew};
+pub use client::{EnrolError, join, probe, renew, resolve};
 use flotilla_base::{ByteLen, NodeId, codec};
 use flotilla_runtime::BoxFuture;
+pub use responder::Responder;
 pub(crate) use server::{JoinRateLimiter, answer};
 
 use crate::Fault;

@@ -1,12 +1,12 @@
 //! Node identities: the cluster's certificate authorities, this node's key and certificate, and the verification of
-//! other nodes' certificates. Only [`NodeKey::open_or_create`] and loading and saving a [`NodeIdentity`] do I/O, which
-//! is blocking.
+//! other nodes' certificates. [`NodeKey::open_or_create`] and loading and saving a [`NodeIdentity`] do blocking I/O.
 //!
 //! Invariant: a certificate alone never admits a node. It only names a node and a cluster. The caller must also check
 //! that its key is the one recorded (*pinned*) for that node in the replicated state. A stolen authority key therefore
 //! does not give access.
 
 mod authority;
+mod bootstrap;
 mod certificate;
 mod key;
 mod node;
@@ -16,12 +16,15 @@ mod tls;
 mod trust;
 
 pub use authority::{ClusterAuthority, IssuedCertificate};
+pub use bootstrap::BootstrapSecret;
 pub use certificate::{fingerprint, is_signed, request_pin, spki_pin};
 use flotilla_runtime::Host;
 pub use key::NodeKey;
 pub use node::NodeIdentity;
 pub use server::{ServerAuthority, ServerCertificate, certificate_pem};
-pub(crate) use tls::{client_config, join_client_config, renew_client_config, server_config};
+pub(crate) use tls::{
+    client_config, empty_server_config, join_client_config, probe_client_config, renew_client_config, server_config,
+};
 pub(crate) use trust::{TrustStore, UnverifiedCertificate, VerifiedCertificate};
 
 /// The ALPN for requests between members.

@@ -42,8 +42,8 @@ pub use enrol::{Enrol, EnrolError, ProvenIdentity};
 pub use error::{Fault, FaultKind, PeerError};
 pub use health::{Health, HealthSample, MAX_PAUSES, PeerHealth};
 pub use identity::{
-    ClusterAuthority, IDENTITY_FOLDER, IdentityError, IssuedCertificate, NodeIdentity, NodeKey, ServerAuthority,
-    ServerCertificate, certificate_pem, fingerprint, is_signed, request_pin, spki_pin,
+    BootstrapSecret, ClusterAuthority, IDENTITY_FOLDER, IdentityError, IssuedCertificate, NodeIdentity, NodeKey,
+    ServerAuthority, ServerCertificate, certificate_pem, fingerprint, is_signed, request_pin, spki_pin,
 };
 #[cfg(any(test, feature = "test-support"))]
 pub use memory_network::MemoryNetwork;

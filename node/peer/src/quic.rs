@@ -36,6 +36,7 @@ mod upkeep;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+pub(crate) use admission::peer_certificate;
 #[cfg(test)]
 pub(crate) use body::BODY_IDLE_TIMEOUT;
 pub use check::{CheckError, ConnectivityReport};

@@ -5,11 +5,15 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, causes};
 use flotilla_peer::PeerHealth;
-use flotilla_registry::{Member, NodeRecord, NodeState};
+use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 
 use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Membership};
+
+/// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be back
+/// before the others have missed three pings.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A node as shown in listings.
 #[derive(Clone, Debug)]
@@ -145,7 +149,12 @@ impl Cluster {
         let node = node.to_owned();
         self.run_detached("removal", async move {
             let permit = permit.as_permit();
-            let (node, warnings) = cluster.remove(permit, &node, true).await?;
+            let (node, mut warnings) = cluster.remove(permit, &node, true).await?;
+            if cluster.bootstrap_secret_file().is_some() {
+                let text = "the node can join again with the bootstrap secret: unless you have already replaced that \
+                            secret on all other nodes, do so now, and repeat this command";
+                warnings.push(text.to_owned());
+            }
             let renewed = cluster.rotate_after_compromise(permit).await;
             if let Err(error) = &renewed {
                 let error = causes(error);
@@ -158,6 +167,34 @@ impl Cluster {
             Ok(CompromisedRemoval { node, warnings, renewed })
         })
         .await
+    }
+
+    /// Removes the member whose name a joining node has, so that a node that has lost its volume can take its place.
+    /// `spki` is the hash of the joining node's key.
+    ///
+    /// # Errors
+    /// - `Refused(NodeNameTaken)` if that member answers, or is in another region, where it may only be cut off.
+    /// - `Unavailable` if too few voters would remain reachable.
+    pub(crate) async fn remove_predecessor(
+        &self,
+        name: &str,
+        region: &str,
+        spki: &[u8; 32],
+    ) -> Result<(), ServiceError> {
+        let view = self.view.load();
+        let Some(old) = view.cluster.by_name(name).filter(|_| view.cluster.by_spki(spki).is_none()) else {
+            return Ok(());
+        };
+        let (node, mut health) = (old.id(), self.health.clone());
+        let suspected = tokio::time::timeout(PREDECESSOR_TIMEOUT, health.wait_until(|health| health.is_suspect(node)));
+        if old.record.region != region || !matches!(suspected.await, Ok(Some(_))) {
+            return Err(Refusal::NodeNameTaken(name.to_owned()).into());
+        }
+        let unavailable = |_| ServiceError::Unavailable { retry_after: PREDECESSOR_TIMEOUT };
+        self.check_majority_without(&self.node_view(node)?).map_err(unavailable)?;
+        self.proposer.propose_as_node(Op::SetNodeState { node, state: NodeState::Removed }).await?;
+        tracing::warn!(name, %node, "removed an unreachable node, because an empty node is joining under its name");
+        Ok(())
     }
 
     /// Checks that a majority of the current voters is reachable without `node`.

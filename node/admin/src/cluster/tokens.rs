@@ -1,7 +1,10 @@
 //! Manages join tokens, and the approval of nodes that are waiting to join. A token's secret is returned once; the
 //! state stores only its hash.
 
-use std::time::Duration;
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::Refusal;
@@ -36,6 +39,15 @@ pub struct NewJoinToken {
 }
 
 impl Cluster {
+    /// Lets nodes join with the bootstrap secret in `file` instead of a token. Call this once, at startup.
+    pub fn set_bootstrap_secret_file(&self, file: PathBuf) {
+        let _ = self.bootstrap_secret_file.set(file);
+    }
+
+    pub(crate) fn bootstrap_secret_file(&self) -> Option<&Path> {
+        self.bootstrap_secret_file.get().map(PathBuf::as_path)
+    }
+
     /// Creates a join token.
     ///
     /// # Errors

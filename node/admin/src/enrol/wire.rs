@@ -36,6 +36,8 @@ pub enum EnrolRequest {
     /// A signed notice that another node was promoted for disaster recovery, and continues the cluster without the
     /// receiver (see `docs/protocols.md#losing-the-majority`).
     Promoted(Box<Promotion>),
+    /// Asks whether the receiver belongs to a cluster. The sender's TLS key must be that of the bootstrap secret.
+    Probe { nonce: [u8; 16] },
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -81,6 +83,19 @@ pub enum EnrolAnswer {
     /// The answer to a `Promoted` request. The node accepts that the cluster has continued without it, and will rejoin
     /// under a new id.
     LeftBehind,
+    /// The answer to a `Probe` request. `proof` shows that the sender of the answer has the bootstrap secret.
+    Seed {
+        proof: [u8; 32],
+        status: SeedStatus,
+    },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SeedStatus {
+    /// The node has never belonged to a cluster. `seeds` is a hash of its list of seeds.
+    Empty { node: NodeId, seeds: [u8; 32] },
+    /// The node belongs to the cluster whose certificate authority has this fingerprint.
+    Member { authority: [u8; 32] },
 }
 
 /// Everything that an admitted node needs to act as a member.

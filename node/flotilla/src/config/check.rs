@@ -16,6 +16,9 @@ const MIN_AUDIT_BYTES: ByteLen = ByteLen::mib(1);
 /// Minimum value of `replication.bandwidth`. At a lower rate, a layer of a few hundred MiB would take hours.
 const MIN_BANDWIDTH: ByteLen = ByteLen::kib(64);
 
+/// Maximum number of seeds, all of which each empty node probes at once.
+const MAX_SEEDS: usize = 32;
+
 impl Config {
     /// Validates the settings for joining a cluster.
     ///
@@ -31,9 +34,28 @@ impl Config {
         Ok(())
     }
 
+    fn check_seeds(&self) -> Result<(), String> {
+        let seeds = &self.cluster.seeds;
+        seeds.iter().try_for_each(|address| check_peer_address(address))?;
+        match seeds.len() {
+            0 => Ok(()),
+            count if count > MAX_SEEDS => Err(format!("may list at most {MAX_SEEDS} nodes; the others just join")),
+            _ if self.cluster.bootstrap_secret_file.is_none() => Err("requires cluster.bootstrap_secret_file".into()),
+            _ if self.peer.listen.is_empty() => Err("requires peer.listen".to_owned()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns what an operator should know about a configuration that can be used.
+    pub(crate) fn warnings(&self) -> Vec<String> {
+        let unknown = self.unknown_variables.iter();
+        let ignored = unknown.map(|name| format!("{name} names no configuration key, and is ignored"));
+        ignored.chain(self.plain_mirror_warning()).collect()
+    }
+
     /// Returns a warning if the mirror endpoint is reachable from other machines without TLS. docker sends its Docker
     /// Hub login to a registry mirror, so the login would be exposed.
-    pub(crate) fn plain_mirror_warning(&self) -> Option<String> {
+    pub(super) fn plain_mirror_warning(&self) -> Option<String> {
         // A trusted proxy is expected to terminate TLS.
         if self.http.tls.is_some() || !self.http.trusted_proxies.is_empty() {
             return None;
@@ -141,6 +163,9 @@ impl Config {
         }
         if let Err(reason) = self.check_joining() {
             return value("cluster.join", &reason);
+        }
+        if let Err(reason) = self.check_seeds() {
+            return value("cluster.seeds", &reason);
         }
         if let Err(reason) = self.check_peer() {
             return value("peer", &reason);

@@ -5,6 +5,8 @@ use std::{env, error::Error, fs, io, path::Path};
 
 use flotilla_api::TlsConfig;
 use flotilla_base::causes;
+use flotilla_peer::BootstrapSecret;
+use flotilla_recovery::root_keys;
 use flotilla_runtime::Host;
 use flotilla_scanner::ScanningConfig;
 use flotilla_storage::data_folder;
@@ -38,6 +40,15 @@ impl Config {
         // Operators delete the token once the node has joined, so check it only before that.
         if self.cluster.join_token_file.is_some() && !data_folder::has_joined(data_dir) {
             note("cluster.join_token_file", reason(member::join_token(&host, self)));
+        }
+        if let Some(file) = &self.cluster.bootstrap_secret_file {
+            note("cluster.bootstrap_secret_file", reason(BootstrapSecret::read(&host, file).await));
+        }
+        if let Some(file) = self.cluster.root_credentials_file.as_ref().filter(|_| !data_folder::has_joined(data_dir)) {
+            // A missing file is created with the cluster. It must not be created here.
+            let outcome =
+                if file.exists() { reason(root_keys::load_or_generate(&host, file)) } else { writable_file(file) };
+            note("cluster.root_credentials_file", outcome);
         }
         if let Some(TlsConfig::Files(files)) = &self.http.tls {
             note("http.tls", reason(files.check()));

@@ -1,10 +1,7 @@
 //! Reloads the configuration file on SIGHUP, and applies the settings that can change while the node runs. An invalid
 //! file changes nothing.
 
-use std::{
-    collections::BTreeMap,
-    path::{Path, PathBuf},
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use flotilla_api::{BindError, Server};
 use flotilla_base::causes;
@@ -13,7 +10,7 @@ use toml::{Table, Value};
 
 use crate::{
     Config, ConfigError,
-    config::DEFAULT_FILE,
+    config::{DEFAULT_FILE, variables::Variables},
     process::telemetry::{InvalidLogLevel, LogLevel},
 };
 
@@ -49,13 +46,12 @@ enum ReloadError {
 pub struct ConfigValues(BTreeMap<String, Value>);
 
 impl ConfigValues {
-    /// Flattens a valid configuration file, on top of the defaults.
-    pub fn of(text: &str) -> Result<Self, toml::de::Error> {
+    /// Flattens a valid configuration, on top of the defaults.
+    pub(super) fn of(table: Table) -> Self {
         let mut keys = BTreeMap::new();
-        for text in [DEFAULT_FILE, text] {
-            flatten(&mut keys, "", text.parse()?);
-        }
-        Ok(Self(keys))
+        flatten(&mut keys, "", DEFAULT_FILE.parse().expect("a test parses the default file"));
+        flatten(&mut keys, "", table);
+        Self(keys)
     }
 
     /// Returns the sorted names of the keys whose values differ.
@@ -82,7 +78,9 @@ fn flatten(keys: &mut BTreeMap<String, Value>, prefix: &str, table: Table) {
 /// Reloads the configuration file while the node runs. It remembers the values in use, so that it can tell which ones
 /// have changed.
 pub struct Reloader {
-    path: PathBuf,
+    path: Option<PathBuf>,
+    /// The environment's variables as they were at the start. They still override the file.
+    variables: Arc<Variables>,
     running: ConfigValues,
 }
 
@@ -94,8 +92,8 @@ struct Outcome {
 }
 
 impl Reloader {
-    pub fn new(path: &Path, running: ConfigValues) -> Self {
-        Self { path: path.to_owned(), running }
+    pub fn new(path: Option<PathBuf>, variables: Variables, running: ConfigValues) -> Self {
+        Self { path, variables: Arc::new(variables), running }
     }
 
     /// Reads and applies the file, and logs the outcome.
@@ -114,8 +112,8 @@ impl Reloader {
     }
 
     async fn apply(&mut self, host: &Host, server: &Server, level: &LogLevel) -> Result<Outcome, ReloadError> {
-        let path = self.path.clone();
-        let (config, keys) = host.blocking.run(move || Config::read_with_keys(&path)).await?;
+        let (path, variables) = (self.path.clone(), self.variables.clone());
+        let (config, keys) = host.blocking.run(move || Config::load(path.as_deref(), &variables)).await?;
         server.reload(&config.api_config()).await?;
         level.set(&config.log.level)?;
         Ok(self.record_applied(keys))
@@ -143,17 +141,12 @@ mod tests {
     const NODE: &str = "[node]\ndata_dir = \"/x\"\n";
 
     fn keys(more: &str) -> ConfigValues {
-        ConfigValues::of(&format!("{NODE}{more}")).unwrap()
+        ConfigValues::of(format!("{NODE}{more}").parse().unwrap())
     }
 
     #[test]
     fn every_reloadable_key_exists_and_is_documented() {
-        let all: String = DEFAULT_FILE
-            .lines()
-            .map(|line| line.strip_prefix("#: ").unwrap_or(line))
-            .flat_map(|line| [line, "\n"])
-            .collect();
-        let all = ConfigValues::of(&all).unwrap();
+        let all = ConfigValues::of(crate::config::default_file_with_examples().parse().unwrap());
         let document = include_str!("../../../../docs/configuration.md");
         for key in LIVE_KEYS {
             assert!(all.0.contains_key(key), "{key}");
@@ -163,7 +156,7 @@ mod tests {
 
     #[test]
     fn changes_are_applied_or_reported_as_needing_a_restart_until_reverted() {
-        let mut reloader = Reloader::new(Path::new("/x"), keys("[http]\nallowed_hosts = [\"a\"]\n"));
+        let mut reloader = Reloader::new(None, Variables::default(), keys("[http]\nallowed_hosts = [\"a\"]\n"));
         let outcome = |applied: &[&str], needs_restart: &[&str]| Outcome {
             applied: applied.iter().map(|&key| key.to_owned()).collect(),
             needs_restart: needs_restart.iter().map(|&key| key.to_owned()).collect(),

@@ -14,6 +14,10 @@ pub(crate) fn explain(text: &str, error: &toml::de::Error) -> String {
     }
 }
 
+pub(super) fn is_missing_key(error: &toml::de::Error) -> bool {
+    error.message().starts_with("missing field")
+}
+
 /// Returns the TOML key on the line that has an error. `line_start` is the text of that line before the error.
 ///
 /// Only a plain, unquoted key is returned. Any other text might be part of a value, which must not appear in an error
@@ -58,7 +62,7 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("flotilla.toml");
             std::fs::write(&path, format!("{node}{line}\n")).unwrap();
-            let error = Config::read(&path).unwrap_err();
+            let error = Config::read(Some(&path)).unwrap_err();
             let told = format!("{error} {error:?}");
             assert!(!told.contains("pa55word"), "{line}: {told}");
             assert!(told.contains("line 4, column "), "{line}: {told}");

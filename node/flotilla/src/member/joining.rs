@@ -45,9 +45,8 @@ pub(super) async fn join(
     let mut log = ThrottledLog::new();
     let mut pause = RETRY.first;
     let admitted = loop {
-        let request = request(folder, options, &key, token.secret())?;
-        match enrol::join(host, seeds, token.authority, &key, request).await {
-            Ok(answer) => match EnrolAnswer::decode(&answer).map_err(MemberError::Answer)? {
+        match request_admission(host, folder, options, &key, &token, seeds).await {
+            Ok(answer) => match answer {
                 EnrolAnswer::Admitted(admitted) => break admitted,
                 EnrolAnswer::Waiting { fingerprint } => {
                     let fingerprint = hex::encode(&fingerprint[..8]);
@@ -58,19 +57,48 @@ pub(super) async fn join(
                     pause = pause.max(MIN_APPROVAL_PAUSE);
                 }
                 EnrolAnswer::Refused(refusal) => return Err(MemberError::Refused(refusal)),
-                EnrolAnswer::Unproven | EnrolAnswer::LeftBehind => return Err(MemberError::Unproven),
+                EnrolAnswer::Unproven | EnrolAnswer::LeftBehind | EnrolAnswer::Seed { .. } => {
+                    return Err(MemberError::Unproven);
+                }
             },
-            Err(error) if error.is_permanent() => return Err(MemberError::Enrol(error)),
-            Err(error) => log.info(&format!("waiting for a node of the cluster: {}", causes(&error))),
+            Err(MemberError::Enrol(error)) if !error.is_permanent() => {
+                log.info(&format!("waiting for a node of the cluster: {}", causes(&error)));
+            }
+            Err(error) => return Err(error),
         }
         sleep(pause).await;
         pause = RETRY.next(pause);
     };
+    finish(host, folder, options, key, *admitted).await
+}
+
+/// Sends one join request to the first of `addresses` that answers.
+pub(super) async fn request_admission(
+    host: &Host,
+    folder: &DataFolder,
+    options: &MembershipOptions<'_>,
+    key: &NodeKey,
+    token: &JoinTokenText,
+    addresses: &[String],
+) -> Result<EnrolAnswer, MemberError> {
+    let request = request(folder, options, key, token.secret())?;
+    let answer = enrol::join(host, addresses, token.authority, key, request).await.map_err(MemberError::Enrol)?;
+    EnrolAnswer::decode(&answer).map_err(MemberError::Answer)
+}
+
+/// Saves the cluster's keys and this node's credentials, which makes the node a member.
+pub(super) async fn finish(
+    host: &Host,
+    folder: &mut DataFolder,
+    options: &MembershipOptions<'_>,
+    key: Arc<NodeKey>,
+    admitted: Admitted,
+) -> Result<NodeCredentials, MemberError> {
     check_level(&admitted, options.max_level)?;
     let (writer, dir, keys) = (host.clone(), folder.join("keyring"), admitted.keys.clone());
     let passphrase = folder.passphrase.clone();
     host.blocking.run(move || import(&writer, &dir, passphrase.as_ref(), &keys)).await?;
-    store_admission(host, folder, key, *admitted, options.max_level).await
+    store_admission(host, folder, key, admitted, options.max_level).await
 }
 
 fn check_level(admitted: &Admitted, max_level: u16) -> Result<(), MemberError> {
@@ -81,17 +109,17 @@ fn check_level(admitted: &Admitted, max_level: u16) -> Result<(), MemberError> {
 }
 
 /// Logs a message when it changes, and otherwise at most once per `LOG_INTERVAL`.
-struct ThrottledLog {
+pub(super) struct ThrottledLog {
     text: String,
     at: Instant,
 }
 
 impl ThrottledLog {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { text: String::new(), at: Instant::now() }
     }
 
-    fn info(&mut self, text: &str) {
+    pub(super) fn info(&mut self, text: &str) {
         if self.text != text || self.at.elapsed() >= LOG_INTERVAL {
             tracing::info!("{text}");
             *self = Self { text: text.to_owned(), at: Instant::now() };

@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(60);
 /// The folders that a node renames when it rejoins the cluster, so that it starts with empty ones. They hold the Raft
 /// log, and the state and snapshot that were built from it.
-const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
+pub(super) const LOG_FOLDERS: [&str; 3] = ["raft", "state", "snapshot"];
 
 /// Returns the other known members, in the order in which to contact them.
 ///
@@ -164,7 +164,7 @@ pub(crate) async fn rejoin(
         if let Some(epoch) = epoch {
             divergence_point::begin(&mover, &path, epoch);
         }
-        set_log_aside(&mover, &path)
+        set_aside(&mover, &path, &LOG_FOLDERS)
     };
     host.blocking.run(aside).await?;
     joining::store_admission(host, folder, identity.key().clone(), admitted, max_level).await
@@ -193,15 +193,17 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberEr
             }
         }
         EnrolAnswer::Refused(refusal) => Err(MemberError::Refused(refusal)),
-        EnrolAnswer::Waiting { .. } | EnrolAnswer::Unproven | EnrolAnswer::LeftBehind => Err(MemberError::Unproven),
+        EnrolAnswer::Waiting { .. } | EnrolAnswer::Unproven | EnrolAnswer::LeftBehind | EnrolAnswer::Seed { .. } => {
+            Err(MemberError::Unproven)
+        }
     }
 }
 
-/// Moves the log, state and snapshot folders aside by renaming them. They are not deleted, because `flotilla dr
-/// divergence` reads them to list lost changes.
-fn set_log_aside(host: &Host, folder: &Path) -> Result<(), MemberError> {
+/// Moves the subfolders `names` aside by renaming them. They are not deleted, because `flotilla dr divergence` reads the
+/// old log and state to list lost changes.
+pub(super) fn set_aside(host: &Host, folder: &Path, names: &[&str]) -> Result<(), MemberError> {
     let now = host.clock.now().0;
-    for name in LOG_FOLDERS {
+    for name in names {
         let (from, to) = (folder.join(name), folder.join(format!("{name}.former-{now}")));
         match host.disk.rename(&from, &to) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -256,7 +258,7 @@ mod tests {
         for name in ["raft", "state", "blobs"] {
             std::fs::create_dir(dir.path().join(name)).unwrap();
         }
-        set_log_aside(&Host::system(), dir.path()).unwrap();
+        set_aside(&Host::system(), dir.path(), &LOG_FOLDERS).unwrap();
         let mut names: Vec<String> = std::fs::read_dir(dir.path())
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -18,8 +18,8 @@ use tokio::{net::lookup_host, time::timeout};
 
 use super::{ANSWER, FAULT, MAX_PAYLOAD_BYTES};
 use crate::{
-    Fault, FaultKind, IdentityError, NodeIdentity, NodeKey, PeerMetrics, PeerRefusal,
-    identity::{join_client_config, renew_client_config},
+    BootstrapSecret, Fault, FaultKind, IdentityError, NodeIdentity, NodeKey, PeerMetrics, PeerRefusal,
+    identity::{join_client_config, probe_client_config, renew_client_config},
     quic::{SERVER_NAME, bind},
 };
 
@@ -105,6 +105,30 @@ pub async fn renew(
     try_addresses(addresses, tls, request).await
 }
 
+/// Sends `request` to whichever node listens at `address`, and proves to it that this node has `secret`. The server is
+/// not authenticated: the caller must check the proof in its answer.
+///
+/// # Errors
+/// As [`join`].
+pub async fn probe(address: SocketAddr, secret: &BootstrapSecret, request: Bytes) -> Result<Bytes, EnrolError> {
+    let refusals = PeerMetrics::default().refusals;
+    let tls = secret.client_key().and_then(|key| probe_client_config(&key, refusals)).map_err(EnrolError::Tls)?;
+    try_addresses(&[address.to_string()], tls, request).await
+}
+
+/// Returns the addresses of `name` (`host:port`).
+///
+/// # Errors
+/// [`EnrolError::Unreachable`] if the name cannot be resolved in time.
+pub async fn resolve(name: &str) -> Result<Vec<SocketAddr>, EnrolError> {
+    let reason = match timeout(RESOLVE_TIMEOUT, lookup_host(name)).await {
+        Ok(Ok(resolved)) => return Ok(resolved.collect()),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "resolving its name timed out".to_owned(),
+    };
+    Err(EnrolError::Unreachable { address: name.to_owned(), reason })
+}
+
 async fn try_addresses(addresses: &[String], tls: rustls::ClientConfig, request: Bytes) -> Result<Bytes, EnrolError> {
     if request.len() > MAX_PAYLOAD_BYTES {
         return Err(EnrolError::TooLong(request.len()));
@@ -115,14 +139,10 @@ async fn try_addresses(addresses: &[String], tls: rustls::ClientConfig, request:
     let mut tried = 0;
     for name in addresses {
         let unreachable = |reason: String| EnrolError::Unreachable { address: name.clone(), reason };
-        let resolved = match timeout(RESOLVE_TIMEOUT, lookup_host(name)).await {
-            Ok(Ok(resolved)) => resolved,
-            Ok(Err(error)) => {
-                last = unreachable(error.to_string());
-                continue;
-            }
-            Err(_) => {
-                last = unreachable("resolving its name timed out".to_owned());
+        let resolved = match resolve(name).await {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                last = error;
                 continue;
             }
         };

@@ -102,7 +102,8 @@ pub(crate) async fn answer(
     Ok(())
 }
 
-async fn handle_request(
+/// Reads one request and writes its response. Returns whether the response was sent.
+pub(super) async fn handle_request(
     enrol: &Arc<dyn Enrol>,
     connection: &Connection,
     from: SocketAddr,

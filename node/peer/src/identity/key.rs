@@ -23,6 +23,10 @@ impl NodeKey {
         KeyPair::generate().map(Self).map_err(IdentityError::Make)
     }
 
+    pub(super) fn from_pkcs8(der: &[u8]) -> Result<Self, IdentityError> {
+        KeyPair::try_from(&PrivatePkcs8KeyDer::from(der)).map(Self).map_err(IdentityError::Make)
+    }
+
     /// Loads the key from `folder`, or creates it there. A crash never leaves a partial key file. Does blocking I/O.
     ///
     /// # Errors

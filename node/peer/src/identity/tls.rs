@@ -35,13 +35,22 @@ fn provider() -> Arc<CryptoProvider> {
 /// Returns the server configuration for both members and joining nodes. In the handshake, the client only proves that
 /// it owns a key. That key is compared with the node records afterwards.
 pub(crate) fn server_config(identity: &NodeIdentity) -> Result<ServerConfig, IdentityError> {
+    server((identity.chain(), identity.private_key()), &[PEER_ALPN, JOIN_ALPN])
+}
+
+/// Returns the server configuration for a node that belongs to no cluster yet.
+pub(crate) fn empty_server_config(key: &NodeKey) -> Result<ServerConfig, IdentityError> {
+    server((vec![key.self_signed_certificate()?], key.tls()), &[JOIN_ALPN])
+}
+
+fn server((chain, key): ChainAndKey, protocols: &[&[u8]]) -> Result<ServerConfig, IdentityError> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(IdentityError::Tls)?
         .with_client_cert_verifier(Arc::new(AnyKey(provider())))
-        .with_single_cert(identity.chain(), identity.private_key())
+        .with_single_cert(chain, key)
         .map_err(IdentityError::Tls)?;
-    config.alpn_protocols = vec![PEER_ALPN.to_vec(), JOIN_ALPN.to_vec()];
+    config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(config)
@@ -65,6 +74,12 @@ pub(crate) fn join_client_config(
 ) -> Result<ClientConfig, IdentityError> {
     let own = (vec![key.self_signed_certificate()?], key.tls());
     client(ServerTrust::IssuedBy { authority, clock }, refusals, own, JOIN_ALPN)
+}
+
+/// Returns the client configuration for probing a seed. It accepts any server, so the caller must authenticate the
+/// answer, and must send nothing secret.
+pub(crate) fn probe_client_config(key: &NodeKey, refusals: RefusalCounter) -> Result<ClientConfig, IdentityError> {
+    client(ServerTrust::Any, refusals, (vec![key.self_signed_certificate()?], key.tls()), JOIN_ALPN)
 }
 
 /// Returns the TLS client configuration for a node that reconnects to its cluster after an absence.
@@ -105,6 +120,7 @@ enum ServerTrust {
     Members(Arc<TrustStore>),
     IssuedBy { authority: [u8; 32], clock: flotilla_runtime::Clock },
     Pinned(Vec<[u8; 32]>),
+    Any,
 }
 
 struct Verifier {
@@ -123,6 +139,7 @@ impl Verifier {
     fn verify(&self, own: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<(), Error> {
         let decided = match &self.trust {
             ServerTrust::Members(trust) => trust.identify(own).map(|_| ()),
+            ServerTrust::Any => Ok(()),
             ServerTrust::Pinned(pins) => match spki_pin(own) {
                 Ok(pin) if pins.contains(&pin) => Ok(()),
                 _ => Err(PeerRefusal::WrongKey),

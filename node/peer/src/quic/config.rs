@@ -108,7 +108,7 @@ impl PeerConfig {
         self.mtu.unwrap_or(if local { JUMBO_MTU } else { ETHERNET_MTU }).max(SMALLEST_MTU)
     }
 
-    pub(super) fn endpoint(&self) -> EndpointConfig {
+    pub(crate) fn endpoint(&self) -> EndpointConfig {
         let mut config = EndpointConfig::default();
         config.max_udp_payload_size(self.mtu().max(ETHERNET_MTU)).expect("quinn accepts 1200 to 65527");
         config
@@ -118,7 +118,7 @@ impl PeerConfig {
     /// `None` for an incoming one.
     ///
     /// The receive windows set here limit how much unread data the peer may send to this node.
-    pub(super) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
+    pub(crate) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
         let mut config = TransportConfig::default();
         let mtu = self.mtu();
         let mut discovery = MtuDiscoveryConfig::default();

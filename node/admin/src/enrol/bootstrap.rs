@@ -1,0 +1,85 @@
+//! Admits nodes that have the bootstrap secret instead of a join token (see `docs/protocols.md#bootstrap`).
+//!
+//! Such a node presents a token secret that it has derived from the bootstrap secret. This node stores a join token for
+//! it just long enough to admit it, so the state machine applies the same rules as for any other join.
+
+use std::{net::SocketAddr, time::Duration};
+
+use flotilla_peer::BootstrapSecret;
+use flotilla_service::ServiceError;
+use flotilla_state::{JoinToken, Op};
+use subtle::ConstantTimeEq;
+
+use super::{EnrolAnswer, Enrolment, JoinParams, SeedStatus};
+use crate::sha256::sha256;
+
+/// The lifetime of the temporary token, which matters only if this node stops before it has revoked the token.
+const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
+
+impl EnrolAnswer {
+    /// Returns the answer to a `Probe` request from the client whose key has the hash `client`.
+    pub fn to_probe(secret: &BootstrapSecret, client: &[u8; 32], nonce: &[u8; 16], status: SeedStatus) -> Self {
+        match secret.client_key() {
+            Ok(key) if key.pin() == *client => Self::Seed { proof: secret.server_proof(nonce), status },
+            _ => Self::Unproven,
+        }
+    }
+}
+
+impl Enrolment {
+    pub(super) async fn answer_probe(&self, client: &[u8; 32], nonce: &[u8; 16]) -> EnrolAnswer {
+        let view = self.view();
+        let newest = view.cluster.trusted().max_by_key(|authority| authority.id);
+        let (Some(secret), Some(newest)) = (self.bootstrap_secret().await, newest) else {
+            return EnrolAnswer::Unproven;
+        };
+        EnrolAnswer::to_probe(&secret, client, nonce, SeedStatus::Member { authority: sha256(&newest.certificate) })
+    }
+
+    /// Returns whether `presented` is the token secret that the bootstrap secret yields for the key `spki`.
+    pub(super) async fn is_bootstrap_join(&self, spki: &[u8; 32], presented: &[u8]) -> bool {
+        self.bootstrap_secret().await.is_some_and(|secret| secret.join_secret(spki).ct_eq(presented).into())
+    }
+
+    pub(super) async fn join_with_bootstrap_secret(
+        &self,
+        from: SocketAddr,
+        spki: [u8; 32],
+        params: JoinParams,
+    ) -> Result<EnrolAnswer, ServiceError> {
+        self.authorities.proposer.check_clock()?;
+        self.authorities.proposer.barrier().await?;
+        if let Some(cluster) = &self.cluster {
+            cluster.remove_predecessor(&params.name, &params.region, &spki).await?;
+        }
+        let hash = sha256(&params.secret);
+        let id = format!("bootstrap-{}", hex::encode(&spki[..8]));
+        if self.view().tables().join_token(&hash)?.is_some() {
+            self.propose(Op::RevokeJoinToken { id: id.clone() }).await?;
+        }
+        let now = self.authorities.host.clock.now();
+        let token = JoinToken {
+            id: id.clone(),
+            hash,
+            created_at: now,
+            expires_at: now.plus(TOKEN_LIFETIME),
+            uses_left: 1,
+            name: Some(params.name.clone()),
+            network: None,
+            approve: false,
+        };
+        self.propose(Op::PutJoinToken(Box::new(token))).await?;
+        let answer = self.join_with_token(from, spki, params).await;
+        if let Err(error) = self.propose(Op::RevokeJoinToken { id }).await {
+            tracing::debug!(%error, "failed to revoke a temporary join token, which expires by itself");
+        }
+        answer
+    }
+
+    async fn bootstrap_secret(&self) -> Option<BootstrapSecret> {
+        let file = self.cluster.as_ref()?.bootstrap_secret_file()?;
+        let read = BootstrapSecret::read(&self.authorities.host, file).await;
+        read.inspect_err(|error| tracing::warn!(error = flotilla_base::causes(error), "no bootstrap secret to check"))
+            .ok()
+    }
+}
