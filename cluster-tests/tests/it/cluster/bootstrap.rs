@@ -148,6 +148,7 @@ impl Fleet {
 }
 
 impl Drop for Fleet {
+    #[expect(clippy::print_stderr, reason = "shows the logs of a failed test")]
     fn drop(&mut self) {
         for index in 0..self.nodes.len() {
             self.kill(index);
