@@ -122,8 +122,8 @@ impl Drop for DockerHost {
     }
 }
 
-/// Builds [`IMAGE`] around the binary `flotilla`, and writes it to `file` in the format of `docker save`. Returns `None`
-/// if [`DockerHost::start`] does.
+/// Builds [`IMAGE`] around the binary `flotilla`, and writes it to `file` in the format of `docker save`. Returns
+/// `None` if [`DockerHost::start`] does.
 pub fn image_archive(flotilla: &Path, file: &Path) -> Option<()> {
     let host = DockerHost::start(flotilla)?;
     run(host.command(&format!(r#"{BUILD} -t {IMAGE}; docker save -o "$1" {IMAGE}"#)).arg(file));

@@ -1,4 +1,4 @@
-# Flotilla's image. Build it in the repository's root, with BuildKit or podman (docs/containers.md):
+# Flotilla's image. Build it in the repository's root, with BuildKit (docs/containers.md):
 #   docker build -f deploy/container/Dockerfile -t flotilla:0.2.0 .
 
 # The base must provide glibc, libgcc, CA certificates, and a shell with the usual tools; the tag `debug` adds busybox.
@@ -28,6 +28,7 @@ FROM ${BASE_IMAGE} AS node
 USER 0:0
 # A new volume inherits the owner and mode of the folder on which it is mounted. Distroless has no /bin/sh.
 RUN ["sh", "-ec", "\
+    test -s /etc/ssl/certs/ca-certificates.crt || { echo BASE_IMAGE has no CA certificates >&2; exit 1; }; \
     mkdir -p /bin /usr/local/bin /usr/share/doc/flotilla /etc/flotilla /var/lib; \
     mkdir -m 700 /var/lib/flotilla /var/lib/flotilla-secrets; \
     chown 10001:10001 /var/lib/flotilla /var/lib/flotilla-secrets; \

@@ -1,6 +1,6 @@
 //! Runs `deploy/compose` with a real dockerd and Docker Compose, in the way that `docs/containers.md` describes.
 
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, path::Path};
 
 use cluster_tests::{
     Image,
@@ -52,9 +52,46 @@ fn assert_console_link_signs_in(host: &DockerHost) {
     assert!(page.contains("Sign out"), "{page}");
 }
 
+/// Checks the whole file, and starts the Prometheus of its monitoring profile.
+fn start_prometheus(host: &DockerHost, program: &Path) {
+    let config = sh(host, "IMAGE_VARIANT=trivy docker compose --profile monitoring config --format json");
+    let services = serde_json::from_str::<Value>(&config).unwrap()["services"].take();
+    assert_eq!(services["n1"]["build"]["target"], json!("trivy"));
+    assert_eq!(services["n3"]["image"], json!(format!("{IMAGE}-trivy")));
+    for (name, service) in services.as_object().unwrap() {
+        assert!(service["ports"].as_array().unwrap().iter().all(|port| port["host_ip"] == "127.0.0.1"), "{name}");
+        // Docker would mount a new, empty folder in place of a missing file.
+        for mount in service["volumes"].as_array().unwrap().iter().filter(|mount| mount["type"] == "bind") {
+            assert!(fs::metadata(mount["source"].as_str().unwrap()).is_ok_and(|file| file.is_file()), "{mount}");
+        }
+    }
+
+    // Grafana is not started, because neither Debian nor conda-forge has it.
+    host.add_stand_in("prometheus", services["prometheus"]["image"].as_str().unwrap(), program);
+    sh(host, "sed -i 's/15s/1s/' prometheus.yaml; docker compose up -d prometheus");
+}
+
+fn assert_prometheus_has_all_nodes_and_alerts(host: &DockerHost) {
+    let ask = |path: &str| {
+        let answer = host.command(&format!("curl -fsS 'http://127.0.0.1:9090/api/v1/{path}'")).output().unwrap();
+        serde_json::from_slice::<Value>(&answer.stdout).unwrap_or_default()["data"].take()
+    };
+    wait_for("metrics of all nodes", WAIT_TIMEOUT, || {
+        let found = ask("query?query=flotilla_raft_has_leader==1");
+        let series = found["result"].as_array().into_iter().flatten().filter(|one| one["metric"]["job"] == "flotilla");
+        let instances: BTreeSet<_> = series.filter_map(|one| one["metric"]["instance"].as_str()).collect();
+        instances == BTreeSet::from(["n1:9100", "n2:9100", "n3:9100"])
+    });
+    let groups = ask("rules?type=alert")["groups"].take();
+    let loaded: usize = groups.as_array().unwrap().iter().map(|group| group["rules"].as_array().unwrap().len()).sum();
+    assert_eq!(loaded, include_str!("../../../../deploy/monitoring/alerts.yaml").matches("- alert:").count());
+}
+
+/// One test covers all steps, because starting the host and building the image take a third of its time.
 #[test]
 fn a_fresh_checkout_gives_a_cluster_that_keeps_its_data_through_new_addresses_and_a_lost_volume() {
     let Some(python) = required(Python::find(), "the aws CLI") else { return };
+    let Some(prometheus) = required(find("prometheus"), "prometheus") else { return };
     let Some(host) = docker_host() else { return };
     let (mut hub, variables) = host.upstream();
     let nginx = Image::oci(2400, &[300_000, 100]);
@@ -69,6 +106,7 @@ fn a_fresh_checkout_gives_a_cluster_that_keeps_its_data_through_new_addresses_an
     }
     assert!(nginx.layers().iter().all(|layer| hub.blob_gets(layer.digest()) == 1), "{:?}", hub.requests());
     let (cluster, members) = wait_for_three_voters(&host, "n1");
+    start_prometheus(&host, &prometheus.0);
 
     let clients = r#"eval "$(deploy/compose/env)"; PATH=$1:$PATH
         aws ecr create-repository --repository-name team/app >&2
@@ -85,12 +123,14 @@ fn a_fresh_checkout_gives_a_cluster_that_keeps_its_data_through_new_addresses_an
     for secret in sh(&host, secrets).lines().filter_map(|line| line.rsplit(' ').next()) {
         assert!(secret.len() >= 32 && !logs.contains(secret), "{secret}");
     }
+    assert_prometheus_has_all_nodes_and_alerts(&host);
 
     // The cluster is the only source from here on. Another network takes its addresses while it is down.
     hub.off();
     let old_address = address_of_n1(&host);
     let subnet = host.sh("docker network inspect -f '{{(index .IPAM.Config 0).Subnet}}' flotilla_default");
-    sh(&host, &format!("docker compose down; docker network create --subnet {subnet} other; docker compose up --wait"));
+    sh(&host, "docker compose --profile monitoring down");
+    sh(&host, &format!("docker network create --subnet {subnet} other; docker compose up --wait"));
     assert_ne!(address_of_n1(&host), old_address);
     assert_eq!(wait_for_three_voters(&host, "n2"), (cluster.clone(), members.clone()));
     pull(&host, 5001, "docker-hub/library/nginx", nginx.digest());
@@ -105,38 +145,4 @@ fn a_fresh_checkout_gives_a_cluster_that_keeps_its_data_through_new_addresses_an
     pull(&host, 5000, "team/app", pushed.trim());
     let rules = sh(&host, "docker compose exec -T n1 flotilla admin rule list");
     assert!(rules.contains("ghcr") && !rules.contains("quay"), "{rules}");
-}
-
-#[test]
-fn the_monitoring_profile_scrapes_all_nodes_and_loads_the_alerts() {
-    let Some(prometheus) = required(find("prometheus"), "prometheus") else { return };
-    let Some(host) = docker_host() else { return };
-    let config = sh(&host, "IMAGE_VARIANT=trivy docker compose --profile monitoring config --format json");
-    let services = serde_json::from_str::<Value>(&config).unwrap()["services"].take();
-    assert_eq!(services["n1"]["build"]["target"], json!("trivy"));
-    assert_eq!(services["n3"]["image"], json!(format!("{IMAGE}-trivy")));
-    for (name, service) in services.as_object().unwrap() {
-        assert!(service["ports"].as_array().unwrap().iter().all(|port| port["host_ip"] == "127.0.0.1"), "{name}");
-        // Docker would mount a new, empty folder in place of a missing file.
-        for mount in service["volumes"].as_array().unwrap().iter().filter(|mount| mount["type"] == "bind") {
-            assert!(fs::metadata(mount["source"].as_str().unwrap()).is_ok_and(|file| file.is_file()), "{mount}");
-        }
-    }
-
-    // Grafana is not started, because neither Debian nor conda-forge has it.
-    host.add_stand_in("prometheus", services["prometheus"]["image"].as_str().unwrap(), &prometheus.0);
-    sh(&host, "sed -i 's/15s/1s/' prometheus.yaml; docker compose up --wait n1 n2 n3 prometheus");
-    let ask = |path: &str| {
-        let answer = host.command(&format!("curl -fsS 'http://127.0.0.1:9090/api/v1/{path}'")).output().unwrap();
-        serde_json::from_slice::<Value>(&answer.stdout).unwrap_or_default()["data"].take()
-    };
-    wait_for("metrics of all nodes", WAIT_TIMEOUT, || {
-        let found = ask("query?query=flotilla_raft_has_leader==1");
-        let series = found["result"].as_array().into_iter().flatten().filter(|one| one["metric"]["job"] == "flotilla");
-        let instances: BTreeSet<_> = series.filter_map(|one| one["metric"]["instance"].as_str()).collect();
-        instances == BTreeSet::from(["n1:9100", "n2:9100", "n3:9100"])
-    });
-    let groups = ask("rules?type=alert")["groups"].take();
-    let loaded: usize = groups.as_array().unwrap().iter().map(|group| group["rules"].as_array().unwrap().len()).sum();
-    assert_eq!(loaded, include_str!("../../../../deploy/monitoring/alerts.yaml").matches("- alert:").count());
 }

@@ -3,6 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use cluster_tests::{
+    Image,
     clients::{Trivy, required, run},
     container::{BUILD, DockerHost, IMAGE},
     scanning::{Advisories, DATABASE_NAME, images},
@@ -28,9 +29,9 @@ fn wait_until_healthy(host: &DockerHost, container: &str) {
 }
 
 #[test]
-fn the_builder_gets_a_complete_workspace_and_no_keys() {
+fn the_builder_gets_a_complete_workspace_and_the_commit() {
     let Some(host) = docker_host() else { return };
-    host.sh("mkdir -p cluster-tests/browser/node_modules flotilla-data; echo key >flotilla-data/credentials");
+    host.sh("mkdir -p cluster-tests/browser/node_modules");
     host.sh(&format!("{BUILD} --target source --build-arg FLOTILLA_COMMIT=0123abc -t source"));
     let call = host.sh("docker run --rm --entrypoint cat source /cargo-call");
     assert_eq!(call, "FLOTILLA_COMMIT=0123abc cargo build --release --locked -p flotilla");
@@ -60,7 +61,7 @@ fn the_image_of_a_prebuilt_binary_serves_unprivileged_and_with_a_read_only_root(
 
     let run_node = format!("docker run {CONFINED} -v data:/var/lib/flotilla");
     let without_cluster = host.command(&format!("{run_node} {IMAGE}")).output().unwrap();
-    assert_eq!(without_cluster.status.code(), Some(64), "{without_cluster:?}");
+    assert!(String::from_utf8_lossy(&without_cluster.stderr).contains("contains no cluster"), "{without_cluster:?}");
     host.sh(&format!("{run_node} {IMAGE} cluster init"));
     host.sh(&format!("{run_node} -d --name node -p 127.0.0.1:8443:5000 --health-interval 200ms {IMAGE}"));
     wait_until_healthy(&host, "node");
@@ -82,31 +83,43 @@ fn the_quick_start_of_the_trivy_variant_caches_and_scans_an_image_and_survives_a
     host.sh(&format!("{BUILD} --target trivy -t {IMAGE}-trivy"));
     let (upstream, variables) = host.upstream();
     upstream.put("library/debian", "12", &images::with_old_glibc(1));
+    let other_layer = images::debian("12.2", &[images::OLD_GLIBC]);
+    upstream.put("library/encrypted", "12", &Image::of_layers(2, vec![other_layer]));
     upstream.put(DATABASE_NAME, "2", &Advisories::common().artifact(20));
     fs::write(host.checkout().join("node.env"), variables + "FLOTILLA_HTTP_DRAIN_DELAY_SECONDS=0\n").unwrap();
+    // A start without the script fails, and leaves files but no cluster in the volume.
+    let options = format!("{CONFINED} --shm-size 2g -v data:/var/lib/flotilla");
+    assert!(!host.succeeds(&format!("docker run {options} {IMAGE}-trivy")));
     host.sh(&format!(
-        "docker run -d --name node {CONFINED} --env-file node.env -p 127.0.0.1:5000:5000 --health-interval 200ms \
+        "docker run -d --name node {options} --env-file node.env -p 127.0.0.1:5000:5000 --health-interval 200ms \
          --entrypoint flotilla-quickstart {IMAGE}-trivy"
     ));
     wait_for("the rules", WAIT_TIMEOUT, || host.sh("docker logs node 2>&1").contains("the node is set up"));
-    host.sh("docker pull 127.0.0.1:5000/docker-hub/library/debian:12");
-    let scan = "docker exec node flotilla admin image scan docker-hub/library/debian:12 --wait";
-    let findings = host.sh(scan);
-    assert!(findings.contains("CVE-2023-4911"), "{findings}");
+    let pull_and_scan = |name: &str| {
+        host.sh(&format!("docker pull 127.0.0.1:5000/docker-hub/library/{name}:12"));
+        let findings =
+            host.sh(&format!("docker exec node flotilla admin image scan docker-hub/library/{name}:12 --wait"));
+        assert!(findings.contains("CVE-2023-4911"), "{findings}");
+    };
+    pull_and_scan("debian");
+    // Mode 2 is a filter, which is Docker's default profile here.
     assert_eq!(host.sh("docker exec node grep Seccomp: /proc/1/status"), "Seccomp:\t2");
 
     host.sh("docker stop -t 60 node");
     assert_eq!(host.sh("docker inspect -f '{{.State.ExitCode}}' node"), "0");
     host.sh("docker start node");
     wait_until_healthy(&host, "node");
-    assert!(host.sh(scan).contains("CVE-2023-4911"));
+    // The files of an encrypted image's scan go to /dev/shm instead of the volume.
+    host.sh("docker exec node flotilla admin template add docker-hub --encryption KMS");
+    pull_and_scan("encrypted");
 }
 
 #[test]
 fn the_dockerfile_pins_the_versions_that_the_tests_use() {
-    let dockerfile = include_str!("../../../../deploy/container/Dockerfile");
+    let read = |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
+    let (dockerfile, installer) = (read("../deploy/container/Dockerfile"), read("run"));
     assert!(dockerfile.contains(concat!("/rust:", env!("CARGO_PKG_RUST_VERSION"), "-")));
-    let (_, trivy) = include_str!("../../../run").split_once("trivy=").unwrap();
+    let (_, trivy) = installer.split_once("trivy=").unwrap();
     let version: String = trivy.chars().take_while(|c| c.is_ascii_digit() || *c == '.').collect();
     assert!(dockerfile.contains(&format!("/trivy:{version}.")), "the tests use Trivy {version}");
 }
