@@ -21,7 +21,7 @@ use flotilla_state::CLUSTER_VERSION;
 
 use crate::{
     Config, StartError, config,
-    config::reload::LIVE_KEYS,
+    config::{reload::LIVE_KEYS, variables::config_file},
     dev, help,
     node::{NodeError, start_for_drill},
     peer_check, serve,
@@ -89,8 +89,8 @@ enum Command {
 enum ClusterCommand {
     /// Create a cluster in an empty data folder, write root's keys, and exit; `flotilla serve` then runs its first node
     Init {
-        /// The configuration file of the first node
-        #[arg(long, value_name = "FILE", env = "FLOTILLA_CONFIG")]
+        /// The configuration file of the first node; default: FLOTILLA_CONFIG
+        #[arg(long, value_name = "FILE")]
         config: Option<PathBuf>,
         /// File for root's keys; default: `credentials` in the data folder. An existing file supplies the keys,
         /// otherwise new keys are written to it
@@ -117,8 +117,7 @@ enum PeerCommand {
 enum ConfigCommand {
     /// Read a configuration file and the files that it names, as `serve` would, and report any problems
     Check {
-        /// The configuration file; the FLOTILLA_… variables are checked with it, or without one
-        #[arg(env = "FLOTILLA_CONFIG")]
+        /// The configuration file; default: FLOTILLA_CONFIG. Variables that set keys are checked too
         file: Option<PathBuf>,
         /// Also list the keys that SIGHUP applies to a running node; the rest needs a restart
         #[arg(long)]
@@ -146,7 +145,7 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
         Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),
         Command::Cluster(ClusterCommand::Init { config, credentials }) => {
-            node_exit(serve::init_cluster(config.as_deref(), credentials, max_level))
+            node_exit(serve::init_cluster(config_file(config).as_deref(), credentials, max_level))
         }
         Command::Peer(PeerCommand::Check { address, config }) => {
             report_peer_check(peer_check::run(config.as_deref(), &address))
@@ -234,26 +233,27 @@ fn run_config_command(command: &ConfigCommand) -> ExitCode {
             print!("{}", config::DEFAULT_FILE);
             ExitCode::SUCCESS
         }
-        ConfigCommand::Check { file, live } => match Config::read(file.as_deref()) {
-            Ok(config) if !report_problems(config_source(file), &config) => ExitCode::from(EXIT_CONFIG),
-            Ok(_) => {
-                println!("{}: ok", config_source(file).display());
-                for key in LIVE_KEYS.iter().filter(|_| *live) {
-                    println!("live {key}");
-                }
-                ExitCode::SUCCESS
-            }
-            Err(error) => {
-                print_error(&error);
-                ExitCode::from(EXIT_CONFIG)
-            }
-        },
+        ConfigCommand::Check { file, live } => check_config(config_file(file.clone()).as_deref(), *live),
     }
 }
 
-/// Returns what messages call the configuration that is being checked.
-fn config_source(file: &Option<PathBuf>) -> &Path {
-    file.as_deref().unwrap_or(Path::new("the environment"))
+#[expect(clippy::print_stdout, reason = "prints the command's output")]
+fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
+    let source = file.unwrap_or(Path::new("the environment"));
+    match Config::read(file) {
+        Ok(config) if !report_problems(source, &config) => ExitCode::from(EXIT_CONFIG),
+        Ok(_) => {
+            println!("{}: ok", source.display());
+            for key in LIVE_KEYS.iter().filter(|_| live) {
+                println!("live {key}");
+            }
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            print_error(&error);
+            ExitCode::from(EXIT_CONFIG)
+        }
+    }
 }
 
 /// Prints the warnings about `config` and the problems with its paths, and returns whether it can be used.

@@ -188,9 +188,9 @@ pub async fn establish_membership(
         Ok::<_, MemberError>((key, identity))
     };
     let (key, identity) = host.blocking.run(open).await?;
+    let (reader, path) = (host.clone(), folder.path().to_owned());
+    let seed_peers = host.blocking.run(move || seed_peers::read(&reader, &path)).await?;
     if let Some(mut identity) = identity {
-        let (reader, path) = (host.clone(), folder.path().to_owned());
-        let seed_peers = host.blocking.run(move || seed_peers::read(&reader, &path)).await?;
         if identity.not_after() <= host.clock.now() && !seed_peers.is_empty() {
             identity =
                 match rejoining::renew(host, folder, identity, options.max_level, &seed_peers, &config.cluster.join)
@@ -210,7 +210,9 @@ pub async fn establish_membership(
     let group = LocalGroup::start(host, options, folder).await?;
     let is_founded = group.consensus.view().load().is_founded();
     let cluster = &config.cluster;
-    if is_founded || options.init || (cluster.join.is_empty() && cluster.seeds.is_empty()) {
+    // A node that knows other members has been removed, or was interrupted while it joined. It must join again.
+    let returns = !seed_peers.is_empty() && cluster.bootstrap_secret_file.is_some();
+    if is_founded || (!returns && (options.init || (cluster.join.is_empty() && cluster.seeds.is_empty()))) {
         if !is_founded && !options.init {
             group.stop().await;
             return Err(StartError::NotFounded(folder.path().to_owned()));
@@ -220,18 +222,20 @@ pub async fn establish_membership(
         return membership;
     }
     group.stop().await;
-    let uses_token = cluster.join_token_file.is_some() && cluster.seeds.is_empty();
+    let uses_token = cluster.join_token_file.is_some() && cluster.seeds.is_empty() && !returns;
     let node_credentials = match cluster.bootstrap_secret_file.as_ref().filter(|_| !uses_token) {
         None => joining::join(host, folder, options, key).await?,
-        Some(secret_file) => match bootstrap::run(host, folder, options, secret_file, key.clone()).await? {
-            Bootstrap::Joined(node_credentials) => node_credentials,
-            Bootstrap::MustFound => {
-                let group = LocalGroup::start(host, options, folder).await?;
-                let membership = group.become_first_member(host, folder, options, key).await;
-                group.stop().await;
-                return membership;
+        Some(secret_file) => {
+            match bootstrap::run(host, folder, options, secret_file, &seed_peers, key.clone()).await? {
+                Bootstrap::Joined(node_credentials) => node_credentials,
+                Bootstrap::MustFound => {
+                    let group = LocalGroup::start(host, options, folder).await?;
+                    let membership = group.become_first_member(host, folder, options, key).await;
+                    group.stop().await;
+                    return membership;
+                }
             }
-        },
+        }
     };
     Ok(Membership { node_credentials: Some(node_credentials), founded: false })
 }

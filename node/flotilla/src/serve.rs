@@ -7,16 +7,19 @@ use clap::Args;
 
 use crate::{
     Config, ConfigError,
-    config::{reload::Reloader, variables::Variables},
+    config::{
+        reload::Reloader,
+        variables::{Variables, config_file},
+    },
     node,
     node::{NodeError, ReadyNode, RunOptions},
 };
 
 #[derive(Args)]
 pub struct ServeArguments {
-    /// The configuration file; `flotilla config default` prints one. Variables such as FLOTILLA_NODE_DATA_DIR override
-    /// its keys, or replace it
-    #[arg(long, value_name = "FILE", env = "FLOTILLA_CONFIG")]
+    /// The configuration file; default: FLOTILLA_CONFIG. `flotilla config default` prints one. Variables such as
+    /// FLOTILLA_NODE_DATA_DIR override its keys, or replace it
+    #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Whether to ignore the configuration in the environment, which is not meant for the nodes of `flotilla dev`.
     #[arg(long, hide = true)]
@@ -52,7 +55,8 @@ pub struct ServeArguments {
 /// Any [`NodeError`]. An invalid configuration is reported before any port is bound.
 pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> {
     let variables = if arguments.file_only { Variables::default() } else { Variables::from_env()? };
-    let (mut config, keys) = Config::load(arguments.config.as_deref(), &variables)?;
+    let file = config_file(arguments.config.clone());
+    let (mut config, keys) = Config::load(file.as_deref(), &variables)?;
     for address in &arguments.join {
         config.cluster.join.push(address.clone());
     }
@@ -61,7 +65,7 @@ pub fn run(arguments: &ServeArguments, max_level: u16) -> Result<(), NodeError> 
     }
     config.check_joining().map_err(|reason| ConfigError::Value { key: "--join", reason })?;
     let plan = RunOptions {
-        reloader: Some(Reloader::new(arguments.config.clone(), variables, keys)),
+        reloader: Some(Reloader::new(file, variables, keys)),
         until_stdin_ends: arguments.until_stdin_ends,
         ..run_options(config, arguments.init, arguments.credentials.clone(), max_level)?
     };

@@ -35,6 +35,7 @@ struct Fleet {
 struct Node {
     peer: SocketAddr,
     http: SocketAddr,
+    arguments: &'static [&'static str],
     process: Option<Child>,
 }
 
@@ -48,7 +49,8 @@ impl Fleet {
         // The node with the alphabetically first address creates the cluster.
         peers.sort();
         let seeds = peers.iter().take(3).map(|peer| format!("localhost:{}", peer.port())).collect::<Vec<_>>().join(",");
-        let nodes = peers.into_iter().map(|peer| Node { peer, http: ports::free(), process: None }).collect();
+        let nodes =
+            peers.into_iter().map(|peer| Node { peer, http: ports::free(), arguments: &[], process: None }).collect();
         Self { folder, nodes, seeds }
     }
 
@@ -64,7 +66,9 @@ impl Fleet {
         let node = &self.nodes[index];
         let child = Command::new(FLOTILLA)
             .arg("serve")
+            .args(node.arguments)
             .env_clear()
+            .env("FLOTILLA_CONFIG", "")
             .env("FLOTILLA_NODE_NAME", format!("n{index}"))
             .env("FLOTILLA_NODE_DATA_DIR", self.path(&format!("n{index}")))
             .env("FLOTILLA_PEER_LISTEN", node.peer.to_string())
@@ -238,13 +242,17 @@ fn a_removed_node_exits_once_and_then_joins_as_a_new_node_but_never_founds() {
     let process = fleet.nodes[3].process.as_mut().unwrap();
     assert_eq!(wait_for_some("n3 to exit", WAIT_TIMEOUT, || process.try_wait().unwrap()).code(), Some(64));
 
-    // A node that had never been a member would create a cluster with this list.
+    // A node that had never been a member would create a cluster with either of these settings.
     let only_itself = fleet.nodes[3].peer.to_string();
+    (0..3).for_each(|index| fleet.kill(index));
     fleet.start_with(3, &[("FLOTILLA_CLUSTER_SEEDS", &only_itself)]);
     fleet.wait_for_log(3, "no member answers");
     fleet.kill(3);
-    fleet.start(3);
+    (0..3).for_each(|index| fleet.start(index));
+    fleet.nodes[3].arguments = &["--init"];
+    fleet.start_with(3, &[("FLOTILLA_CLUSTER_SEEDS", "")]);
     assert_eq!(fleet.wait_for_one_cluster(&all), cluster);
+    assert!(fleet.log(3).contains("takes a new id"));
 }
 
 #[test]

@@ -92,8 +92,9 @@ pub enum EnrolAnswer {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SeedStatus {
-    /// The node has never belonged to a cluster. `seeds` is a hash of its list of seeds.
-    Empty { node: NodeId, seeds: [u8; 32] },
+    /// The node has never belonged to a cluster. `seeds` is a hash of its list of seeds, and `founder` is the node that
+    /// answered at the first of them in its last round of probes.
+    Empty { node: NodeId, seeds: [u8; 32], founder: Option<NodeId> },
     /// The node belongs to the cluster whose certificate authority has this fingerprint.
     Member { authority: [u8; 32] },
 }

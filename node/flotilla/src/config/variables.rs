@@ -1,9 +1,9 @@
 //! Reads configuration keys from environment variables, such as `node.data_dir` from `FLOTILLA_NODE_DATA_DIR`.
 //!
-//! The keys and their types come from the default file, so a new key has a variable at once. No message quotes a value,
-//! because a value may contain a password.
+//! The keys and their types come from the default file, so a new key has a variable at once. No message quotes a proxy's
+//! URL, which may contain a password.
 
-use std::{collections::BTreeMap, ffi::OsString, fs::File};
+use std::{collections::BTreeMap, ffi::OsString, fs::File, path::PathBuf};
 
 use flotilla_base::text;
 use toml::{Table, Value};
@@ -69,6 +69,9 @@ impl Variables {
                     continue;
                 }
             };
+            if text.is_empty() {
+                continue;
+            }
             variables.set.push(Variable { name: name.clone(), path: path.clone(), value: typed(&text, example) });
         }
         Ok(variables)
@@ -78,6 +81,12 @@ impl Variables {
     pub(super) fn name_for(&self, key: &str) -> Option<&str> {
         self.set.iter().find(|variable| variable.path.join(".") == key).map(|variable| variable.name.as_str())
     }
+}
+
+/// Returns the configuration file: `given` on the command line, or else the one that `FLOTILLA_CONFIG` names. clap's own
+/// support for variables would refuse an empty one.
+pub(crate) fn config_file(given: Option<PathBuf>) -> Option<PathBuf> {
+    given.or_else(|| std::env::var_os("FLOTILLA_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from))
 }
 
 impl Variable {
@@ -191,6 +200,8 @@ mod tests {
         assert_eq!(proxy.expose_str(), Some("http://me:hunter2@proxy:1"));
         let both = load(Some(NODE), &[from_file, ("FLOTILLA_UPSTREAM_HTTPS_PROXY", "http://a:1")]).unwrap_err();
         assert!(both.contains("set only one"), "{both}");
+        fs::write(file.path(), "\n").unwrap();
+        assert!(load(Some(NODE), &[from_file]).unwrap().upstream.https_proxy.is_none());
     }
 
     #[test]

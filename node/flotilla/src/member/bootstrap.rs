@@ -1,8 +1,8 @@
 //! Finds or creates the cluster of a node that has an empty folder and a bootstrap secret. See
 //! `docs/protocols.md#bootstrap`.
 //!
-//! Invariant: a node creates a cluster only if every seed has just said that it is empty. A node that is a member, was
-//! one, or is being admitted never says so.
+//! Invariant: a node creates a cluster only if every seed has just said that it is empty, and has named that node as
+//! the founder. A node that is a member, was one, or is being admitted never says so.
 
 use std::{collections::BTreeSet, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -13,22 +13,24 @@ use flotilla_base::{NodeId, causes};
 use flotilla_peer::{
     BootstrapSecret, Enrol, EnrolError, Fault, FaultKind, IDENTITY_FOLDER, NodeKey, ProvenIdentity, enrol,
 };
+use flotilla_registry::Refusal;
 use flotilla_runtime::{Backoff, BoxFuture, Host};
 use flotilla_storage::data_folder::DataFolder;
 use tokio::{
+    sync::watch,
     task::JoinSet,
     time::{sleep, timeout},
 };
 
 use super::{
-    MemberError, MembershipOptions, NodeCredentials,
+    MemberError, MembershipOptions, NodeCredentials, SeedPeer,
     joining::{self, ThrottledLog},
-    rejoining, seed_peers,
+    rejoining,
 };
 use crate::{StartError, config::ClusterConfig};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of addresses of one name that are probed.
+/// Maximum number of addresses that are probed for one name, and of former peers.
 const MAX_ADDRESSES: usize = 16;
 /// The pause between two rounds of probes while no member answers.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -53,12 +55,13 @@ enum Reply {
 /// The result of one round of probes.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
-    Join { address: String, authority: [u8; 32] },
+    Join { address: SocketAddr, authority: [u8; 32] },
     Found,
     Wait { reason: String, is_refused: bool },
 }
 
-/// Probes the seeds until this node has joined their cluster, or has to create it. Cancel safe.
+/// Probes the seeds until this node has joined their cluster, or has to create it. `former_peers` are the members that
+/// the node knew before it was removed. Cancel safe.
 ///
 /// # Errors
 /// Fails if the secret cannot be read, the peer port cannot be opened, or the node's files cannot be written.
@@ -67,29 +70,33 @@ pub(super) async fn run(
     folder: &mut DataFolder,
     options: &MembershipOptions<'_>,
     secret_file: &Path,
+    former_peers: &[SeedPeer],
     key: Arc<NodeKey>,
 ) -> Result<Bootstrap, StartError> {
-    let (reader, path) = (host.clone(), folder.path().to_owned());
-    let was_member = !host.blocking.run(move || seed_peers::read(&reader, &path)).await?.is_empty();
-    if was_member {
-        // The cluster never accepts the id of a removed node again.
-        folder.set_node_id(host, NodeId(host.entropy.u64())).await?;
-    }
+    let mut cluster = options.config.cluster.clone();
+    cluster.join.extend(former_peers.iter().flat_map(|peer| peer.addresses.first()).take(MAX_ADDRESSES).cloned());
     let mut prober = Prober {
         host,
-        cluster: &options.config.cluster,
+        cluster,
         secret_file,
         node: folder.record.node,
+        founder: watch::Sender::new(None),
+        tried: BTreeSet::new(),
         log: ThrottledLog::new(),
         pause: RETRY.first,
     };
+    let mut was_member = !former_peers.is_empty();
     loop {
         let found = if was_member || prober.cluster.seeds.is_empty() {
             prober.find_member().await
         } else {
-            let status = SeedStatus::Empty { node: prober.node, seeds: seeds_hash(prober.cluster) };
-            let handler: Arc<dyn Enrol> =
-                Arc::new(EmptyNode { host: host.clone(), secret_file: secret_file.into(), status });
+            let handler: Arc<dyn Enrol> = Arc::new(EmptyNode {
+                host: host.clone(),
+                secret_file: secret_file.into(),
+                node: prober.node,
+                seeds: seeds_hash(&prober.cluster),
+                founder: prober.founder.subscribe(),
+            });
             let responder = enrol::Responder::start(&options.config.peer.transport(), &key, &handler)?;
             let found = prober.find_member().await;
             responder.close().await;
@@ -98,9 +105,16 @@ pub(super) async fn run(
         let Some((address, authority)) = found? else { return Ok(Bootstrap::MustFound) };
         let secret = BootstrapSecret::read(host, secret_file).await.map_err(MemberError::from)?;
         let token = JoinTokenText::new(authority, secret.join_secret(&key.pin()));
-        let reason = match joining::request_admission(host, folder, options, &key, &token, &[address]).await {
+        let reason = match joining::request_admission(host, folder, options, &key, &token, &[address.to_string()]).await
+        {
             Ok(EnrolAnswer::Admitted(admitted)) => {
                 return Ok(Bootstrap::Joined(joining::finish(host, folder, options, key, *admitted).await?));
+            }
+            Ok(EnrolAnswer::Refused(Refusal::NodeGone(_))) => {
+                // The cluster never accepts the id of a removed or lost node again.
+                (was_member, prober.node) = (true, NodeId(host.entropy.u64()));
+                folder.set_node_id(host, prober.node).await?;
+                "it has left the cluster before, and takes a new id".to_owned()
             }
             Ok(EnrolAnswer::Refused(refusal)) => refusal.to_string(),
             Ok(_) => MemberError::Unproven.to_string(),
@@ -133,7 +147,9 @@ pub(crate) async fn forget_membership(host: &Host, folder: &DataFolder) -> Resul
 struct EmptyNode {
     host: Host,
     secret_file: Box<Path>,
-    status: SeedStatus,
+    node: NodeId,
+    seeds: [u8; 32],
+    founder: watch::Receiver<Option<NodeId>>,
 }
 
 impl Enrol for EmptyNode {
@@ -142,8 +158,10 @@ impl Enrol for EmptyNode {
             let Ok(EnrolRequest::Probe { nonce }) = EnrolRequest::decode(&request) else {
                 return Err(Fault::new(FaultKind::Busy, "this node belongs to no cluster yet"));
             };
-            let answer = match BootstrapSecret::read(&self.host, &self.secret_file).await {
-                Ok(secret) => EnrolAnswer::to_probe(&secret, &proven.spki, &nonce, self.status),
+            let secret = BootstrapSecret::read(&self.host, &self.secret_file).await;
+            let status = SeedStatus::Empty { node: self.node, seeds: self.seeds, founder: *self.founder.borrow() };
+            let answer = match secret {
+                Ok(secret) => EnrolAnswer::to_probe(&secret, &proven.spki, &nonce, status),
                 Err(_) => EnrolAnswer::Unproven,
             };
             answer.encode().map_err(|error| Fault::failed(&error))
@@ -153,16 +171,21 @@ impl Enrol for EmptyNode {
 
 struct Prober<'a> {
     host: &'a Host,
-    cluster: &'a ClusterConfig,
+    cluster: ClusterConfig,
     secret_file: &'a Path,
     node: NodeId,
+    /// The node that answered at the first seed's name. It changes only between two rounds, so two nodes cannot both
+    /// hear themselves named by each other, even if their names resolve differently.
+    founder: watch::Sender<Option<NodeId>>,
+    /// The members that were asked to admit this node. One may be cut off from the majority, so others come first.
+    tried: BTreeSet<SocketAddr>,
     log: ThrottledLog,
     pause: Duration,
 }
 
 impl Prober<'_> {
     /// Returns the address and certificate authority of a member, or `None` if this node has to create the cluster.
-    async fn find_member(&mut self) -> Result<Option<(String, [u8; 32])>, MemberError> {
+    async fn find_member(&mut self) -> Result<Option<(SocketAddr, [u8; 32])>, MemberError> {
         loop {
             match self.probe_all().await? {
                 Decision::Join { address, authority } => return Ok(Some((address, authority))),
@@ -180,8 +203,8 @@ impl Prober<'_> {
         self.pause = RETRY.next(self.pause);
     }
 
-    /// Probes every address of every name at once, and stops at the first member.
-    async fn probe_all(&self) -> Result<Decision, MemberError> {
+    /// Probes every address of every name at once, and stops at the first member that was not tried yet.
+    async fn probe_all(&mut self) -> Result<Decision, MemberError> {
         let secret = Arc::new(BootstrapSecret::read(self.host, self.secret_file).await?);
         let names: BTreeSet<String> = self.cluster.seeds.iter().chain(&self.cluster.join).cloned().collect();
         let lookups = names.into_iter().map(|name| async move { (enrol::resolve(&name).await, name) });
@@ -196,16 +219,28 @@ impl Prober<'_> {
             let (secret, nonce) = (secret.clone(), self.host.entropy.bytes());
             probes.spawn(async move { (address, probe(address, &secret, nonce).await) });
         }
-        let mut replies = Vec::new();
+        let (mut replies, mut tried_before) = (Vec::new(), None);
         while let Some(Ok((address, reply))) = probes.join_next().await {
             if let Reply::Seed(SeedStatus::Member { authority }) = reply {
-                return Ok(Decision::Join { address: address.to_string(), authority });
+                if self.tried.insert(address) {
+                    return Ok(Decision::Join { address, authority });
+                }
+                tried_before = Some((address, authority));
             }
             let names = resolved.iter().filter(|(_, found)| found.contains(&address));
             replies.extend(names.map(|(name, _)| (name.as_str(), reply.clone())));
         }
+        if let Some((address, authority)) = tried_before {
+            self.tried = BTreeSet::from([address]);
+            return Ok(Decision::Join { address, authority });
+        }
         replies.sort_by_key(|(name, _)| *name);
-        Ok(decide_without_member(self.cluster, self.node, &replies))
+        let first = self.cluster.seeds.iter().min().map(String::as_str);
+        self.founder.send_replace(replies.iter().find_map(|(name, reply)| match reply {
+            Reply::Seed(SeedStatus::Empty { node, .. }) if Some(*name) == first => Some(*node),
+            _ => None,
+        }));
+        Ok(decide_without_member(&self.cluster, self.node, &replies))
     }
 }
 
@@ -234,15 +269,16 @@ fn decide_without_member(cluster: &ClusterConfig, node: NodeId, replies: &[(&str
         }
     }
     let names: BTreeSet<&str> = cluster.seeds.iter().map(String::as_str).collect();
-    let (mut nodes, mut silent) = (Vec::new(), Vec::new());
+    let (mut nodes, mut silent, mut is_named_by_all) = (Vec::new(), Vec::new(), true);
     for &name in &names {
         let mut answering = BTreeSet::new();
         for (_, reply) in replies.iter().filter(|(from, _)| *from == name) {
-            if let Reply::Seed(SeedStatus::Empty { node, seeds }) = reply {
+            if let Reply::Seed(SeedStatus::Empty { node: other, seeds, founder }) = reply {
                 if *seeds != seeds_hash(cluster) {
                     return wait(format!("{name} has another list in cluster.seeds"));
                 }
-                answering.insert(*node);
+                answering.insert(*other);
+                is_named_by_all &= *founder == Some(node);
             }
         }
         match answering.pop_first() {
@@ -254,8 +290,8 @@ fn decide_without_member(cluster: &ClusterConfig, node: NodeId, replies: &[(&str
     match names.first() {
         None => wait(format!("no member answers at {}", cluster.join.join(", "))),
         Some(_) if !silent.is_empty() => wait(format!("no member answers, and no answer from {}", silent.join(", "))),
-        Some(_) if nodes.first() == Some(&node) => Decision::Found,
-        Some(first) => wait(format!("all seeds are empty, so {first} creates the cluster")),
+        Some(_) if nodes.first() == Some(&node) && is_named_by_all => Decision::Found,
+        Some(first) => wait(format!("all seeds are empty; {first} creates the cluster once all have reached it")),
     }
 }
 
@@ -275,7 +311,12 @@ mod tests {
     }
 
     fn empty(node: u64, seeds: &[&str]) -> Reply {
-        Reply::Seed(SeedStatus::Empty { node: NodeId(node), seeds: seeds_hash(&cluster(seeds)) })
+        naming(Some(1), node, seeds)
+    }
+
+    fn naming(founder: Option<u64>, node: u64, seeds: &[&str]) -> Reply {
+        let (node, founder) = (NodeId(node), founder.map(NodeId));
+        Reply::Seed(SeedStatus::Empty { node, seeds: seeds_hash(&cluster(seeds)), founder })
     }
 
     const SEEDS: &[&str] = &["b:1", "a:1"];
@@ -283,9 +324,9 @@ mod tests {
     #[test]
     fn only_the_first_seed_founds_when_all_are_empty() {
         // One address of a name may be silent, as when a node listens on IPv4 only.
-        let replies = [("a:1", empty(7, SEEDS)), ("b:1", Reply::Silent), ("b:1", empty(2, &["a:1", "b:1"]))];
+        let replies = [("a:1", empty(1, SEEDS)), ("b:1", Reply::Silent), ("b:1", empty(0, &["a:1", "b:1"]))];
         let founds = |node| decide_without_member(&cluster(SEEDS), NodeId(node), &replies) == Decision::Found;
-        assert_eq!([7, 2, 3].map(founds), [true, false, false]);
+        assert_eq!([1, 0, 3].map(founds), [true, false, false]);
     }
 
     #[test]
@@ -294,6 +335,9 @@ mod tests {
         for (others, named) in [
             (vec![], "no answer from b:1"),
             (vec![("b:1", Reply::Silent)], "no answer from b:1"),
+            (vec![("b:1", naming(None, 2, SEEDS))], "once all have reached it"),
+            // The other seed has an outdated answer from DNS, and takes itself for the first.
+            (vec![("b:1", naming(Some(2), 2, SEEDS))], "once all have reached it"),
             (vec![("b:1", empty(2, &["b:1"]))], "b:1 has another list"),
             (vec![("b:1", empty(1, SEEDS))], "b:1 does not name one node"),
             (vec![b.clone(), ("a:1", empty(3, SEEDS))], "a:1 does not name one node"),
