@@ -52,6 +52,9 @@ pub struct Backups {
 struct OpenExport {
     file: Arc<dyn File>,
     read_at: Instant,
+    len: ByteLen,
+    /// Whether the last part has been read. The export stays open in case that response was lost.
+    is_finished: bool,
 }
 
 /// A state export that is ready to be read.
@@ -105,7 +108,7 @@ impl Backups {
         let not_now = |why: &str| ServiceError::NotNow(why.to_owned());
         let slot = self.export_slot.try_acquire();
         let _slot = slot.map_err(|_| not_now("this node is exporting its state for another backup; try again"))?;
-        if self.exports().len() >= MAX_OPEN_EXPORTS {
+        if !self.make_room() {
             return Err(not_now(
                 "four backups are already being read from this node; an idle one expires after ten minutes",
             ));
@@ -129,7 +132,7 @@ impl Backups {
         self.audit.record_export(permit, if keys.is_some() { "backup/with-keys" } else { "backup" });
         let ExportedState { file, len, applied, meta } = exported;
         let id = format!("{:032x}", self.host.entropy.u128());
-        self.exports().insert(id.clone(), OpenExport { file, read_at: Instant::now() });
+        self.exports().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
         self.spawn_expiry(id.clone());
         Ok(NewBackup { id, len, applied, meta, keys })
     }
@@ -145,6 +148,7 @@ impl Backups {
             let unknown = || ServiceError::Invalid { member: "backupId", why: why.to_owned() };
             let export = exports.get_mut(id).ok_or_else(unknown)?;
             export.read_at = Instant::now();
+            export.is_finished = first_byte.saturating_add(PART_BYTES) >= export.len.0;
             export.file.clone()
         };
         let read = self.host.blocking.run(move || read_part(&*file, first_byte)).await;
@@ -191,6 +195,14 @@ impl Backups {
             Err(TransferError::NotFound(_)) => Ok(BackupBlob::Absent),
             Err(error) => unreadable(digest, error),
         }
+    }
+
+    /// Returns whether another export may be opened. At the limit, deletes the oldest one that was read to its end.
+    fn make_room(&self) -> bool {
+        let mut exports = self.exports();
+        let finished = exports.iter().filter(|(_, export)| export.is_finished);
+        let oldest = finished.min_by_key(|(_, export)| export.read_at).map(|(id, _)| id.clone());
+        exports.len() < MAX_OPEN_EXPORTS || oldest.and_then(|id| exports.remove(&id)).is_some()
     }
 
     /// Spawns a task that deletes the export once it has been idle for [`IDLE_TIMEOUT`], or when the node stops.

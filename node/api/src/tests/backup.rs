@@ -88,6 +88,20 @@ async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
 }
 
 #[tokio::test]
+async fn only_unfinished_backups_count_towards_the_limit() {
+    let world = World::new(true).await;
+    let create = async || world.call::<CreateBackup>(&CreateBackupInput::default()).await;
+    let first = create().await.unwrap();
+    for _ in 0..3 {
+        create().await.unwrap();
+    }
+    assert!(create().await.unwrap_err().message.contains("four backups"));
+    state(&world, &first.backup_id, first.size_in_bytes).await;
+    create().await.unwrap();
+    assert!(create().await.unwrap_err().message.contains("four backups"));
+}
+
+#[tokio::test]
 async fn backups_are_denied_to_robots_and_audited() {
     let world = World::new(true).await;
     let robot = CreateRobotInput { robot_name: "ci".into(), ..CreateRobotInput::default() };
