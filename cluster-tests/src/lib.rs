@@ -14,6 +14,7 @@ pub mod container;
 pub mod content;
 pub mod http;
 pub mod image;
+pub mod kubernetes;
 pub mod ports;
 pub mod process;
 pub mod rng;

@@ -3,5 +3,7 @@
 mod command_line;
 mod compose;
 mod container;
+mod helm;
+mod helm_cluster;
 mod monitoring;
 mod packages;

@@ -43,7 +43,6 @@ EOF
 
 # Prints the lines of `flotilla node list` for this release's nodes whose pods are beyond REPLICAS.
 surplus_nodes() {
-    trust_ca
     nodes=$(flotilla node list) || return
     echo "$nodes" | while read -r name rest; do
         ordinal=${name#"$NODE_PREFIX"}
@@ -54,6 +53,7 @@ surplus_nodes() {
 
 # Sets `surplus`. A cluster that does not answer must not block the upgrade that repairs it, unless pods would go.
 find_surplus() {
+    trust_ca
     surplus=$(surplus_nodes) && return
     if [ "$IS_SHRINKING" = true ]; then
         echo "the cluster must answer before it can shrink" >&2

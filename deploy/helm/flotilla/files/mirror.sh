@@ -1,6 +1,6 @@
 #!/bin/sh
-# Points this machine's containerd at ENDPOINT, and undoes that when the pod stops. The arguments are passed on to
-# `flotilla mirror containerd`.
+# Points this machine's containerd at ENDPOINT for REGISTRIES, or for all registries, and undoes that when the pod stops.
+# The arguments are passed on to `flotilla mirror containerd`.
 set -eu
 
 ca=/etc/flotilla/ca/ca.crt
@@ -36,6 +36,16 @@ add_name() {
     echo "$SERVICE_ADDRESS $SERVICE_NAME $mark" >>"$hosts"
 }
 
+# `flotilla mirror --remove` would also remove what an operator has set up with that command. So this script moves the
+# files aside itself, and marks the folder. The marker comes last, so that `undo` never deletes an operator's file.
+claim_folder() {
+    mkdir -p "$1"
+    for file in "$1/hosts.toml" "$1/hosts.toml.before-flotilla"; do
+        if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "$file.before-chart"; fi
+    done
+    : >"$1/flotilla-chart"
+}
+
 configure() {
     if [ -s "$ca" ]; then
         if [ "$(cat "$ca")" != "$(cat "$ca_copy" 2>/dev/null)" ]; then
@@ -50,18 +60,29 @@ configure() {
 
 undo() {
     rm -f /run/flotilla/ready
-    # This fails if nothing was written, which must not keep the rest from being undone.
-    flotilla mirror containerd --write "$HOSTS_DIR" --remove || true
+    for folder in "$HOSTS_DIR"/*; do
+        if [ -e "$folder/flotilla-chart" ]; then
+            rm -f "$folder/hosts.toml" "$folder/hosts.toml.before-flotilla" "$folder/flotilla-chart"
+            rmdir "$folder" 2>/dev/null || true
+        fi
+        for file in "$folder"/*.before-chart; do
+            if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "${file%.before-chart}"; fi
+        done
+    done
     rm -f "$ca_copy"
     rmdir "$ca_folder" 2>/dev/null || true
     remove_name
 }
 
 # A pod that was killed has left its changes behind, perhaps for other registries or another address.
-undo 2>/dev/null
+undo
 trap undo EXIT
 trap 'exit 0' TERM INT
 add_name
+for registry in ${REGISTRIES:-_default}; do
+    claim_folder "$HOSTS_DIR/$registry"
+    if [ "$registry" != _default ]; then set -- "$@" --registry "$registry"; fi
+done
 configure "$@"
 : >/run/flotilla/ready
 # Follow changes of the CA and the login. The shell handles a signal at once only while it is in `wait`.

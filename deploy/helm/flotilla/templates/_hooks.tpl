@@ -15,6 +15,11 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: {{ .retries }}
+  # Exit code 2 means wrong input, which no retry would mend.
+  podFailurePolicy:
+    rules:
+      - action: FailJob
+        onExitCodes: {operator: In, values: [2]}
   activeDeadlineSeconds: {{ int $.Values.hooks.timeoutSeconds }}
   ttlSecondsAfterFinished: 86400
   template:

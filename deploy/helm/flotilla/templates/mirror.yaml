@@ -33,14 +33,12 @@ spec:
         - name: mirror
           {{- include "flotilla.container" . | nindent 10 }}
           command: [sh, -c, {{ include "flotilla.literal" (.Files.Get "files/mirror.sh") }}, mirror.sh]
-          args:
-            {{- range $mirror.registries }}
-            - {{ printf "--registry=%s" . | quote }}
-            {{- end }}
-            {{- if $mirror.loginSecret }}
-            - --authorization-file=/etc/flotilla/login/credentials
-            {{- end }}
+          {{- if $mirror.loginSecret }}
+          args: [--authorization-file, /etc/flotilla/login/credentials]
+          {{- end }}
           env:
+            - name: REGISTRIES
+              value: {{ uniq $mirror.registries | join " " | quote }}
             - name: HOSTS_DIR
               value: {{ quote $mirror.hostsDir }}
             - name: ENDPOINT

@@ -1,0 +1,115 @@
+//! Checks the Helm chart without a cluster. `helm_cluster` installs it.
+
+use std::{
+    fs,
+    path::Path,
+    process::{Command, Output},
+};
+
+use cluster_tests::{
+    clients::{Tool, installed, required, run},
+    kubernetes::chart,
+};
+use tempfile::TempDir;
+
+/// Values that turn on every optional resource.
+pub(super) const EVERYTHING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/deploy/helm/everything.yaml");
+
+fn helm(tool: &Tool, verb: &str, home: &Path) -> Command {
+    let mut command = Command::new(&tool.0);
+    command.env_clear().env("HOME", home).arg(verb).arg(chart());
+    command
+}
+
+fn render(tool: &Tool, values: &str, options: &[&str]) -> Output {
+    let home = TempDir::new().unwrap();
+    let file = home.path().join("values.yaml");
+    fs::write(&file, values).unwrap();
+    let mut command = helm(tool, "template", home.path());
+    command.args(["--set", "image.repository=flotilla", "--values"]).arg(file).args(options).output().unwrap()
+}
+
+fn rendered(tool: &Tool, values: &str, template: &str) -> String {
+    let output = render(tool, values, &["--show-only", &format!("templates/{template}")]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn the_chart_passes_lint_and_has_the_version_of_the_program() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let home = TempDir::new().unwrap();
+    for values in [["--set", "image.repository=flotilla"], ["--values", EVERYTHING]] {
+        run(helm(&tool, "lint", home.path()).arg("--strict").args(values));
+    }
+    let description = fs::read_to_string(chart().join("Chart.yaml")).unwrap();
+    for key in ["version", "appVersion"] {
+        assert!(description.contains(&format!("\n{key}: {}\n", env!("CARGO_PKG_VERSION"))), "{description}");
+    }
+}
+
+#[test]
+fn wrong_values_are_refused_with_their_name() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    for (values, message) in [
+        ("replica: 3", "'replica' not allowed"),
+        ("replicas: 0", "/replicas"),
+        ("persistence: {size: 50}", "/persistence/size"),
+        ("tls: {mode: none}", "/tls/mode"),
+        ("tls: {mode: secret}", "needs tls.secretName"),
+        ("tls: {secretName: mine}", "only with tls.mode=secret"),
+        ("tls: {mode: certManager}", "tls.issuerRef.name"),
+        ("rules: {mine: {mirror: true}}", "missing property 'upstream'"),
+        ("rules: {'a b': {upstream: quay.io}}", "'a b'"),
+        ("rules: {quay: {deny: ['a --offline']}}", "/rules/quay/deny/0"),
+        ("templates: {team: {Description: x}}", "missing property 'AppliedFor'"),
+        ("config: {node: {name: n1}}", "the chart sets config.node.name"),
+        ("mirror: {hostsDir: /etc}", "/mirror/hostsDir"),
+        ("service: {type: LoadBalancer}", "set anonymousPull.networks"),
+        ("ingress: {enabled: true, host: cache.example.com}", "set anonymousPull.networks"),
+        ("{ingress: {enabled: true}, anonymousPull: {enabled: false}}", "needs ingress.host"),
+        ("{mirror: {enabled: true}, anonymousPull: {enabled: false}}", "set mirror.loginSecret"),
+        ("region: {join: ['a.example.com:5100']}", "needs existingSecret"),
+        ("region: {dr: true}", "needs region.join"),
+    ] {
+        let output = render(&tool, values, &[]);
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(!output.status.success() && error.contains(message), "{values}: {error}");
+    }
+    let home = TempDir::new().unwrap();
+    let without_image = helm(&tool, "template", home.path()).output().unwrap();
+    assert!(String::from_utf8_lossy(&without_image.stderr).contains("set image.repository"));
+}
+
+#[test]
+fn config_values_keep_their_types_and_override_the_chart() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let values = r#"
+        config:
+          storage: {max_bytes: 900000000000}
+          peer: {loss_tolerance: 0.05}
+          events: {file: "a \"b\"\\\n{{ c }}"}
+          access: {anonymous: {pull: false}, oidc: [{issuer: "https://a.example.com", audience: b}]}
+    "#;
+    let text = rendered(&tool, values, "configmap.yaml");
+    for expected in [
+        "max_bytes = 900000000000\n",
+        "loss_tolerance = 0.05\n",
+        r#"file = "a \"b\"\\\n{{ c }}""#,
+        r#""pull" = false"#,
+        r#"oidc = [{ "audience" = "b", "issuer" = "https://a.example.com" }]"#,
+    ] {
+        assert!(text.contains(expected), "{expected} is not in {text}");
+    }
+}
+
+#[test]
+fn only_a_change_of_the_configuration_restarts_the_pods() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let pod = |values| rendered(&tool, values, "statefulset.yaml").split_once("  template:").unwrap().1.to_owned();
+    let default = pod("{}");
+    for values in ["replicas: 1", "replicas: 5", "rules: {quay: {offline: true}}"] {
+        assert_eq!(pod(values), default, "{values}");
+    }
+    assert_ne!(pod("config: {log: {level: debug}}"), default);
+}
