@@ -118,6 +118,9 @@ pub(super) async fn run(
             }
             Ok(EnrolAnswer::Refused(refusal)) => refusal.to_string(),
             Ok(_) => MemberError::Unproven.to_string(),
+            Err(MemberError::Enrol(EnrolError::Fault { source, .. })) if source.kind == FaultKind::Busy => {
+                format!("{address} cannot reach a majority of the voters; if they are lost, promote a survivor")
+            }
             Err(error) => causes(&error),
         };
         prober.log.info(&format!("waiting for the cluster to admit this node: {reason}"));
