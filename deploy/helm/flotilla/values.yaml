@@ -133,7 +133,7 @@ hooks:
 resources:
   requests: {cpu: 250m, memory: 512Mi}
 
-# How long an updated pod must be ready before the next one stops. It should exceed the time that DNS answers are cached.
+# How long an updated pod must be ready before the next one stops. It should exceed the time for which DNS is cached.
 minReadySeconds: 35
 
 # Default: spread over zones and over machines where possible.

@@ -58,6 +58,8 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: FLOTILLA_CONFIG
               value: /etc/flotilla/config/flotilla.toml
             # The node makes its folder private, which it cannot do to the volume's root.
@@ -70,8 +72,14 @@ spec:
             - name: FLOTILLA_NODE_ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             {{- end }}
+            {{- /*
+            The address comes first because DNS caches return a replaced pod's old one for 30 s, during which the leader
+            could not reach it. The name serves when all pods have moved. With a domain or listener of the user's
+            choice, the address may be unreachable or IPv6.
+            */}}
+            {{- $address := ternary "" "$(POD_IP):5100," (or (ne .Values.region.peerDomain "") (hasKey (dig "peer" dict .Values.config) "listen")) }}
             - name: FLOTILLA_PEER_ADVERTISE
-              value: $(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
+              value: {{ $address }}$(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
             {{- if not $config.http.advertise }}
             - name: FLOTILLA_HTTP_ADVERTISE
               value: https://$(POD_NAME).{{ include "flotilla.podDomain" . }}:5000
