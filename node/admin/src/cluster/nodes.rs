@@ -11,8 +11,8 @@ use flotilla_state::{ClusterNode, Op, View};
 
 use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Membership};
 
-/// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be back
-/// before the others have missed three pings.
+/// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be
+/// back before the others have missed three pings.
 const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A node as shown in listings.

@@ -20,8 +20,8 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     }
     let mirrors: Vec<String> = config.endpoints.iter().map(ToString::to_string).collect();
     let mut notes = vec![
-        "the endpoint must be the node's mirror listener ([mirror] listen or hosts); docker applies it after `systemctl \
-         reload docker`"
+        "the endpoint must be the node's mirror listener ([mirror] listen or hosts); docker applies it after \
+         `systemctl reload docker`"
             .to_owned(),
     ];
     if let Some(ca) = config.ca() {

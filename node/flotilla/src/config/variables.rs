@@ -1,7 +1,7 @@
 //! Reads configuration keys from environment variables, such as `node.data_dir` from `FLOTILLA_NODE_DATA_DIR`.
 //!
-//! The keys and their types come from the default file, so a new key has a variable at once. No message quotes a proxy's
-//! URL, which may contain a password.
+//! The keys and their types come from the default file, so a new key has a variable at once. No message quotes a
+//! proxy's URL, which may contain a password.
 
 use std::{collections::BTreeMap, ffi::OsString, fs::File, path::PathBuf};
 
@@ -83,8 +83,8 @@ impl Variables {
     }
 }
 
-/// Returns the configuration file: `given` on the command line, or else the one that `FLOTILLA_CONFIG` names. clap's own
-/// support for variables would refuse an empty one.
+/// Returns the configuration file: `given` on the command line, or else the one that `FLOTILLA_CONFIG` names. clap's
+/// own support for variables would refuse an empty one.
 pub(crate) fn config_file(given: Option<PathBuf>) -> Option<PathBuf> {
     given.or_else(|| std::env::var_os("FLOTILLA_CONFIG").filter(|file| !file.is_empty()).map(PathBuf::from))
 }

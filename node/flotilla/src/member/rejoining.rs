@@ -199,8 +199,8 @@ fn admitted(identity: &NodeIdentity, answer: &[u8]) -> Result<Admitted, MemberEr
     }
 }
 
-/// Moves the subfolders `names` aside by renaming them. They are not deleted, because `flotilla dr divergence` reads the
-/// old log and state to list lost changes.
+/// Moves the subfolders `names` aside by renaming them. They are not deleted, because `flotilla dr divergence` reads
+/// the old log and state to list lost changes.
 pub(super) fn set_aside(host: &Host, folder: &Path, names: &[&str]) -> Result<(), MemberError> {
     let now = host.clock.now().0;
     for name in names {
