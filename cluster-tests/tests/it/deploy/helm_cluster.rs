@@ -57,7 +57,8 @@ impl Site {
     fn sign_in(&self, host: &str) {
         self.sh(&format!(
             "AWS_SHARED_CREDENTIALS_FILE=credentials '{}' login-password --endpoint https://{SERVICE} \
-            --ca-file trusted/ca.crt | skopeo login --authfile root.json --cert-dir trusted -u AWS --password-stdin {host}",
+            --ca-file trusted/ca.crt |
+            skopeo login --authfile root.json --cert-dir trusted -u AWS --password-stdin {host}",
             crate::FLOTILLA
         ));
     }
@@ -286,7 +287,7 @@ fn upgrades_scaling_a_lost_volume_and_a_reinstallation_lose_nothing() {
 }
 
 #[test]
-#[ignore = "takes about two minutes"]
+#[ignore = "takes over a minute"]
 fn the_daemon_set_points_containerd_at_the_cache_and_restores_the_machine() {
     let Some(site) = Site::start() else { return };
     for (seed, name) in (1..).zip(["first", "second", "third"]) {
@@ -331,7 +332,7 @@ fn the_daemon_set_points_containerd_at_the_cache_and_restores_the_machine() {
 }
 
 #[test]
-#[ignore = "takes about two minutes"]
+#[ignore = "takes over a minute"]
 fn a_second_release_with_its_own_certificate_joins_as_another_region() {
     let Some(site) = Site::start() else { return };
     site.install("--set 'templates.team.AppliedFor={CREATE_ON_PUSH}'");
@@ -363,7 +364,7 @@ fn a_second_release_with_its_own_certificate_joins_as_another_region() {
 }
 
 #[test]
-#[ignore = "takes about two minutes"]
+#[ignore = "takes over a minute"]
 fn rules_and_logins_follow_the_values() {
     let Some(site) = Site::start() else { return };
     let rule = |prefix: &str| site.kubernetes.json(&admin(&format!("rule show {prefix} --json")));

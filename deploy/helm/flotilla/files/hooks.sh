@@ -17,7 +17,8 @@ await_cluster() {
     done
 }
 
-# LOGINS has a line "PREFIX SECRET PARAMETER" per rule with a login, and RULE_OPTIONS a line "PREFIX OPTION..." per rule.
+# LOGINS has the line "PREFIX SECRET PARAMETER" for each rule with a login.
+# RULE_OPTIONS has the line "PREFIX OPTION..." for each rule.
 apply() {
     await_cluster
     set --

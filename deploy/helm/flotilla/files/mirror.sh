@@ -1,6 +1,6 @@
 #!/bin/sh
-# Points this machine's containerd at ENDPOINT for REGISTRIES, or for all registries, and undoes that when the pod stops.
-# The arguments are passed on to `flotilla mirror containerd`.
+# Points this machine's containerd at ENDPOINT for REGISTRIES, or for all registries, and undoes that when the pod
+# stops. The arguments are passed on to `flotilla mirror containerd`.
 set -eu
 
 ca=/etc/flotilla/ca/ca.crt

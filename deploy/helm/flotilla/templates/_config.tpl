@@ -26,7 +26,8 @@
 {{- if not $values.region.join -}}
   {{- $seeds := list -}}
   {{- range until (min 3 $values.replicas | int) -}}
-    {{- $seeds = append $seeds (printf "%s-%d.%s:5100" (include "flotilla.name" $) . (include "flotilla.podDomain" $)) -}}
+    {{- $pod := printf "%s-%d" (include "flotilla.name" $) . -}}
+    {{- $seeds = append $seeds (printf "%s.%s:5100" $pod (include "flotilla.podDomain" $)) -}}
   {{- end -}}
   {{- $_ := set $cluster "seeds" $seeds -}}
   {{- $_ := set $cluster "root_credentials_file" "/etc/flotilla/keys/credentials" -}}
@@ -35,7 +36,9 @@
 {{- $rules := include "flotilla.rules" . | fromJson | keys | sortAlpha -}}
 {{- $anonymous := dict "pull" false -}}
 {{- if and $values.anonymousPull.enabled $rules -}}
-  {{- $private := list "127.0.0.0/8" "::1/128" "10.0.0.0/8" "172.16.0.0/12" "192.168.0.0/16" "100.64.0.0/10" "fc00::/7" -}}
+  {{- $private := list
+    "127.0.0.0/8" "::1/128" "10.0.0.0/8" "172.16.0.0/12" "192.168.0.0/16" "100.64.0.0/10" "fc00::/7"
+  -}}
   {{- $anonymous = dict "pull" true "rules" $rules "networks" ($values.anonymousPull.networks | default $private) -}}
 {{- end -}}
 

@@ -33,7 +33,8 @@ labels:
 {{- define "flotilla.container" -}}
 {{- $image := .Values.image -}}
 {{- $repository := required "set image.repository to where you pushed Flotilla's image" $image.repository -}}
-{{- $version := ternary (print "@" $image.digest) (print ":" ($image.tag | default .Chart.AppVersion)) (ne $image.digest "") -}}
+{{- $version := print ":" ($image.tag | default .Chart.AppVersion) -}}
+{{- with $image.digest }}{{ $version = print "@" . }}{{ end -}}
 image: {{ print $repository $version | quote }}
 imagePullPolicy: {{ $image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
@@ -85,7 +86,7 @@ new node would replace an unreachable member of the same name.
 {{- define "flotilla.hosts" -}}
 {{- $name := include "flotilla.name" . -}}
 {{- $service := include "flotilla.serviceHost" . -}}
-{{- $hosts := list $service (printf "%s.%s" $service .Values.clusterDomain) (printf "%s.%s" $name .Release.Namespace) $name -}}
+{{- $hosts := list $service (print $service "." .Values.clusterDomain) (trimSuffix ".svc" $service) $name -}}
 {{- if .Values.ingress.enabled }}{{ $hosts = append $hosts .Values.ingress.host }}{{ end -}}
 {{- concat $hosts .Values.hosts | uniq | toJson -}}
 {{- end -}}

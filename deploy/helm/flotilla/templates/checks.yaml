@@ -2,7 +2,10 @@
 {{- $values := .Values -}}
 {{- $isExposed := or $values.ingress.enabled (ne $values.service.type "ClusterIP") -}}
 {{- if and $isExposed $values.anonymousPull.enabled (not $values.anonymousPull.networks) -}}
-  {{- fail "behind an Ingress, a NodePort or a LoadBalancer, anyone may appear to come from a private network: set anonymousPull.networks, or anonymousPull.enabled=false" -}}
+  {{- fail (cat
+    "behind an Ingress, a NodePort or a LoadBalancer, anyone may appear to come from a private network:"
+    "set anonymousPull.networks, or anonymousPull.enabled=false"
+  ) -}}
 {{- end -}}
 {{- if and $values.ingress.enabled (not $values.ingress.host) -}}
   {{- fail "ingress.enabled needs ingress.host" -}}

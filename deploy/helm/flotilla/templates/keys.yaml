@@ -14,7 +14,8 @@ data:
   {{- toYaml $existing.data | nindent 2 }}
   {{- else }}
   {{- $id := print "AKIA" (randAlphaNum 16 | upper) }}
+  {{- $credentials := printf "[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n" $id (randAlphaNum 40) }}
   bootstrap-secret: {{ randAlphaNum 48 | b64enc }}
-  credentials: {{ printf "[default]\naws_access_key_id = %s\naws_secret_access_key = %s\n" $id (randAlphaNum 40) | b64enc }}
+  credentials: {{ b64enc $credentials }}
   {{- end }}
 {{- end }}

@@ -77,9 +77,9 @@ spec:
             could not reach it. The name serves when all pods have moved. With a domain or listener of the user's
             choice, the address may be unreachable or IPv6.
             */}}
-            {{- $address := ternary "" "$(POD_IP):5100," (or (ne .Values.region.peerDomain "") (hasKey (dig "peer" dict .Values.config) "listen")) }}
+            {{- $hasIp := not (or .Values.region.peerDomain (dig "peer" "listen" "" .Values.config)) }}
             - name: FLOTILLA_PEER_ADVERTISE
-              value: {{ $address }}$(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
+              value: {{ if $hasIp }}$(POD_IP):5100,{{ end }}$(POD_NAME).{{ include "flotilla.podDomain" . }}:5100
             {{- if not $config.http.advertise }}
             - name: FLOTILLA_HTTP_ADVERTISE
               value: https://$(POD_NAME).{{ include "flotilla.podDomain" . }}:5000
