@@ -198,6 +198,26 @@ fn identical_nodes_form_one_cluster_and_keep_it_through_restarts_and_lost_volume
 }
 
 #[test]
+fn a_node_that_has_moved_finds_a_leader_that_was_elected_while_it_was_away() {
+    let mut fleet = Fleet::new(4);
+    (0..4).for_each(|index| fleet.start(index));
+    fleet.wait_for_one_cluster(&[0, 1, 2, 3]);
+    let listed = fleet.json(0, &["node", "list"]).unwrap();
+    let with_role = |role: &str| listed["nodes"].as_array().unwrap().iter().position(|node| node["role"] == role);
+    let [leader, voter, learner] = ["LEADER", "VOTER", "LEARNER"].map(|role| with_role(role).unwrap());
+    fleet.kill(learner);
+    fleet.kill(leader);
+    let has_repository = |fleet: &Fleet, index| fleet.run(index, &["repository", "show", "app"]).is_some();
+    // An attempt that fails during the election may still take effect.
+    wait_for("a change under a new leader", WAIT_TIMEOUT, || {
+        fleet.run(voter, &["repository", "create", "app"]).is_some() || has_repository(&fleet, voter)
+    });
+    fleet.nodes[learner].peer = ports::free();
+    fleet.start(learner);
+    wait_for("the moved node to catch up", WAIT_TIMEOUT, || has_repository(&fleet, learner));
+}
+
+#[test]
 fn a_wrong_secret_or_a_taken_name_keeps_a_node_out() {
     let mut fleet = Fleet::new(4);
     let other = fleet.path("other");

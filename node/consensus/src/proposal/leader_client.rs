@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::Peers;
 use flotilla_runtime::Published;
-use flotilla_state::{Command, View};
+use flotilla_state::{Command, Op, View};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::{
@@ -77,12 +77,15 @@ impl LeaderClient {
         let unavailable = || ProposeError::Unavailable(Unavailable { retry_after: RETRY_AFTER });
         let mut metrics = self.writer.raft.metrics();
         let mut redirected = None;
+        // The leader cannot reach a node that has moved until that node has announced its address. Raft therefore does
+        // not tell the node who leads now, and it has to ask its peers.
+        let announces = commands.iter().any(|command| matches!(command.op, Op::Announce { .. }));
         loop {
             if self.halt.reason().is_some() {
                 return Err(ProposeError::Stopped);
             }
             let followed = metrics.borrow_and_update().current_leader;
-            let leader = redirected.take().or(followed);
+            let leader = redirected.take().or_else(|| announces.then(|| self.leader_among_peers())?).or(followed);
             let sent = match leader {
                 Some(leader) => timeout_at(deadline, self.send(leader, followed, commands, attempt_timeout))
                     .await
@@ -112,6 +115,17 @@ impl LeaderClient {
                 SendOutcome::Stopped => return Err(ProposeError::Stopped),
             }
         }
+    }
+
+    /// Returns the reachable node that called itself the leader in its last ping, unless it is behind this node.
+    fn leader_among_peers(&self) -> Option<NodeId> {
+        let (health, own) = (self.writer.health.load(), self.view.load().seen());
+        let leaders = health.iter().filter(|(node, peer)| !peer.suspect && peer.sample.leader == Some(*node));
+        leaders
+            .map(|(node, peer)| (peer.sample.seen, node))
+            .filter(|(seen, _)| *seen >= own)
+            .max()
+            .map(|(_, node)| node)
     }
 
     /// Sends the commands to `leader` once.
