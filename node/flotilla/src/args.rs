@@ -20,7 +20,7 @@ use flotilla_scanner::sandbox;
 use flotilla_state::CLUSTER_VERSION;
 
 use crate::{
-    Config, StartError, config,
+    Config, ConfigError, StartError, config,
     config::{reload::LIVE_KEYS, variables::config_file},
     dev, help,
     node::{NodeError, start_for_drill},
@@ -30,6 +30,9 @@ use crate::{
 
 /// When invoked through a link with this name, the program acts as docker's credential helper `flotilla`.
 const DOCKER_HELPER: &str = "docker-credential-flotilla";
+
+/// The exit code that clap uses for a wrong command line.
+const EXIT_USAGE: u8 = 2;
 
 const ABOUT: &str = "A pull through cache for container images that behaves like Amazon ECR.\n\n\
     Start with `flotilla dev`, then follow what it prints.";
@@ -187,7 +190,11 @@ fn command_line(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
 fn node_exit(result: Result<(), NodeError>) -> ExitCode {
     let Err(error) = result else { return ExitCode::SUCCESS };
     print_error(&error);
-    if is_permanent(&error) { ExitCode::from(EXIT_CONFIG) } else { ExitCode::FAILURE }
+    match error {
+        NodeError::Config(ConfigError::NotGiven) => ExitCode::from(EXIT_USAGE),
+        _ if is_permanent(&error) => ExitCode::from(EXIT_CONFIG),
+        _ => ExitCode::FAILURE,
+    }
 }
 
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
@@ -249,10 +256,7 @@ fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
             }
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            print_error(&error);
-            ExitCode::from(EXIT_CONFIG)
-        }
+        Err(error) => node_exit(Err(error.into())),
     }
 }
 

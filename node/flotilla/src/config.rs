@@ -192,6 +192,8 @@ pub enum LogFormat {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
+    #[error("no configuration is given: name a file, or set FLOTILLA_CONFIG or FLOTILLA_NODE_DATA_DIR")]
+    NotGiven,
     #[error("cannot read {}", path.display())]
     Read { path: PathBuf, source: std::io::Error },
     #[error("{}: {reason}", path.display())]

@@ -235,6 +235,18 @@ fn a_bad_configuration_exits_with_64_and_names_the_problem() {
 }
 
 #[test]
+fn giving_no_configuration_at_all_is_a_usage_error() {
+    for arguments in [&["serve"][..], &["cluster", "init"], &["config", "check"]] {
+        let mut command = Command::new(crate::FLOTILLA);
+        let output = command.args(arguments).env_clear().output().unwrap();
+        assert_eq!(output.status.code(), Some(2), "{arguments:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains("FLOTILLA_NODE_DATA_DIR"), "{output:?}");
+        let incomplete = command.env("FLOTILLA_NODE_NAME", "n1").output().unwrap();
+        assert_eq!(incomplete.status.code(), Some(64), "{arguments:?}");
+    }
+}
+
+#[test]
 fn config_check_names_every_file_that_is_missing() {
     let folder = tempfile::tempdir().unwrap();
     let text = "[node]\ndata_dir = 'data'\n[upstream]\nca_file = 'no-ca.pem'\n\

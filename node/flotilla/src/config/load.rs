@@ -22,6 +22,9 @@ impl Config {
 
     /// Like [`Config::read`], but also returns the flattened keys, which a reload compares to find changes.
     pub(crate) fn load(file: Option<&Path>, variables: &Variables) -> Result<(Self, ConfigValues), ConfigError> {
+        if file.is_none() && variables.set.is_empty() {
+            return Err(ConfigError::NotGiven);
+        }
         let read = |path: &Path| {
             let text = fs::File::open(path).and_then(|file| text::read(file, FILE_LIMIT));
             text.map_err(|source| ConfigError::Read { path: path.to_owned(), source })
