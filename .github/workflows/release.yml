@@ -78,6 +78,7 @@ jobs:
           GH_TOKEN: ${{ github.token }}
         run: |
           tar -xzf dist/*.tar.gz -C deploy/container --strip-components=2 --wildcards '*/bin/flotilla'
+          tar -xzf dist/*.tar.gz -C deploy/container --strip-components=4 --wildcards '*/THIRD-PARTY-LICENSES'
           image=ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}
           options=(--file deploy/container/Dockerfile --build-arg BINARY=prebuilt)
           options+=(--build-arg "FLOTILLA_COMMIT=$GITHUB_SHA")

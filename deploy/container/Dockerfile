@@ -6,7 +6,7 @@
 ARG BASE_IMAGE=gcr.io/distroless/cc-debian13:debug
 ARG BUILDER_IMAGE=docker.io/library/rust:1.95-slim-bookworm
 ARG TRIVY_IMAGE=docker.io/aquasec/trivy:0.70.0
-# `source` compiles the binary, and `prebuilt` takes it from deploy/container/flotilla.
+# `source` compiles the binary, and `prebuilt` takes it and its licence notices from deploy/container.
 ARG BINARY=source
 
 FROM ${BUILDER_IMAGE} AS source
@@ -18,9 +18,11 @@ COPY node node
 # The context has no .git, so `flotilla --version` takes its commit from here.
 ARG FLOTILLA_COMMIT
 RUN cargo build --release --locked -p flotilla && mv target/release/flotilla /flotilla && rm -r target
+COPY deploy/third-party-licenses deploy/
+RUN sh deploy/third-party-licenses >/THIRD-PARTY-LICENSES
 
 FROM scratch AS prebuilt
-COPY deploy/container/flotilla /flotilla
+COPY deploy/container/flotilla deploy/container/THIRD-PARTY-LICENSES /
 
 FROM ${BINARY} AS binary
 
@@ -36,6 +38,7 @@ RUN ["sh", "-ec", "\
     echo flotilla:x:10001: >>/etc/group; \
     test -e /bin/sh || ln -s /busybox/sh /bin/sh"]
 COPY --chmod=644 LICENSE /usr/share/doc/flotilla/
+COPY --chmod=644 --from=binary /THIRD-PARTY-LICENSES /usr/share/doc/flotilla/
 COPY --chmod=644 deploy/container/flotilla.toml /etc/flotilla/
 COPY --chmod=755 deploy/container/flotilla-quickstart /usr/local/bin/
 COPY --chmod=755 --from=binary /flotilla /usr/local/bin/

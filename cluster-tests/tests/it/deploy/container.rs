@@ -35,11 +35,13 @@ fn the_builder_gets_a_complete_workspace_and_the_commit() {
     host.sh(&format!("{BUILD} --target source --build-arg FLOTILLA_COMMIT=0123abc -t source"));
     let call = host.sh("docker run --rm --entrypoint cat source /cargo-call");
     assert_eq!(call, "FLOTILLA_COMMIT=0123abc cargo build --release --locked -p flotilla");
+    let licenses = host.sh("docker run --rm --entrypoint cat source /THIRD-PARTY-LICENSES");
+    assert!(licenses.contains("== example v1.0.0: MIT") && licenses.ends_with("An example licence."), "{licenses}");
 
     host.sh("docker cp $(docker create source):/src ../src; diff -r node ../src/node");
     assert_eq!(
         host.sh("cd ../src; echo * cluster-tests/b*"),
-        "Cargo.lock Cargo.toml cluster-tests node cluster-tests/b*"
+        "Cargo.lock Cargo.toml cluster-tests deploy node cluster-tests/b*"
     );
     // This fails if a member of the workspace is missing, or if the lock file does not fit the members.
     let resolve = ["tree", "--locked", "--offline", "--depth=0", "--package=flotilla"];
@@ -50,6 +52,7 @@ fn the_builder_gets_a_complete_workspace_and_the_commit() {
 #[test]
 fn the_image_of_a_prebuilt_binary_serves_unprivileged_and_with_a_read_only_root() {
     let Some(host) = docker_host() else { return };
+    host.sh("echo notices >deploy/container/THIRD-PARTY-LICENSES");
     // A file loses its mode on the way through a CI system's artifacts.
     run(host.command(r#"strip -o deploy/container/flotilla "$1"; chmod 600 deploy/container/*"#).arg(crate::FLOTILLA));
     host.sh("docker rmi stand-in/builder");
@@ -70,6 +73,7 @@ fn the_image_of_a_prebuilt_binary_serves_unprivileged_and_with_a_read_only_root(
         "uid=10001(flotilla) gid=10001(flotilla) groups=10001(flotilla)"
     );
     assert!(!host.succeeds("docker exec node /bin/sh -c 'command -v trivy'"));
+    assert_eq!(host.sh("docker exec node cat /usr/share/doc/flotilla/THIRD-PARTY-LICENSES"), "notices");
     // Clients are sent to the published port for their tokens, and not to the container's address.
     let challenge = host.sh("curl -si http://127.0.0.1:8443/v2/");
     assert!(challenge.contains(r#"realm="http://127.0.0.1:8443/"#), "{challenge}");

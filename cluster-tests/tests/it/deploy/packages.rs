@@ -138,6 +138,11 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
          zsh/vendor-completions/_flotilla fish/vendor_completions.d/flotilla.fish",
     );
     assert!(machine.run("docker-credential-flotilla --help").contains("credential helper"));
+    let licenses = machine.run("cat /usr/share/doc/flotilla/THIRD-PARTY-LICENSES");
+    for notice in ["\n== openraft v0.9.", "Copyright (c) Tokio Contributors", "aws-lc/third_party/fiat/LICENSE"] {
+        assert!(licenses.contains(notice), "{notice}");
+    }
+    assert!(!licenses.contains("== proptest "), "the program does not contain the crates of its tests");
 
     // The only edits to the installed configuration are a free port and a stand-in for Docker Hub.
     let address = format!("127.0.0.1:{}", job.port);
