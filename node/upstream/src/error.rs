@@ -4,6 +4,9 @@ use flotilla_base::ByteLen;
 
 use crate::BlockReason;
 
+/// The longest pause after a 429 that a request waits out, instead of passing the 429 on to its client.
+const MAX_BRIEF_PAUSE: Duration = Duration::from_secs(2);
+
 /// The reason why a request to an upstream failed. `host` is the upstream's canonical name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum UpstreamError {
@@ -23,7 +26,7 @@ pub enum UpstreamError {
     /// is left of the limit is reserved for signed-in callers and for revalidating cached tags.
     #[error("the rest of {host}'s rate limit is reserved for signed-in callers")]
     Reserved { host: Arc<str>, retry_after: Duration },
-    /// The upstream was unreachable, timed out, closed the connection, or answered 5xx.
+    /// The upstream was unreachable, timed out, closed the connection, answered 5xx, or sent a CDN's block page.
     #[error("{host} is not available")]
     Unavailable {
         host: Arc<str>,
@@ -202,6 +205,12 @@ impl UpstreamError {
         }
     }
 
+    /// Returns the rest of the pause after a 429, if it is short enough to wait out.
+    pub(crate) fn brief_pause(&self) -> Option<Duration> {
+        let Self::Throttled { retry_after, .. } = self else { return None };
+        retry_after.filter(|wait| *wait <= MAX_BRIEF_PAUSE)
+    }
+
     /// Returns whether an immediate retry is worthwhile. Timeouts are not retried, because they have already taken
     /// their full time.
     pub(crate) fn is_transient(&self) -> bool {
@@ -211,7 +220,8 @@ impl UpstreamError {
                 | HttpError::Connect { .. }
                 | HttpError::Cut { .. }
                 | HttpError::Short { .. } => true,
-                HttpError::Status { status, .. } => *status >= 500,
+                // This 403 comes from a CDN. A registry's own 403 is `Denied`.
+                HttpError::Status { status, .. } => *status >= 500 || *status == 403,
                 _ => false,
             },
             _ => false,

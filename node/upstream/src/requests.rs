@@ -1,5 +1,6 @@
 //! Requests to a registry: retries and redirects, and reading blobs and lists.
 
+pub(crate) mod block_page;
 pub(crate) mod document;
 pub(crate) mod download;
 pub(crate) mod exchange;

@@ -260,6 +260,8 @@ impl ListFetcher {
         })??;
         let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, &bytes).as_ref())
             .map_err(|_| Failure::Unexpected("hashing a list"))?;
+        // A tag list is fresh only briefly. If its age included a slow fetch, no caller would ever get it.
+        let listed_at = if matches!(key, ListKey::Tags(_)) { self.context.host.clock.now() } else { listed_at };
         Ok(List { bytes, digest, listed_at, rule_version: resolved.rule_version })
     }
 }

@@ -9,7 +9,7 @@ use crate::{
     AuthFailure, UpstreamError,
     auth::{challenge, challenge::Challenge},
     net::http_client::{OutgoingRequest, UpstreamResponse},
-    requests::{exchange::RegistryRequest, headers, redirect::Hop},
+    requests::{block_page::is_block_page, exchange::RegistryRequest, headers, redirect::Hop},
     session::{Authorization, CachedChallenge, Session},
 };
 
@@ -35,9 +35,7 @@ impl Session {
         if let Some(learned) = self.learned(name) {
             match self.authorize(name, &learned, hop).await {
                 Ok(granted) => return self.send_to_hop(ask, hop, Some(learned), Some(granted)).await,
-                Err(error @ (UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. })) => {
-                    return Err(error);
-                }
+                Err(error) if is_outage(&error) => return Err(error),
                 // The cached challenge may be outdated or belong to another repository. Forget it, so that the upstream
                 // sends a new one.
                 Err(_) => self.forget(name),
@@ -93,11 +91,9 @@ impl Session {
             let named_scope = name.and_then(|name| challenge::other_scope(&answer.headers, name));
             let challenged = challenge_of(&answer).map(|new| match &learned {
                 // The upstream rejected a cached token, probably because it has expired. Get a fresh token in the same
-                // way as before. Do so even if the upstream now asks for Basic authentication, because that is how the
-                // Harbor registry responds to an expired token.
-                Some(old) if cached && (old.challenge == new.challenge || new.challenge == Challenge::Basic) => {
-                    old.clone()
-                }
+                // way as before, whatever the challenge says. For an expired token, Harbor asks for Basic
+                // authentication, and nvcr.io names a token service that refuses anonymous callers.
+                Some(old) if cached => old.clone(),
                 Some(old) if old.challenge == new.challenge => CachedChallenge { scope: named_scope.clone(), ..new },
                 _ => CachedChallenge { scope: named_scope.clone().filter(|_| hop.redirects > 0), ..new },
             });
@@ -105,9 +101,20 @@ impl Session {
             let Some(mut next) = challenged.or(learned).filter(|_| (changed || cached) && round < MAX_ROUNDS) else {
                 return Ok((answer, authorization));
             };
+            let other_service = challenge_of(&answer)
+                .filter(|new| new.challenge != next.challenge && new.challenge != Challenge::Basic);
             round += 1;
             answer.body.discard().await;
-            authorization = Some(match self.authorize(name, &next, hop).await {
+            let mut granted = self.authorize(name, &next, hop).await;
+            // The old token service gives no token, so it may really have moved.
+            if let (Err(old_error), Some(other)) = (&granted, other_service) {
+                let moved = self.authorize(name, &other, hop).await;
+                // An outage of the old service must not turn into a denial by the other one.
+                if moved.is_ok() || !is_outage(old_error) {
+                    (granted, next) = (moved, other);
+                }
+            }
+            authorization = Some(match granted {
                 Err(UpstreamError::Unauthorized { reason: AuthFailure::TokenService, .. })
                     if next.scope != named_scope =>
                 {
@@ -152,18 +159,21 @@ impl Session {
         if learned.is_none() {
             let url = self.url("/v2/")?;
             let request = OutgoingRequest { url: &url, ..OutgoingRequest::to(hop, Method::GET, HeaderMap::new()) };
-            let Ok(pong) = self.send(request).await else { return Ok(None) };
-            let is_server_error = pong.status.is_server_error();
+            let Ok(mut pong) = self.send(request).await else { return Ok(None) };
+            let is_inconclusive = match pong.status {
+                StatusCode::FORBIDDEN => is_block_page(&pong.headers, &mut pong.body, false).await,
+                status => status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS,
+            };
             learned = challenge_of(&pong);
             pong.body.discard().await;
-            if is_server_error {
+            if is_inconclusive {
                 return Ok(None);
             }
         }
         if let Some(learned) = learned {
             match self.authorize(ask.name.as_ref(), &learned, hop).await {
                 Ok(granted) => return Ok(Some((learned, granted))),
-                Err(error) if self.has_credential() => return Err(error),
+                Err(error) if self.has_credential() || is_outage(&error) => return Err(error),
                 // Getting an anonymous token failed, and there is no credential to try. Ignore the error, because it
                 // was only a guess that the upstream wants a sign-in. The caller then uses `answer`, the response to
                 // its original request.
@@ -184,6 +194,10 @@ impl<'a> OutgoingRequest<'a> {
 fn challenge_of(answer: &UpstreamResponse) -> Option<CachedChallenge> {
     let challenge = Challenge::choose(&answer.headers)?;
     Some(CachedChallenge { challenge, from_loopback: answer.from_loopback, scope: None })
+}
+
+fn is_outage(error: &UpstreamError) -> bool {
+    matches!(error, UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. })
 }
 
 fn is_refusal(status: StatusCode, authorization: Option<&Authorization>) -> bool {

@@ -20,7 +20,7 @@ use crate::{
         http_client::{OutgoingRequest, UpstreamResponse},
         origin::Origin,
     },
-    requests::{headers, redirect::Hop},
+    requests::{block_page::is_block_page, headers, redirect::Hop},
     session::{Authorization, CachedChallenge, Session},
 };
 
@@ -168,18 +168,20 @@ impl Session {
             self.set_credential_accepted(status.is_success());
         }
         let retry_after = headers::retry_after(&headers, self.shared.clock.now());
+        let is_outage = status.is_server_error()
+            || status == StatusCode::FORBIDDEN && is_block_page(&headers, &mut body, false).await;
         let error = match status.as_u16() {
             200..=299 => {
                 let reply = self.read_decoded_body(&headers, &mut body, REPLY_LIMIT).await?;
                 let malformed = UpstreamError::Malformed { host, reason: "its token service sent no token" };
                 return Token::from_reply(&reply).ok_or(malformed);
             }
-            400 | 401 | 403 => UpstreamError::Unauthorized { host, reason: AuthFailure::TokenService },
-            429 => UpstreamError::Throttled { host, retry_after },
-            status @ 500..=599 => {
+            status if is_outage => {
                 let source = HttpError::Status { target: body.target().clone(), status };
                 UpstreamError::Unavailable { host, source, retry_after }
             }
+            400 | 401 | 403 => UpstreamError::Unauthorized { host, reason: AuthFailure::TokenService },
+            429 => UpstreamError::Throttled { host, retry_after },
             _ => UpstreamError::Malformed { host, reason: "its token service answers with an unexpected status" },
         };
         body.discard().await;

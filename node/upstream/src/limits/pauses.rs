@@ -6,10 +6,16 @@ use std::{
     time::Duration,
 };
 
+use flotilla_runtime::Backoff;
 use tokio::time::Instant;
 
 /// Maximum length of a pause, so that a mistaken `Retry-After` cannot block an upstream for a day.
 const MAX_PAUSE: Duration = Duration::from_secs(15 * 60);
+
+/// The pauses after 429s that name no wait. The first is short, because a busy upstream often refuses only one request.
+const GUESSED_PAUSE: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(30) };
+/// How long after the end of a guessed pause another 429 counts as the same rate limit.
+const SAME_LIMIT_WITHIN: Duration = Duration::from_secs(60);
 
 /// The categories of requests that an upstream's rate limit counts separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +41,8 @@ struct PauseEnds {
     /// The end times that the upstream asked for, without the [`MAX_PAUSE`] cap. They are only used to tell clients
     /// when to retry.
     requested: [Option<Instant>; 3],
+    /// The length and the end of the last guessed pause, unless the upstream has accepted a request since.
+    guessed: [Option<(Duration, Instant)>; 3],
 }
 
 impl Pauses {
@@ -42,6 +50,31 @@ impl Pauses {
         // Ignoring poisoning is safe: code that holds the lock only assigns whole values, so a panic leaves none
         // half-changed.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Begins the pause after a 429, and returns its length. If the upstream has `requested` no wait, the pause doubles
+    /// for as long as the upstream keeps refusing.
+    pub(crate) fn note_throttled(&self, kind: RequestKind, requested: Option<Duration>) -> Duration {
+        let wait = requested.filter(|wait| !wait.is_zero()).unwrap_or_else(|| self.guess(kind));
+        self.begin(kind, wait);
+        wait
+    }
+
+    /// Records a response other than 429, after which a guessed pause is short again.
+    pub(crate) fn note_accepted(&self, kind: RequestKind) {
+        self.lock().guessed[kind as usize] = None;
+    }
+
+    fn guess(&self, kind: RequestKind) -> Duration {
+        let (now, guessed) = (Instant::now(), &mut self.lock().guessed[kind as usize]);
+        let wait = match *guessed {
+            // The request was sent before this pause began, so it does not show that the pause is too short.
+            Some((_, end)) if now < end => return end - now,
+            Some((last, end)) if now - end < SAME_LIMIT_WITHIN => GUESSED_PAUSE.next(last),
+            _ => GUESSED_PAUSE.first,
+        };
+        *guessed = Some((wait, now + wait));
+        wait
     }
 
     pub(crate) fn begin(&self, kind: RequestKind, wait: Duration) {
@@ -109,6 +142,20 @@ mod tests {
         assert_eq!(pauses.left(RequestKind::Manifest), Some(Duration::from_secs(1)));
         tokio::time::advance(Duration::from_secs(1)).await;
         assert_eq!(pauses.left(RequestKind::Manifest), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guessed_pause_grows_only_while_the_upstream_keeps_refusing() {
+        let (pauses, first) = (Pauses::default(), GUESSED_PAUSE.first);
+        let refuse = || pauses.note_throttled(RequestKind::Manifest, None);
+        assert_eq!([refuse(), refuse()], [first; 2], "concurrent requests must count once");
+        tokio::time::advance(first).await;
+        assert_eq!(refuse(), first * 2);
+        tokio::time::advance(first * 2).await;
+        pauses.note_accepted(RequestKind::Manifest);
+        assert_eq!(refuse(), first);
+        tokio::time::advance(first + SAME_LIMIT_WITHIN).await;
+        assert_eq!(refuse(), first);
     }
 
     #[tokio::test(start_paused = true)]

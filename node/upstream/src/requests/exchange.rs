@@ -19,7 +19,7 @@ use crate::{
         destinations::NamedBy,
         http_client::{Body, UpstreamResponse},
     },
-    requests::{headers, redirect::Hop},
+    requests::{block_page::is_block_page, headers, redirect::Hop},
     session::{Authorization, Session},
 };
 
@@ -94,22 +94,38 @@ impl RegistryRequest {
 }
 
 impl Session {
-    /// Sends the request and returns the final response after redirects, whatever its status. Cancel safe.
+    /// Sends the request and returns the final response after redirects, whatever its status. The exception is a 429
+    /// from any host on the way, which is an error and pauses requests of this kind. Cancel safe.
     pub(crate) async fn exchange(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
-        let host = &self.site.name;
-        let open = |retry_after| UpstreamError::CircuitOpen { host: host.clone(), retry_after };
+        let throttled = |wait| UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(wait) };
         if let Some(left) = self.pauses.left(request.kind()) {
-            return Err(UpstreamError::Throttled { host: host.clone(), retry_after: Some(left) });
+            return Err(throttled(left));
         }
+        match self.send_and_follow(request).await {
+            Ok(answer) if answer.status == StatusCode::TOO_MANY_REQUESTS => {
+                let requested = headers::throttled_for(&answer.headers, self.shared.clock.now());
+                let wait = self.pauses.note_throttled(request.kind(), requested);
+                answer.body.discard().await;
+                Err(throttled(wait))
+            }
+            Err(UpstreamError::Throttled { retry_after, .. }) => {
+                Err(throttled(self.pauses.note_throttled(request.kind(), retry_after)))
+            }
+            answered => answered.inspect(|_| self.pauses.note_accepted(request.kind())),
+        }
+    }
+
+    async fn send_and_follow(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+        let open = |retry_after| UpstreamError::CircuitOpen { host: self.site.name.clone(), retry_after };
         let mut pass = self.site.breaker.admit().map_err(open)?;
         let (url, origin) = (self.url(&request.path)?, self.base()?.1.clone());
         let hop = Hop { url, origin, named_by: NamedBy::Operator, redirects: 0, gets_credential: true };
         let answered = Box::pin(self.send_to_upstream(request, &hop)).await;
         self.site.breaker.set_reachability(reachability(&answered));
-        let (answer, authorization) = answered.inspect_err(|error| match error {
-            UpstreamError::Unavailable { .. } => request.count_failure(&mut pass),
-            UpstreamError::Throttled { retry_after: Some(wait), .. } => self.pauses.begin(request.kind(), *wait),
-            _ => {}
+        let (answer, authorization) = answered.inspect_err(|error| {
+            if matches!(error, UpstreamError::Unavailable { .. }) {
+                request.count_failure(&mut pass);
+            }
         })?;
         match answer.status {
             StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => {
@@ -123,11 +139,6 @@ impl Session {
         if let Some(remaining) = headers::rate_limit_remaining(&answer.headers) {
             self.site.profile.metrics.remaining(remaining);
             self.rate_limit.update(&answer.headers);
-        }
-        if answer.status == StatusCode::TOO_MANY_REQUESTS
-            && let Some(wait) = headers::throttled_for(&answer.headers, self.shared.clock.now())
-        {
-            self.pauses.begin(request.kind(), wait);
         }
         if matches!(authorization, Some(Authorization::Basic(_))) {
             match answer.status {
@@ -162,7 +173,7 @@ impl Session {
     }
 
     /// Returns the response if its status is 200 or 206, and otherwise the matching error.
-    pub(crate) async fn check_status(&self, answer: FinalResponse) -> Result<FinalResponse, UpstreamError> {
+    pub(crate) async fn check_status(&self, mut answer: FinalResponse) -> Result<FinalResponse, UpstreamError> {
         let host = || self.site.name.clone();
         let status = answer.status;
         let error = match status {
@@ -172,10 +183,9 @@ impl Session {
                 let reason = if answer.authorized { AuthFailure::NotAccepted } else { AuthFailure::NoChallenge };
                 UpstreamError::Unauthorized { host: host(), reason }
             }
-            StatusCode::FORBIDDEN => UpstreamError::Denied { host: host() },
-            StatusCode::TOO_MANY_REQUESTS => UpstreamError::Throttled {
-                host: host(),
-                retry_after: headers::throttled_for(&answer.headers, self.shared.clock.now()),
+            StatusCode::FORBIDDEN => match is_block_page(&answer.headers, &mut answer.body, answer.redirected).await {
+                true => self.unavailable(&answer),
+                false => UpstreamError::Denied { host: host() },
             },
             StatusCode::RANGE_NOT_SATISFIABLE => {
                 UpstreamError::Mismatch { host: host(), reason: "it does not have the range that was asked for" }
@@ -196,8 +206,8 @@ impl Session {
         UpstreamError::Unavailable { host: self.site.name.clone(), source, retry_after }
     }
 
-    /// Calls `call`, and retries transient failures a few times with jitter. Gives up after `head_timeout`, because
-    /// callers can often serve cached content instead.
+    /// Calls `call`, and retries transient failures and brief 429s a few times with jitter. Gives up after
+    /// `head_timeout`, because callers can often serve cached content instead.
     pub(crate) async fn with_retries<T, F>(&self, call: impl Fn() -> F) -> Result<T, UpstreamError>
     where
         F: Future<Output = Result<T, UpstreamError>>,
@@ -208,10 +218,9 @@ impl Session {
             done => return done,
         };
         for attempt in 1..MAX_ATTEMPTS {
-            if !last.is_transient() || begun.elapsed() >= self.shared.head_timeout {
-                break;
-            }
-            sleep(self.backoff(attempt)).await;
+            let pause = if last.is_transient() { Some(Duration::ZERO) } else { last.brief_pause() };
+            let Some(pause) = pause.filter(|_| begun.elapsed() < self.shared.head_timeout) else { break };
+            sleep(pause + self.backoff(attempt)).await;
             match call().await {
                 // The earlier attempts opened the circuit breaker. Stop, and return their error, which says more than
                 // `CircuitOpen`.

@@ -1,13 +1,18 @@
 //! Lists that an upstream may send in pages: the tags of a repository and the referrers of a manifest.
 
-use std::collections::{BTreeSet, HashSet};
+use std::{
+    collections::{BTreeSet, HashSet},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, MANIFEST_LIMIT, MediaType, Name, Tag};
+use flotilla_runtime::Backoff;
 use http::{HeaderMap, Method, header};
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 use url::Url;
 
 use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::RegistryRequest};
@@ -19,6 +24,10 @@ const MAX_PAGES: usize = 2_000;
 const TAGS_LIMIT: ByteLen = ByteLen::mib(32);
 /// Maximum tags of one repository.
 const MAX_TAGS: usize = 200_000;
+/// How long a page after the first is tried again. Giving up costs all earlier pages, which the next attempt would
+/// request again.
+const PAGE_PATIENCE: Duration = Duration::from_secs(30);
+const PAGE_RETRY: Backoff = Backoff { first: Duration::from_secs(1), max: Duration::from_secs(8) };
 
 #[derive(Deserialize)]
 struct TagPage {
@@ -114,14 +123,19 @@ fn is_unsupported(error: &UpstreamError) -> bool {
         || error.status() == Some(501)
 }
 
+fn may_pass(error: &UpstreamError) -> bool {
+    matches!(
+        error,
+        UpstreamError::Throttled { .. } | UpstreamError::Unavailable { .. } | UpstreamError::CircuitOpen { .. }
+    )
+}
+
 impl<'a> Pages<'a> {
     fn new(upstream: &'a Upstream, name: &'a Name, endpoint: String, accept: &'static str, limit: ByteLen) -> Self {
         let next = Some(format!("/v2/{name}{endpoint}"));
         Self { upstream, name, endpoint, accept, limit, received: 0, next, visited: HashSet::new() }
     }
 
-    /// Fetches the next page. Each page waits for its own turn under the upstream's concurrency limit, so a long list
-    /// does not hold up pulls.
     async fn next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
         let Some(path) = self.next.take() else { return Ok(None) };
         if !self.visited.insert(path.clone()) {
@@ -131,13 +145,12 @@ impl<'a> Pages<'a> {
             return Err(self.malformed("its list has more than 2,000 pages"));
         }
         let (upstream, limit) = (self.upstream, self.limit);
-        let _permit = upstream.acquire_slot().await?;
         let request = RegistryRequest {
             name: Some(self.name.clone()),
             accept: Some(self.accept),
             ..RegistryRequest::new(Method::GET, path)
         };
-        let (headers, bytes) = match upstream.session().with_retries(|| upstream.fetch_body(&request, limit)).await {
+        let (headers, bytes) = match self.fetch(&request).await {
             Err(UpstreamError::NotFound { .. }) if self.visited.len() > 1 => {
                 return Err(self.malformed("a page of its list is missing"));
             }
@@ -149,6 +162,26 @@ impl<'a> Pages<'a> {
         }
         self.next = next_link(&headers).map(|link| self.resolve(&request.path, link)).transpose()?;
         Ok(Some(bytes))
+    }
+
+    /// Fetches one page. Each attempt waits for its own turn under the upstream's concurrency limit, so a long list
+    /// does not hold up pulls.
+    async fn fetch(&self, request: &RegistryRequest) -> Result<(HeaderMap, Bytes), UpstreamError> {
+        let (upstream, begun, mut backoff) = (self.upstream, Instant::now(), PAGE_RETRY.first);
+        loop {
+            let permit = upstream.acquire_slot().await?;
+            let error = match upstream.session().with_retries(|| upstream.fetch_body(request, self.limit)).await {
+                Err(error) if self.visited.len() > 1 && may_pass(&error) => error,
+                outcome => return outcome,
+            };
+            drop(permit);
+            let wait = error.retry_after().unwrap_or_default().max(backoff);
+            if wait > PAGE_PATIENCE.saturating_sub(begun.elapsed()) {
+                return Err(error);
+            }
+            sleep(wait).await;
+            backoff = PAGE_RETRY.next(backoff);
+        }
     }
 
     /// Returns the path and query of the next page. `link` comes from the `Link` header of the page at `current`.

@@ -42,8 +42,8 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
             Err(UpstreamError::Unauthorized { host: fresh.site.name.clone(), reason: AuthFailure::NotAccepted })
         }
         StatusCode::UNAUTHORIZED => Err(not_a_registry("/v2/ answers 401 without a supported challenge")),
-        StatusCode::FORBIDDEN | StatusCode::TOO_MANY_REQUESTS => {
-            // `check_status` always fails for these statuses, so the error passed to `and` is never returned.
+        StatusCode::FORBIDDEN => {
+            // `check_status` always fails for this status, so the error passed to `and` is never returned.
             fresh.check_status(answer).await.and(Err(not_a_registry("/v2/ answers neither 200 nor 401")))
         }
         _ => Err(not_a_registry("/v2/ answers neither 200 nor 401")),

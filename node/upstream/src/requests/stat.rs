@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use flotilla_oci::{Digest, Name};
 use http::{Method, StatusCode};
+use tokio::time::sleep;
 
 use crate::{
     UpstreamError,
@@ -54,7 +55,7 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
             }
             Err(UpstreamError::Unavailable { .. }) => {}
             Err(error) if error.may_be_specific_to_head() => head_refused = !error.is_definite_absence(),
-            Err(error) => return Err(error),
+            Err(error) => sleep(error.brief_pause().ok_or(error)?).await,
         }
     }
     let first_byte = RegistryRequest { last: Some(0), ..ask(Method::GET, name, digest, 0) };

@@ -9,7 +9,7 @@ use crate::{HttpError, Reachability, UpstreamError};
 
 #[tokio::test]
 async fn only_temporary_failures_are_retried() {
-    for (first, attempts) in [(503, 2), (500, 2), (404, 1), (403, 1), (429, 1), (400, 1)] {
+    for (first, attempts) in [(503, 2), (500, 2), (404, 1), (403, 1), (429, 2), (400, 1)] {
         let server = Server::start(move |request| Reply::new(if request.nth == 0 { first } else { 200 })).await;
         let _ = Node::new(&server).anonymous().head(&name(), &tag()).await;
         assert_eq!(server.log().iter().filter(|request| request.target != "/v2/").count(), attempts, "{first}");
@@ -33,7 +33,7 @@ async fn only_temporary_failures_are_retried() {
 #[tokio::test]
 async fn a_429_reports_its_retry_after_and_pauses_requests_of_the_same_kind() {
     let server = Server::start(|request| match request.method.as_str() {
-        "HEAD" => Reply::new(429),
+        "HEAD" => Reply::new(200),
         _ => Reply::new(429).header("Retry-After", "170"),
     })
     .await;
@@ -44,8 +44,7 @@ async fn a_429_reports_its_retry_after_and_pauses_requests_of_the_same_kind() {
         assert!(wait <= Duration::from_secs(170) && wait > Duration::from_secs(100), "{wait:?}");
     }
     assert_eq!(server.log().len(), 1, "it was asked once and told us to wait");
-    let error = upstream.head(&name(), &tag()).await.unwrap_err();
-    assert!(matches!(error, UpstreamError::Throttled { retry_after: None, .. }), "{error:?}");
+    upstream.head(&name(), &tag()).await.unwrap();
     assert_eq!(server.log().len(), 2, "HEAD is not what was throttled");
 }
 

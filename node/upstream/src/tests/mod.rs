@@ -2,6 +2,7 @@
 
 mod auth;
 mod blob_checks;
+mod brief_faults;
 mod destinations;
 mod downloads;
 mod ecr;
