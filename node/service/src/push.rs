@@ -6,7 +6,7 @@
 //! A repository serves a blob only if the replicated state has a *link* between the two. A push can create a link in
 //! three ways:
 //! - It uploads the blob.
-//! - It mounts the blob from a repository that the caller may read.
+//! - It mounts the blob from a repository that the caller may read, and that is not private.
 //! - It reuses a blob that the cluster already stores (`adopt`). For this, the caller must be allowed to read
 //!   everything.
 //!
@@ -187,6 +187,11 @@ impl Push {
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");
         let Some(size) = self.pull.link(from, digest)?.filter(|_| is_on) else { return Ok(false) };
+        // A mount from a private repository would make this one private too, and so close all its images to anonymous
+        // callers for good. An upload does not.
+        if view.tables().is_private(from)? {
+            return Ok(false);
+        }
         if self.blocks.check_blob(&view, from, digest).is_err() || self.pull.check_key(from).await.is_err() {
             return Ok(false);
         }
