@@ -5,6 +5,7 @@ mod blobs;
 mod endpoint;
 mod error;
 mod lists;
+mod lookup;
 mod manifests;
 mod pushes;
 mod reply;
@@ -17,7 +18,7 @@ use flotilla_registry::{
     cache_rule::Target,
     mapping::Namespace,
 };
-use flotilla_service::{Caller, Permit, ServiceError, SignedIn};
+use flotilla_service::{Caller, Lookup, Permit, ServiceError, SignedIn};
 use http::{HeaderValue, Request, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
@@ -66,9 +67,10 @@ async fn route(
     }
     let credentials = sign_in::drop_foreign_credentials(app, context, RequestCredentials::read(&head.headers)).await?;
     let required = endpoint.required_scope();
+    let ask_to_sign_in =
+        || OciError::unauthorized("sign in, or ask for an anonymous token", sign_in::challenge(app, context, required));
     if matches!((&endpoint, &credentials), (Endpoint::Ping, RequestCredentials::None)) {
-        let text = "sign in, or ask for an anonymous token";
-        return Err(OciError::unauthorized(text, sign_in::challenge(app, context, required)));
+        return Err(ask_to_sign_in());
     }
     let identity = match sign_in_with_layer_token(app, &endpoint, &head).await {
         Some(identity) => identity,
@@ -145,9 +147,22 @@ async fn route(
                     .map_err(|error| authorization_error(app, context, &caller, &endpoint, error))
                     .inspect_err(|error| count_denied(app, &endpoint, error))?;
                 target = allowed_target;
-                let error = match serve_content(app, context, permit, &target, &endpoint, &head).await {
+                let is_own = namespace == Namespace::Own;
+                let lookup =
+                    is_own.then(|| lookup::classify(app, &caller, &scope, &endpoint, &target, &head)).flatten();
+                // Ask a possible pusher to sign in wherever a lookup could get another answer than a pull.
+                let may_sign_in = is_own && lookup::may_sign_in(&head);
+                if may_sign_in && target.rule().is_some() && app.services.push.rule_allows(&target.repository) {
+                    return Err(ask_to_sign_in());
+                }
+                let error = match serve_content(app, context, permit, &target, &endpoint, &head, lookup).await {
                     Ok(served) => return Ok(served),
                     Err(BlobFailure::Request(error)) => return Err(error),
+                    Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Vulnerable(_)))
+                        if may_sign_in =>
+                    {
+                        return Err(ask_to_sign_in());
+                    }
                     Err(BlobFailure::Service(error)) => error,
                 };
                 // Retry if a new cache rule now covers this name, to avoid a false "not found" (invariant 13 in
@@ -203,16 +218,17 @@ async fn serve_content(
     target: &Target,
     endpoint: &Endpoint,
     head: &request::Parts,
+    lookup: Option<Lookup>,
 ) -> Result<Response<Body>, BlobFailure> {
     match endpoint {
         Endpoint::Manifest { reference, .. } => {
-            Ok(manifests::get(app, context, permit, target, reference, head).await?)
+            Ok(manifests::get(app, context, permit, target, reference, head, lookup).await?)
         }
         Endpoint::Blob { digest, .. } => {
             let response = blobs::get(app, context, permit, target, digest, &head.headers).await?;
             Ok(blobs::with_location(response, &head.uri))
         }
-        Endpoint::BlobHead { digest, .. } => Ok(blobs::head(app, permit, target, digest, &head.headers).await?),
+        Endpoint::BlobHead { digest, .. } => Ok(blobs::head(app, permit, target, digest, &head.headers, lookup).await?),
         Endpoint::Referrers { digest, .. } => {
             Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?)
         }

@@ -38,3 +38,4 @@ mod traffic;
 mod upstream;
 mod warming;
 mod world;
+mod writers;

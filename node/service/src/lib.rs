@@ -68,8 +68,8 @@ pub use parts::{NodeIdentity, Parts};
 pub use prefetch::Prefetch;
 pub use proposer::Proposer;
 pub use pull::{
-    Freshness, IsolatedPulls, ListedReferrers, ListedTags, Pull, PullConfig, Refreshed, ServedBlob, ServedManifest,
-    Source, Validation,
+    Freshness, IsolatedPulls, ListedReferrers, ListedTags, Lookup, Pull, PullConfig, Refreshed, ServedBlob,
+    ServedManifest, Source, Validation,
 };
 pub use pull_counts::PullCounter;
 pub use push::{NewManifest, Push, PushError, Pushed};

@@ -28,6 +28,7 @@ mod examine;
 mod failure;
 mod import;
 mod lists;
+mod lookup;
 mod manifest;
 mod metrics;
 mod prefetching;
@@ -65,6 +66,7 @@ use self::{
 pub use self::{
     config::{IsolatedPulls, PullConfig},
     lists::{ListedReferrers, ListedTags},
+    lookup::Lookup,
     served::{Freshness, Refreshed, ServedBlob, ServedManifest, Source, Validation},
 };
 pub(crate) use self::{

@@ -182,7 +182,7 @@ impl Push {
         let incarnation = self.ensure_repository(permit, repository).await?;
         let view = self.view.load();
         if self.pull.link(repository, digest)?.is_some() {
-            return Ok(!self.pull.is_unrecoverable(&self.pull.target(repository), digest).await?);
+            return Ok(self.pull.stored_len(&self.pull.target(repository), digest).await?.is_some());
         }
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");

@@ -4,7 +4,7 @@ use flotilla_oci::{
     range::{self, RangeRequest},
 };
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Freshness, Permit, ServiceError, Source};
+use flotilla_service::{Freshness, Lookup, Permit, ServiceError, Source};
 use flotilla_transfer::Blob;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header, response};
 
@@ -46,8 +46,12 @@ pub(super) async fn head(
     target: &Target,
     digest: &Digest,
     headers: &HeaderMap,
+    lookup: Option<Lookup>,
 ) -> Result<Response<Body>, ServiceError> {
-    let len = app.services.pull.blob_len(permit, target, digest).await?;
+    let len = match lookup {
+        Some(lookup) => Box::pin(app.services.pull.look_up_blob(permit, target, digest, lookup)).await?,
+        None => app.services.pull.blob_len(permit, target, digest).await?,
+    };
     let etag = ETag::new(digest);
     let response = reply::content(&etag, Freshness::Hit);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {

@@ -1,6 +1,6 @@
 use flotilla_oci::Reference;
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Permit, ServiceError};
+use flotilla_service::{Lookup, Permit, ServiceError};
 use http::{Method, Response, StatusCode, header, request};
 
 use super::reply::{self, ETag};
@@ -18,8 +18,12 @@ pub(super) async fn get(
     target: &Target,
     reference: &Reference,
     head: &request::Parts,
+    lookup: Option<Lookup>,
 ) -> Result<Response<Body>, ServiceError> {
-    let manifest = app.services.pull.manifest(permit, target, reference).await?;
+    let manifest = match lookup {
+        Some(lookup) => Box::pin(app.services.pull.look_up_manifest(permit, target, reference, lookup)).await?,
+        None => app.services.pull.manifest(permit, target, reference).await?,
+    };
     context.log.update(|fields| {
         fields.source = Some(manifest.source.as_str());
         fields.served_bytes = app.services.pull_counts.traffic.served_bytes(target);

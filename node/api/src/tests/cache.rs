@@ -19,7 +19,7 @@ use super::{
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Calls `WarmImage` until the image is cached, as `flotilla cache warm` does.
-async fn warm(world: &World, image: &str, platforms: &[&str]) -> Result<WarmImageOutput, AwsFailure> {
+pub(super) async fn warm(world: &World, image: &str, platforms: &[&str]) -> Result<WarmImageOutput, AwsFailure> {
     let platforms = platforms.iter().map(|platform| (*platform).to_owned()).collect();
     let input = WarmImageInput { image: image.into(), platforms, all_nodes: true };
     let warmed = async {
@@ -38,7 +38,7 @@ fn evict_all_input() -> EvictCacheInput {
 }
 
 /// Evicts every blob of the rule `quay`. Retries because new blobs are protected from eviction for a few seconds.
-async fn evict(world: &World) {
+pub(super) async fn evict(world: &World) {
     let evicted = async {
         loop {
             let output = world.call::<EvictCache>(&evict_all_input()).await.unwrap();

@@ -16,6 +16,7 @@ use super::{
     browse::{allowed, each},
     push::{manifest, sha256},
     world::World,
+    writers::assert_only_writers_find,
 };
 
 fn finding(id: &str, severity: Severity, name: &str, fixed_version: Option<&str>) -> Finding {
@@ -85,6 +86,15 @@ fn findings() -> Vec<Finding> {
         finding("CVE-3", Severity::High, "zlib", None),
         finding("CVE-4", Severity::Undefined, "zlib", Some("2")),
     ]
+}
+
+#[tokio::test]
+async fn a_gate_refuses_pullers_but_not_the_lookups_of_writers() {
+    let world = start().await;
+    let image = push(&world, "team/app", "v1").await;
+    scan(&world, "team/app", &image, result(&world, 0).await).await;
+    world.json(Flotilla, "PutScanGate", json!({ "repositoryName": "team/app", "severity": "HIGH" })).await;
+    assert_only_writers_find(&world, "team/app", "v1", image["digest"].as_str().unwrap()).await;
 }
 
 #[tokio::test]

@@ -17,6 +17,8 @@ pub(super) struct Upstream {
     pub(super) port: u16,
     /// The content type and bytes for each path. `None` makes every request fail.
     content: Arc<Mutex<Option<Content>>>,
+    /// The status of failing requests. `None` leaves them unanswered.
+    failure: Arc<Mutex<Option<u16>>>,
 }
 
 type Content = HashMap<String, (String, Bytes)>;
@@ -30,7 +32,7 @@ impl Upstream {
     pub(super) async fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let upstream = Self { port, content: Arc::new(Mutex::new(Some(HashMap::new()))) };
+        let upstream = Self { port, content: Arc::new(Mutex::new(Some(HashMap::new()))), failure: Arc::default() };
         let server = upstream.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
@@ -74,6 +76,11 @@ impl Upstream {
     }
 
     pub(super) fn fail(&self) {
+        self.fail_with(Some(500));
+    }
+
+    pub(super) fn fail_with(&self, status: Option<u16>) {
+        *self.failure.lock().unwrap() = status;
         *self.content.lock().unwrap() = None;
     }
 
@@ -96,8 +103,12 @@ impl Upstream {
             let mut words = first.split(' ');
             let (method, path) = (words.next().unwrap(), words.next().unwrap());
             let answer = self.content.lock().unwrap().as_ref().map(|content| content.get(path).cloned());
+            let failure = *self.failure.lock().unwrap();
             let (status, media_type, body) = match answer {
-                None => (500, "text/plain".to_owned(), Bytes::new()),
+                None => match failure {
+                    Some(status) => (status, "text/plain".to_owned(), Bytes::new()),
+                    None => std::future::pending().await,
+                },
                 Some(None) => (404, "text/plain".to_owned(), Bytes::new()),
                 Some(Some((media_type, bytes))) => (200, media_type, bytes),
             };

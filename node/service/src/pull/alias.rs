@@ -80,7 +80,7 @@ impl Pull {
 
 /// Returns whether the error only means that the content cannot be fetched right now. A cached copy may then be served
 /// instead.
-fn is_outage(error: &ServiceError) -> bool {
+pub(super) fn is_outage(error: &ServiceError) -> bool {
     matches!(
         error,
         ServiceError::Upstream(_)

@@ -1,20 +1,28 @@
 //! Stores pushed manifests. Every blob and image that a manifest references must already be in the repository.
 
+use std::time::Duration;
+
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest, Manifest, MediaType, Name, Reference, Tag};
-use flotilla_registry::Refusal;
-use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage};
+use flotilla_registry::{Refusal, access::Action};
+use flotilla_state::{Op, Outcome, PART_LIMIT, PushImage, View};
+use tokio::time::timeout;
 
 use super::{Push, PushError};
-use crate::{Permit, ServiceError, warming::warm::wait_until_stored};
+use crate::{Permit, RequestedContent, ServiceError, warming::warm::wait_until_stored};
 
 /// Maximum attempts to store a manifest.
 ///
 /// A large manifest is sent to the replicated state in parts, and a final command joins them. The parts can expire
 /// before that command arrives, and must then be sent again.
 const MAX_ATTEMPTS: usize = 3;
+
+/// The permissions to fetch a blob from an upstream.
+const FETCH_BLOB: [Action; 2] = [Action("ecr:BatchCheckLayerAvailability"), Action("ecr:BatchImportUpstreamImage")];
+/// How long a push waits for the link of a blob that it has fetched from the upstream.
+const LINK_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug)]
 pub struct NewManifest {
@@ -73,6 +81,7 @@ impl Push {
             self.blocks.check(&self.view.load(), repository, tag, Some(&digest))?;
         }
         let incarnation = self.ensure_repository(permit, repository).await?;
+        Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;
         self.make_blobs_durable(permit, repository, incarnation, &manifest).await?;
         self.sync_blobs(repository, &manifest).await?;
         let (media_type, subject) = (manifest.media_type.clone(), manifest.subject.map(|subject| subject.digest));
@@ -117,6 +126,41 @@ impl Push {
         for (index, part) in (0u16..).zip(bytes.chunks(part_len)) {
             let op = Op::PutManifestPart { digest: *digest, index, bytes: bytes.slice_ref(part) };
             self.proposer.propose_as_node(op).await?;
+        }
+        Ok(())
+    }
+
+    /// Fetches the blobs that the repository lacks from its upstream. A client skips the upload of a blob if a HEAD
+    /// found it there.
+    ///
+    /// Stops at the first blob that cannot be fetched. The push is then refused with the list of missing blobs.
+    async fn fetch_skipped_blobs(
+        &self,
+        permit: Permit<'_>,
+        repository: &Name,
+        manifest: &Manifest,
+    ) -> Result<(), ServiceError> {
+        let target = self.pull.target(repository);
+        if target.origin.is_none() {
+            return Ok(());
+        }
+        // Another node may have just recorded the client's uploads.
+        self.proposer.barrier().await?;
+        for digest in manifest.blobs.iter().map(|blob| &blob.digest) {
+            let is_linked = |view: &View| view.tables().link(repository, digest).is_ok_and(|link| link.is_some());
+            if is_linked(&self.view.load()) {
+                continue;
+            }
+            let requested = RequestedContent::Blob(digest);
+            let allowed = self.access.allow_pull(permit.caller(), &FETCH_BLOB, target.clone(), requested).await;
+            let Ok((permit, target)) = allowed else { break };
+            let Ok(served) = self.pull.blob(permit, &target, digest).await else { break };
+            // Only the pull may record the link, because it knows whether the upstream has proved to have the blob.
+            if !wait_until_stored(&self.owner.transfer, served.blob, digest).await?
+                || timeout(LINK_WAIT, self.view.clone().wait_until(is_linked)).await.is_err()
+            {
+                break;
+            }
         }
         Ok(())
     }

@@ -8,9 +8,21 @@ use flotilla_registry::{
 use flotilla_state::{Op, Outcome, View};
 
 use super::{Push, PushError};
-use crate::{DATABASE_PREFIX, Permit, ServiceError, settings::rules::content::allows_push};
+use crate::{Caller, DATABASE_PREFIX, Permit, ServiceError, settings::rules::content::allows_push};
 
 impl Push {
+    /// Returns whether the caller's permissions and the repository's cache rule allow a push. Records no denial.
+    pub fn would_accept(&self, caller: &Caller, name: &Name) -> bool {
+        let resource = Resource::Repository(name.clone());
+        let is_allowed = |action| self.access.would_allow(caller, Action(action), &resource);
+        self.rule_allows(name) && (is_allowed("ecr:PutImage") || is_allowed("ecr:InitiateLayerUpload"))
+    }
+
+    /// Returns whether the repository has no cache rule, or one that allows pushes.
+    pub fn rule_allows(&self, name: &Name) -> bool {
+        check_rule(&self.view.load(), name).is_ok()
+    }
+
     /// Makes sure that the repository exists, and that its key allows pushes. A missing one is created if the caller
     /// may create it and a creation template covers its name.
     ///

@@ -1,0 +1,130 @@
+//! Answers *lookups*: the reads with which a client prepares a push, a signature or a deletion.
+//!
+//! A lookup finds a stored image even if a gate or a block refuses it. Otherwise the image could be neither replaced
+//! nor deleted. A lookup never returns the bytes of a blob.
+
+use std::time::Duration;
+
+use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_oci::{Digest, Name, Reference};
+use flotilla_registry::cache_rule::Target;
+use tokio::time::timeout;
+
+use super::{Freshness, Pull, ServedManifest, alias::is_outage, failure::Failure};
+use crate::{Permit, ServiceError};
+
+/// How long the lookup of a push waits for the upstream.
+const UPSTREAM_WAIT: Duration = Duration::from_secs(4);
+
+/// The purpose of a lookup. Use it only for a caller who may change the repository.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// The client is about to sign or delete an image. A failure of the upstream is an error, as in a pull.
+    Subject,
+    /// The client asks whether it must upload something. If the upstream fails, what is not stored counts as absent.
+    Push,
+    /// Like `Push`, but the client may also be pulling, so the upstream is asked for blobs too.
+    PushOrPull,
+}
+
+impl Pull {
+    /// Looks up a manifest.
+    ///
+    /// # Errors
+    /// As [`Pull::manifest`], with the exceptions that [`Lookup`] names.
+    pub async fn look_up_manifest(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        reference: &Reference,
+        lookup: Lookup,
+    ) -> Result<ServedManifest, ServiceError> {
+        // An image that only the alias has must still be pushed to this repository.
+        let target = &Target { alias: target.alias.clone().filter(|_| lookup == Lookup::Subject), ..target.clone() };
+        let pulled = self.manifest(permit, target, reference);
+        let ignores_upstream = lookup != Lookup::Subject && target.rule().is_some();
+        let pulled = if ignores_upstream { timeout(UPSTREAM_WAIT, pulled).await.ok() } else { Some(pulled.await) };
+        let refusal = match pulled {
+            Some(Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Vulnerable(_)))) => Some(refusal),
+            Some(Err(error))
+                if ignores_upstream && (is_outage(&error) || matches!(error, ServiceError::Filtered { .. })) =>
+            {
+                None
+            }
+            Some(outcome) => return outcome,
+            None => None,
+        };
+        self.check_key(&target.repository).await?;
+        self.context.check_isolated()?;
+        match (self.stored_manifest(&target.repository, reference).await, refusal) {
+            (Err(Failure::Absent), Some(refusal)) if lookup == Lookup::Subject => Err(refusal),
+            (stored, _) => stored.map_err(|failure| failure.into_manifest_error(&target.repository, reference)),
+        }
+    }
+
+    async fn stored_manifest(&self, repository: &Name, reference: &Reference) -> Result<ServedManifest, Failure> {
+        self.context.barrier().await?;
+        let view = self.context.view.load();
+        let digest = match reference {
+            Reference::Digest(digest) => *digest,
+            Reference::Tag(tag) => view.tables().tag(repository, tag)?.ok_or(Failure::Absent)?.digest,
+        };
+        if view.tables().archive(repository, &digest)?.is_some_and(|record| record.archived) {
+            return Err(Failure::Absent);
+        }
+        self.manifests.stored_manifest(&view, repository, &digest, Freshness::Hit)
+    }
+
+    /// Returns the length of a blob that a push need not upload.
+    ///
+    /// # Errors
+    /// `NoBlob` if the client must upload the blob. `Blocked` if the whole repository is blocked.
+    pub async fn look_up_blob(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        digest: &Digest,
+        lookup: Lookup,
+    ) -> Result<ByteLen, ServiceError> {
+        let repository = &target.repository;
+        self.check_key(repository).await?;
+        self.context.check_isolated()?;
+        self.context.blocks.check(&self.context.view.load(), repository, None, None)?;
+        if let Some(len) = self.stored_len(target, digest).await? {
+            return Ok(len);
+        }
+        let asks_upstream = lookup != Lookup::Push
+            && self.context.blocks.check_blob(&self.context.view.load(), repository, digest).is_ok();
+        // The cached lengths are not used. The client will skip its upload, so the upstream must be working now.
+        if let Some(origin) = target.origin.as_ref().filter(|_| asks_upstream) {
+            let caller = permit.caller();
+            if self.context.limits.charge_miss(&self.context.limits.payer(caller), false).is_ok()
+                && let Ok(Ok(proof)) =
+                    timeout(UPSTREAM_WAIT, self.context.transfer.prove(digest, origin, caller.priority().into())).await
+                && let Some(len) = proof.len
+            {
+                return Ok(len);
+            }
+        }
+        self.context.proposer.barrier().await?;
+        let len = self.stored_len(target, digest).await?;
+        len.ok_or_else(|| ServiceError::NoBlob { repository: repository.clone(), digest: *digest })
+    }
+
+    /// Returns the length of a blob if the repository has a link to it, and the blob is neither evicted nor lost.
+    pub(crate) async fn stored_len(&self, target: &Target, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
+        let Some(len) = self.link(&target.repository, digest)? else { return Ok(None) };
+        let is_durable = self.context.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable());
+        let is_stored = match is_durable {
+            true => !self.is_unrecoverable(target, digest).await?,
+            false => self.has_copy(digest).await,
+        };
+        Ok(is_stored.then_some(len))
+    }
+
+    async fn has_copy(&self, digest: &Digest) -> bool {
+        let transfer = &self.context.transfer;
+        transfer.holds(digest).await.unwrap_or(false)
+            || transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty())
+    }
+}
