@@ -95,6 +95,14 @@ impl Image {
         Self { manifest: encode(&manifest), ..self }
     }
 
+    /// Returns the image with `urls` in the descriptor of its first layer, as a Windows base layer has them.
+    #[must_use]
+    pub fn with_layer_urls(self) -> Self {
+        let mut manifest: Value = serde_json::from_slice(&self.manifest.bytes()).expect("a manifest is JSON");
+        manifest["layers"][0]["urls"] = json!(["https://vendor.example.test/base"]);
+        Self { manifest: encode(&manifest), ..self }
+    }
+
     fn artifact_with_subject(seed: u64, subject: Option<&Self>) -> Self {
         let config = Content::from_bytes("{}");
         let mut manifest = json!({

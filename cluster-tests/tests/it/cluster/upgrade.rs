@@ -42,6 +42,8 @@ fn replace_binary(cluster: &mut Cluster, node: usize, program: &str) {
 /// Upgrades the nodes one at a time, with the leader first or last. While versions are mixed, checks after each step
 /// that changes work, the level is unchanged and all states match.
 fn upgrade(cluster: &mut Cluster, hub: &Upstream, leader_first: bool) {
+    let old_level = status(cluster, 0)["cluster"]["level"].take();
+    assert!(old_level.as_u64().is_some_and(|level| level < NEW_LEVEL), "the cluster starts at level {old_level}");
     let mut old: Vec<usize> = (0..cluster.len()).collect();
     while !old.is_empty() {
         let leader = cluster.leader(0);
@@ -52,7 +54,7 @@ fn upgrade(cluster: &mut Cluster, hub: &Upstream, leader_first: bool) {
         cluster.wait_until_healthy();
         if !old.is_empty() {
             make_changes_through_every_node(cluster, hub, old.len() as u64);
-            (0..cluster.len()).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], OLD_LEVEL));
+            (0..cluster.len()).for_each(|node| assert_eq!(status(cluster, node)["cluster"]["level"], old_level));
             assert_same_state(cluster);
         }
     }
