@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 10;
+pub const CLUSTER_VERSION: u16 = 11;
 
 /// Metadata about the replicated state as a whole.
 ///
