@@ -66,6 +66,8 @@ pub struct NewBackup {
     /// The cluster's keys, encrypted with the passphrase. [`flotilla_storage::ExportedKeys::from_wrapped`] decrypts
     /// them.
     pub keys: Option<Vec<u8>>,
+    /// Whether this node could not catch up with a leader before the export.
+    pub lacks_majority: bool,
 }
 
 /// The result of reading part of a blob for a backup.
@@ -115,7 +117,7 @@ impl Backups {
         }
         // Catch up with the leader, so that the backup includes every acknowledged change. That fails if no majority is
         // reachable; the local state is then exported as it is.
-        let _ = self.consensus.read_barrier().await;
+        let lacks_majority = self.consensus.read_barrier().await.is_err();
         let keys = self.keyring.export();
         let exported = self.consensus.export().await.map_err(export_error)?;
         // If the keyring changed during the export, the exported keys may not decrypt all secrets in the state.
@@ -134,7 +136,7 @@ impl Backups {
         let id = format!("{:032x}", self.host.entropy.u128());
         self.exports().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
         self.spawn_expiry(id.clone());
-        Ok(NewBackup { id, len, applied, meta, keys })
+        Ok(NewBackup { id, len, applied, meta, keys, lacks_majority })
     }
 
     /// Reads one part of an export, starting at `first_byte`. Returns no bytes past the end.

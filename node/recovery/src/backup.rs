@@ -12,6 +12,7 @@ mod encrypted;
 mod error;
 mod folder;
 mod images;
+mod order;
 mod restore;
 mod retention;
 #[cfg(test)]

@@ -82,6 +82,9 @@ pub struct CreateBackupOutput {
     /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no passphrase.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keys: Option<Base64>,
+    /// Whether the node could not catch up with a leader, so that the snapshot may lack acknowledged changes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub lacks_majority: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -10,7 +10,7 @@ use flotilla_state::BlobRecord;
 use flotilla_storage::Passphrase;
 use serde::{Deserialize, Serialize};
 
-use super::BackupError;
+use super::{BackupError, order::EntryName};
 
 /// Minimum length of a backup passphrase in characters, as the API requires.
 const MIN_PASSPHRASE_CHARS: usize = 12;
@@ -68,9 +68,9 @@ pub struct RestoreArguments {
     /// Folder of the backups
     #[arg(long, value_name = "DIR")]
     pub(super) from: PathBuf,
-    /// Restore the backup taken at this Raft log index, as listed in backup.json; default: the newest backup
+    /// Restore this backup, as `flotilla backup verify` lists it; default: the newest backup
     #[arg(long, value_name = "ENTRY")]
-    pub(super) at: Option<u64>,
+    pub(super) at: Option<EntryName>,
     /// File with the passphrase that the backup was made with; if omitted, the root user gets new access keys
     #[arg(long, value_name = "FILE")]
     pub(super) passphrase_file: Option<PathBuf>,

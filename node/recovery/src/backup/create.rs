@@ -138,7 +138,7 @@ async fn state(
     progress: &mut Progress,
 ) -> Result<BackupEntry, BackupError> {
     let text = format!("the state, {}", ByteLen(new.size_in_bytes));
-    let mut file = writer.new_file()?;
+    let (mut file, mut hasher) = (writer.new_file()?, blake3::Hasher::new());
     while file.len() < new.size_in_bytes {
         let input = ReadBackupInput { backup_id: new.backup_id.clone(), first_byte: file.len() };
         let part = call_with_retry::<ReadBackup>(node, &input).await?.part.0;
@@ -146,18 +146,21 @@ async fn state(
             return Err(BackupError::Truncated);
         }
         file.write(&part)?;
+        hasher.update(&part);
         let fraction = Some((file.len(), new.size_in_bytes));
         progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
     }
-    let entry = BackupEntry {
+    let mut entry = BackupEntry {
         log_index: new.log_index,
+        number: None,
+        cluster_epoch: None,
         // The cast is safe: `taken_at` counts seconds since 1970, so it is never negative.
         taken_at_ms: Timestamp((new.taken_at * 1000.0).round() as u64),
         state_in_bytes: new.size_in_bytes,
         blobs,
         has_keys: new.keys.is_some(),
     };
-    file.finish(&writer.folder.state(&entry))?;
+    writer.put_state(&mut entry, file, hasher.finalize(), new.lacks_majority)?;
     if let Some(keys) = &new.keys {
         writer.put_keys(&entry, &keys.0)?;
     }

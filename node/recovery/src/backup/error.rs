@@ -5,6 +5,7 @@ use flotilla_cli::CliError;
 use flotilla_consensus::{RefoundError, SnapshotError};
 use flotilla_storage::{KeyringError, StorageError, data_folder::FolderError};
 
+use super::order::EntryName;
 use crate::{StartNodeError, root_keys::RootKeysError};
 
 /// An error from creating, verifying or restoring a backup.
@@ -27,7 +28,17 @@ pub(crate) enum BackupError {
     #[error("another backup is being made in {}", .0.display())]
     InUse(PathBuf),
     #[error("there is no backup of entry {0}; backup.json lists the available backups")]
-    NoEntry(u64),
+    NoEntry(EntryName),
+    #[error(
+        "no backup was made: this node is in epoch {node}, but the folder's newest backup is of epoch {backup}. \
+         Back up a node of the promoted cluster, or use a separate folder"
+    )]
+    EarlierEpoch { node: u64, backup: u64 },
+    #[error(
+        "no backup was made: this node reaches no majority, and its state (entry {node}) is older than the folder's \
+         newest backup (entry {backup}). Back up another node, or use a separate folder"
+    )]
+    Behind { node: u64, backup: u64 },
     #[error("{} cannot be used", path.display())]
     State { path: PathBuf, source: SnapshotError },
     #[error("the node sent fewer bytes than it announced")]

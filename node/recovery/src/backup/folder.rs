@@ -1,9 +1,10 @@
 //! The folder that holds the backups of one cluster:
 //!
 //! ```text
-//! backup.json              the list of backups, oldest first; written last
+//! backup.json              the list of backups, in the order in which they were made; written last
 //! 000000012345/state       all rows at that log index, in checksummed frames
 //! 000000012345/keys        the cluster's keys, if a passphrase was given to encrypt them
+//! 000000012345-2/          another backup at the same log index
 //! blobs/sha256/ab/ab12…    blobs by digest, shared by all backups
 //! blobs/sha256/ab/ab12….TAG.enc   encrypted blobs (see `encrypted`)
 //! ```
@@ -30,11 +31,16 @@ use super::{
     BackupError,
     arguments::BlobChoice,
     encrypted::{self, StoredForm},
+    order::{self, EntryName},
 };
 
 const INDEX: &str = "backup.json";
 const UNFINISHED: &str = "unfinished";
-const FORMAT: u32 = 1;
+/// The format of a folder in which each backup's subfolder is named after its log index alone.
+const FIRST_FORMAT: u32 = 1;
+/// The format that also has numbered subfolders. It is written only while there is one, because releases up to 0.2.0
+/// refuse it.
+const FORMAT: u32 = 2;
 
 pub(super) struct BackupFolder {
     path: PathBuf,
@@ -56,11 +62,22 @@ struct Index {
 pub(super) struct BackupEntry {
     /// The index of the last log entry that the backup's state includes.
     pub(super) log_index: u64,
+    /// Tells backups at the same log index apart. The first has no number, and the second has 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) number: Option<u32>,
+    #[serde(default)]
+    pub(super) cluster_epoch: Option<u64>,
     /// The time of the backup's state, in milliseconds since the Unix epoch.
     pub(super) taken_at_ms: Timestamp,
     pub(super) state_in_bytes: u64,
     pub(super) blobs: BlobChoice,
     pub(super) has_keys: bool,
+}
+
+impl BackupEntry {
+    pub(super) fn number(&self) -> u32 {
+        self.number.unwrap_or(1)
+    }
 }
 
 /// A backup folder that is locked for writing.
@@ -105,26 +122,30 @@ impl BackupFolder {
             return Err(BackupError::Format { path: file, found, known: FORMAT });
         }
         let index = serde_json::from_value(value).map_err(unreadable)?;
-        Ok(Some(Self { path: path.to_owned(), index }))
+        let mut folder = Self { path: path.to_owned(), index };
+        folder.index.backups = order::in_order(&folder);
+        Ok(Some(folder))
     }
 
+    /// Returns the backups, oldest first.
     pub(super) fn backups(&self) -> &[BackupEntry] {
         &self.index.backups
     }
 
-    /// Returns the backup taken at log index `at`, or the newest one if `at` is `None`.
+    /// Returns the newest backup that fits `at`, or the newest of all if `at` is `None`.
     ///
     /// # Errors
     /// Fails if there is no such backup.
-    pub(super) fn find(&self, at: Option<u64>) -> Result<&BackupEntry, BackupError> {
+    pub(super) fn find(&self, at: Option<EntryName>) -> Result<&BackupEntry, BackupError> {
         match at {
-            Some(at) => self.index.backups.iter().find(|backup| backup.log_index == at).ok_or(BackupError::NoEntry(at)),
+            Some(at) => self.index.backups.iter().rfind(|backup| at.fits(backup)).ok_or(BackupError::NoEntry(at)),
             None => self.index.backups.last().ok_or_else(|| BackupError::NoBackup(self.path.clone())),
         }
     }
 
     fn folder_of(&self, backup: &BackupEntry) -> PathBuf {
-        self.path.join(format!("{:012}", backup.log_index))
+        let number = backup.number.map(|number| format!("-{number}")).unwrap_or_default();
+        self.path.join(format!("{:012}{number}", backup.log_index))
     }
 
     pub(super) fn state(&self, backup: &BackupEntry) -> PathBuf {
@@ -182,7 +203,8 @@ fn name_of(algorithm: Algorithm) -> &'static str {
 /// Returns whether `folder` holds a backup: its name is a log index, and it contains only files that a backup writes.
 /// The check is strict because the operator may keep other folders beside the backups, and those must not be deleted.
 fn is_backup_folder(folder: &Path) -> bool {
-    let is_entry = |name: &str| name.len() >= 12 && name.bytes().all(|byte| byte.is_ascii_digit());
+    let is_entry =
+        |name: &str| name.bytes().take_while(u8::is_ascii_digit).count() >= 12 && name.parse::<EntryName>().is_ok();
     let is_known = |file: fs::DirEntry| matches!(file.file_name().to_str(), Some("state" | "keys" | "keys.tmp"));
     folder.file_name().and_then(OsStr::to_str).is_some_and(is_entry)
         && fs::read_dir(folder).is_ok_and(|mut files| files.all(|file| file.is_ok_and(is_known)))
@@ -206,7 +228,7 @@ impl BackupWriter {
         let new = || BackupFolder {
             path: path.to_owned(),
             index: Index {
-                format: FORMAT,
+                format: FIRST_FORMAT,
                 cluster_id: cluster_id.to_owned(),
                 account_id: account_id.to_owned(),
                 backups: vec![],
@@ -252,6 +274,37 @@ impl BackupWriter {
         Ok(new)
     }
 
+    /// Stores the state in `file`, whose BLAKE3 hash is `hash`, and completes `backup` with its number and epoch. A
+    /// listed backup is replaced only by one with the same state, and never loses its keys.
+    ///
+    /// # Errors
+    /// Fails on a disk error, and as [`order::check_is_current`].
+    pub(super) fn put_state(
+        &self,
+        backup: &mut BackupEntry,
+        file: NewFile,
+        hash: blake3::Hash,
+        lacks_majority: bool,
+    ) -> Result<(), BackupError> {
+        backup.cluster_epoch = order::epoch_of(&file.path);
+        order::check_is_current(&self.folder, backup, lacks_majority)?;
+        let at_index = || self.folder.backups().iter().filter(|other| other.log_index == backup.log_index);
+        let is_same = |other: &&BackupEntry| {
+            let hash_of = |file| blake3::Hasher::new().update_reader(file).map(|hasher| hasher.finalize());
+            (backup.has_keys || !other.has_keys)
+                && match File::open(self.folder.state(other)).and_then(hash_of) {
+                    Ok(found) => found == hash,
+                    // The operator has deleted a damaged file, so that the next backup replaces it.
+                    Err(error) => error.kind() == io::ErrorKind::NotFound,
+                }
+        };
+        backup.number = match at_index().rfind(is_same) {
+            Some(same) => same.number,
+            None => at_index().map(|other| other.number().saturating_add(1)).max(),
+        };
+        file.finish(&self.folder.state(backup))
+    }
+
     /// Writes a backup's encrypted keys.
     ///
     /// # Errors
@@ -261,15 +314,13 @@ impl BackupWriter {
         write_private_file(&*self.disk, &path, keys).map_err(BackupError::io("write", path))
     }
 
-    /// Commits a backup by listing it in `backup.json`, replacing any backup at the same log index. Then removes the
-    /// remains of failed backups.
+    /// Commits a backup by listing it in `backup.json` as the newest. Then removes the remains of failed backups.
     ///
     /// # Errors
     /// Fails on a disk error.
     pub(super) fn commit(&mut self, backup: BackupEntry) -> Result<(), BackupError> {
-        self.folder.index.backups.retain(|other| other.log_index != backup.log_index);
+        self.folder.index.backups.retain(|other| (other.log_index, other.number) != (backup.log_index, backup.number));
         self.folder.index.backups.push(backup);
-        self.folder.index.backups.sort_by_key(|backup| backup.log_index);
         self.write_index()?;
         self.remove_unlisted()
     }
@@ -306,7 +357,9 @@ impl BackupWriter {
         Ok(older.len())
     }
 
-    fn write_index(&self) -> Result<(), BackupError> {
+    fn write_index(&mut self) -> Result<(), BackupError> {
+        let has_numbers = self.folder.backups().iter().any(|backup| backup.number.is_some());
+        self.folder.index.format = if has_numbers { FORMAT } else { FIRST_FORMAT };
         let path = self.folder.path.join(INDEX);
         let text = serde_json::to_vec_pretty(&self.folder.index)
             .expect("the index has only string keys, so serialising cannot fail");

@@ -6,7 +6,7 @@ use std::{
     sync::Arc,
 };
 
-use flotilla_base::{ByteLen, Secret};
+use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_consensus::Consensus;
 use flotilla_oci::{Digest, MediaType, Name};
 use flotilla_registry::access::PrincipalArn;
@@ -113,11 +113,23 @@ impl Fixture {
 
     /// Writes a backup directly, with the content that a node's API would return.
     async fn back_up(&self, has_keys: bool) -> BackupEntry {
+        self.back_up_with(has_keys, false, |_| {}).await.unwrap()
+    }
+
+    /// Like [`Fixture::back_up`], but `change` alters what the node says about its state.
+    async fn back_up_with(
+        &self,
+        has_keys: bool,
+        lacks_majority: bool,
+        change: impl FnOnce(&mut BackupEntry),
+    ) -> Result<BackupEntry, BackupError> {
         let state = self.consensus.export().await.unwrap();
         let cluster = state.meta.cluster.unwrap().to_string();
         let mut writer = self.begin(&cluster).unwrap();
-        let entry = BackupEntry {
+        let mut entry = BackupEntry {
             log_index: state.applied.0,
+            number: None,
+            cluster_epoch: None,
             taken_at_ms: state.meta.time,
             state_in_bytes: state.len.0,
             blobs: BlobChoice::Pushed,
@@ -125,7 +137,10 @@ impl Fixture {
         };
         let mut bytes = vec![0; usize::try_from(state.len.0).unwrap()];
         assert_eq!(state.file.read_at(0, &mut bytes).unwrap(), bytes.len());
-        put(&writer, &bytes, &writer.folder.state(&entry));
+        change(&mut entry);
+        let mut file = writer.new_file().unwrap();
+        file.write(&bytes).unwrap();
+        writer.put_state(&mut entry, file, blake3::hash(&bytes), lacks_majority)?;
         for (digest, bytes) in BLOBS {
             put(&writer, bytes, &writer.folder.blob(&digest.parse().unwrap(), &Default::default()));
         }
@@ -133,7 +148,20 @@ impl Fixture {
             writer.put_keys(&entry, &self.keyring.export().wrap(&self.host, &passphrase())).unwrap();
         }
         writer.commit(entry.clone()).unwrap();
-        entry
+        Ok(entry)
+    }
+
+    /// Returns the names of the backups, in the order in which `backup verify` lists them.
+    fn listed(&self) -> Vec<String> {
+        let report = serde_json::to_value(verify::verify(&self.backups(), &mut Progress::new()).unwrap()).unwrap();
+        report["backups"].as_array().unwrap().iter().map(|it| it["entry"].as_str().unwrap().to_owned()).collect()
+    }
+
+    fn edit_index(&self, edit: impl FnOnce(&mut serde_json::Value)) {
+        let path = self.backups().join("backup.json");
+        let mut index = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
+        edit(&mut index);
+        fs::write(path, index.to_string()).unwrap();
     }
 
     async fn restore(&self, to: &str, passphrase: Option<Secret>) -> Result<RestoreReport, BackupError> {
@@ -298,7 +326,8 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
         folder.backups().iter().map(|entry| entry.log_index).collect::<Vec<_>>(),
         [first.log_index, second.log_index]
     );
-    assert!(folder.find(Some(first.log_index)).is_ok() && matches!(folder.find(Some(0)), Err(BackupError::NoEntry(0))));
+    let find = |log_index: u64| folder.find(log_index.to_string().parse().ok());
+    assert!(find(first.log_index).is_ok() && matches!(find(0), Err(BackupError::NoEntry(_))));
 
     let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
     let mut writer = fixture.begin(&cluster).unwrap();
@@ -311,4 +340,69 @@ async fn pruning_deletes_old_backups_and_unreferenced_blobs() {
         assert!(folder.blob(&digest.parse().unwrap(), &Default::default()).exists());
     }
     assert_eq!(BackupFolder::open(&fixture.backups()).unwrap().backups().len(), 1);
+}
+
+#[tokio::test]
+async fn the_backup_made_last_is_the_newest_whatever_its_index_and_time() {
+    let fixture = Fixture::new().await;
+    let at = |log_index, ms| move |it: &mut BackupEntry| (it.log_index, it.taken_at_ms) = (log_index, Timestamp(ms));
+    fixture.back_up_with(false, false, at(90, 9_000)).await.unwrap();
+    fixture.back_up_with(false, false, at(40, 8_000)).await.unwrap();
+    fixture.propose(Op::DeleteRepository { name: "own/app".parse().unwrap(), force: true }).await;
+    let last = fixture.back_up_with(false, false, at(40, 1_000)).await.unwrap();
+    assert_eq!(fixture.listed(), ["90", "40-1", "40-2"]);
+    assert_eq!(fixture.restore("new", None).await.unwrap().images, 0);
+    let folder = BackupFolder::open(&fixture.backups()).unwrap();
+    let images = |name: &str| {
+        let entry = folder.find(Some(name.parse().unwrap())).unwrap();
+        contents::BackupState::open(&folder, entry).unwrap().summarize().unwrap().images
+    };
+    assert_eq!(["40", "40-1", "40-2"].map(images), [0, 1, 0]);
+    fixture.edit_index(|index| assert_eq!(index["format"], 2, "an earlier release would restore the wrong state"));
+
+    let cluster = fixture.consensus.view().load().meta.cluster.unwrap().to_string();
+    assert_eq!(retention::keep(&mut fixture.begin(&cluster).unwrap(), 1).unwrap(), 2);
+    assert!(fixture.listed() == ["40"] && folder.state(&last).exists());
+}
+
+#[tokio::test]
+async fn a_backup_of_the_same_state_replaces_the_earlier_one_unless_that_would_lose_its_keys() {
+    let fixture = Fixture::new().await;
+    for has_keys in [false, true, true] {
+        fixture.back_up_with(has_keys, false, |it| it.log_index = 7).await.unwrap();
+    }
+    assert_eq!(fixture.listed(), ["7"]);
+    fixture.edit_index(|index| assert_eq!(index["format"], 1));
+    fixture.back_up_with(false, false, |it| it.log_index = 7).await.unwrap();
+    assert_eq!(fixture.listed(), ["7-1", "7-2"]);
+}
+
+#[tokio::test]
+async fn a_node_that_missed_changes_of_the_newest_backup_is_refused() {
+    let fixture = Fixture::new().await;
+    fixture.back_up_with(false, false, |it| it.log_index = 50).await.unwrap();
+    let behind = fixture.back_up_with(false, true, |it| it.log_index = 49).await.unwrap_err();
+    assert!(matches!(behind, BackupError::Behind { node: 49, backup: 50 }), "{behind}");
+    fixture.back_up_with(false, true, |it| it.log_index = 51).await.unwrap();
+    fixture.edit_index(|index| index["backups"][1]["clusterEpoch"] = 2.into());
+    let void = fixture.back_up_with(false, false, |it| it.log_index = 99).await.unwrap_err();
+    assert!(matches!(void, BackupError::EarlierEpoch { node: 1, backup: 2 }), "{void}");
+    assert_eq!(fixture.listed(), ["50", "51"]);
+}
+
+#[tokio::test]
+async fn a_list_that_an_earlier_release_sorted_by_index_is_put_in_order() {
+    let fixture = Fixture::new().await;
+    for (log_index, ms) in [(40, 9_000), (90, 8_000)] {
+        let change = |it: &mut BackupEntry| (it.log_index, it.taken_at_ms) = (log_index, Timestamp(ms));
+        fixture.back_up_with(false, false, change).await.unwrap();
+    }
+    fixture.edit_index(|index| {
+        for backup in index["backups"].as_array_mut().unwrap() {
+            backup.as_object_mut().unwrap().remove("clusterEpoch").unwrap();
+        }
+    });
+    assert_eq!(fixture.listed(), ["90", "40"]);
+    fixture.back_up_with(false, false, |it| (it.log_index, it.taken_at_ms) = (60, Timestamp(1))).await.unwrap();
+    assert_eq!(fixture.listed(), ["90", "40", "60"]);
 }

@@ -15,6 +15,7 @@ use super::{
     contents::{BackupState, BlobCounts},
     encrypted,
     folder::BackupFolder,
+    order::EntryName,
     retention::digests,
 };
 
@@ -36,6 +37,8 @@ pub(super) struct VerifyReport {
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct VerifiedBackup {
+    /// The name that selects the backup in `restore --at`.
+    entry: String,
     log_index: u64,
     taken_at_ms: Timestamp,
     state_in_bytes: u64,
@@ -54,7 +57,7 @@ impl Report for VerifyReport {
     fn text(&self) -> String {
         let row = |backup: &VerifiedBackup| {
             [
-                backup.log_index.to_string(),
+                backup.entry.clone(),
                 age(backup.taken_at_ms.seconds(), self.now),
                 ByteLen(backup.state_in_bytes).to_string(),
                 if backup.has_keys { "yes" } else { "no" }.to_owned(),
@@ -68,7 +71,7 @@ impl Report for VerifyReport {
         let mut text = table(header, self.backups.iter().map(row));
         text += &format!("{} blobs hashed, {}\n", self.blobs, ByteLen(self.blobs_in_bytes));
         for backup in &self.backups {
-            text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.log_index)));
+            text.extend(backup.damage.iter().map(|why| format!("damaged  entry {}: {why}\n", backup.entry)));
         }
         text.extend(self.damaged_blobs.iter().map(|path| format!("damaged  {path}: remove it and make a backup\n")));
         text + &self.backups.last().map(|newest| newest.blobs.missing_text()).unwrap_or_default()
@@ -104,6 +107,7 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
             Err(error) => (None, BlobCounts::default(), Some(error.chain())),
         };
         verified.backups.push(VerifiedBackup {
+            entry: EntryName::of(entry, folder.backups()).to_string(),
             log_index: entry.log_index,
             taken_at_ms: entry.taken_at_ms,
             state_in_bytes: entry.state_in_bytes,

@@ -32,6 +32,7 @@ impl Handle for CreateBackup {
             cluster_id: new.meta.cluster.unwrap_or_default().to_string(),
             account_id: call.app.account_id(),
             keys: new.keys.map(Base64),
+            lacks_majority: new.lacks_majority,
         })
     }
 }

@@ -1,0 +1,105 @@
+//! Names the backups of a folder, and decides which one is the newest.
+//!
+//! The newest backup is the one that was added last. Neither the log index nor the time can tell: a promotion or a
+//! rolled-back volume takes the index back, and a clock may be wrong.
+
+use std::{fs::File, path::Path, str::FromStr};
+
+use flotilla_consensus::StateRows;
+use flotilla_state::BackupRow;
+
+use super::{
+    BackupError,
+    folder::{BackupEntry, BackupFolder},
+};
+
+/// The value of `--at`: a log index, and after a hyphen the number of one of several backups at that index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EntryName {
+    log_index: u64,
+    number: Option<u32>,
+}
+
+impl FromStr for EntryName {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (log_index, number) = text.split_once('-').map_or((text, None), |(index, number)| (index, Some(number)));
+        match (log_index.parse(), number.map(str::parse).transpose()) {
+            (Ok(log_index), Ok(number)) => Ok(Self { log_index, number }),
+            _ => Err("expected an entry as `flotilla backup verify` lists it, such as 81234 or 81234-2"),
+        }
+    }
+}
+
+impl std::fmt::Display for EntryName {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}", self.log_index)?;
+        self.number.map_or(Ok(()), |number| write!(f, "-{number}"))
+    }
+}
+
+impl EntryName {
+    /// Returns the shortest name that fits only `backup` among `all`.
+    pub(super) fn of(backup: &BackupEntry, all: &[BackupEntry]) -> Self {
+        let is_shared = all.iter().filter(|other| other.log_index == backup.log_index).count() > 1;
+        Self { log_index: backup.log_index, number: is_shared.then_some(backup.number()) }
+    }
+
+    pub(super) fn fits(self, backup: &BackupEntry) -> bool {
+        self.log_index == backup.log_index && self.number.is_none_or(|number| number == backup.number())
+    }
+}
+
+/// Reads the cluster epoch from a state file. Returns `None` if the file cannot be read.
+pub(super) fn epoch_of(state: &Path) -> Option<u64> {
+    let file = File::open(state).ok()?;
+    let mut rows = StateRows::over(&file).ok()?;
+    loop {
+        for (table, key, row) in &rows.page().ok()?? {
+            if let Ok(BackupRow::Meta(meta)) = BackupRow::read(*table, key, row) {
+                return Some(meta.cluster_epoch.0);
+            }
+        }
+    }
+}
+
+/// Returns the folder's backups, oldest first and with their epochs.
+///
+/// Releases up to 0.2.0 sorted the list by log index, and recorded no epochs. In their folders, the epoch and then the
+/// time are the best evidence of the order.
+pub(super) fn in_order(folder: &BackupFolder) -> Vec<BackupEntry> {
+    let mut backups = folder.backups().to_vec();
+    if backups.iter().any(|backup| backup.cluster_epoch.is_none()) {
+        backups.sort_by_key(|backup| (backup.taken_at_ms, backup.log_index));
+        let mut epoch = 0;
+        for backup in &mut backups {
+            // A damaged backup keeps its place in time, so that a restore reports it and does not skip it.
+            epoch = epoch_of(&folder.state(backup)).unwrap_or(epoch);
+            backup.cluster_epoch = Some(epoch);
+        }
+        backups.sort_by_key(|backup| backup.cluster_epoch);
+    }
+    backups
+}
+
+/// Checks that `new` may become the newest backup. `lacks_majority` says that its node could not catch up.
+///
+/// # Errors
+/// Fails if the node has missed changes that the newest backup holds. Adding its state would make a restore lose them.
+pub(super) fn check_is_current(
+    folder: &BackupFolder,
+    new: &BackupEntry,
+    lacks_majority: bool,
+) -> Result<(), BackupError> {
+    let Some(newest) = folder.backups().last() else { return Ok(()) };
+    if let (Some(node), Some(backup)) = (new.cluster_epoch, newest.cluster_epoch)
+        && node < backup
+    {
+        return Err(BackupError::EarlierEpoch { node, backup });
+    }
+    if lacks_majority && new.cluster_epoch == newest.cluster_epoch && new.log_index < newest.log_index {
+        return Err(BackupError::Behind { node: new.log_index, backup: newest.log_index });
+    }
+    Ok(())
+}
