@@ -101,8 +101,8 @@ impl AppState {
             draining: AtomicBool::new(false),
             call_budget: MemoryBudget::new(CALL_BUDGET_BYTES),
             form_budget: MemoryBudget::new(FORM_BUDGET_BYTES),
-            manifest_budget: MemoryBudget::new(MANIFEST_BUDGET_BYTES),
-            part_budget: MemoryBudget::new(PART_BUDGET_BYTES),
+            manifest_budget: MemoryBudget::for_uploads(MANIFEST_BUDGET_BYTES),
+            part_budget: MemoryBudget::for_uploads(PART_BUDGET_BYTES),
             observer: Arc::new(observer),
         }
     }

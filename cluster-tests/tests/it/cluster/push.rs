@@ -3,6 +3,8 @@
 
 use std::{
     collections::BTreeSet,
+    io::{Read, Write},
+    net::TcpStream,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
@@ -30,6 +32,39 @@ fn any_node_handles_any_push_step_and_all_nodes_agree() {
     push_steps_work_across_nodes(&nodes);
     concurrent_tag_updates_are_seen_in_one_order(&nodes);
     only_one_concurrent_push_wins_an_immutable_tag(&cluster, &nodes);
+}
+
+/// A node waits only 10 s for most bodies, whether a client or another node sends them.
+#[test]
+fn an_upload_survives_a_pause_on_its_own_node_and_when_it_is_forwarded() {
+    let cluster = push::cluster();
+    let [owner, other, _] = &push::nodes(&cluster);
+    let image = Image::oci(740, &[200_000, 200_000, 200_000]);
+    push::image(owner, APP, "v1", &image);
+    let (layers, login) = (image.layers(), push::authorization(&cluster.aws(0)));
+    let finishing = |layer: usize| format!("PUT {}?digest={}", begin(owner, APP), layers[layer].digest());
+    let requests = [
+        (owner, finishing(0), layers[0].bytes()),
+        (other, finishing(1), layers[1].bytes()),
+        (other, format!("POST /v2/{APP}/blobs/uploads/?digest={}", layers[2].digest()), layers[2].bytes()),
+        (other, format!("PUT {}", manifest_path(APP, "v2")), image.manifest.bytes()),
+    ];
+    let halfway = requests.each_ref().map(|(node, request, body)| {
+        let (len, media_type) = (body.len(), image.media_type);
+        let head = format!(
+            "{request} HTTP/1.1\r\nHost: localhost\r\nAuthorization: {login}\r\nContent-Type: {media_type}\r\n\
+             Content-Length: {len}\r\nConnection: close\r\n\r\n"
+        );
+        let mut stream = TcpStream::connect(node.address()).unwrap();
+        stream.write_all(&[head.as_bytes(), &body[..len / 2]].concat()).unwrap();
+        (stream, request, &body[len / 2..])
+    });
+    thread::sleep(Duration::from_secs(12));
+    for (mut stream, request, rest) in halfway {
+        let mut answer = String::new();
+        let sent = stream.write_all(rest).and_then(|()| stream.read_to_string(&mut answer));
+        assert!(answer.starts_with("HTTP/1.1 201 "), "{request}: {sent:?} {answer}");
+    }
 }
 
 /// Exercises the workflows of the OCI distribution spec (push, pull, content discovery and content management), with

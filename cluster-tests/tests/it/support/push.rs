@@ -29,8 +29,12 @@ pub fn root(cluster: &Cluster, node: usize) -> Client {
 
 /// Returns `client` with the access key of `principal` as its Basic credentials.
 pub fn signed_in(client: Client, principal: &Aws) -> Client {
-    let login = BASE64_STANDARD.encode(format!("{}:{}", principal.access_key_id, principal.secret));
-    client.with("Authorization", &format!("Basic {login}"))
+    client.with("Authorization", &authorization(principal))
+}
+
+/// Returns the `Authorization` header with the access key of `principal`.
+pub fn authorization(principal: &Aws) -> String {
+    format!("Basic {}", BASE64_STANDARD.encode(format!("{}:{}", principal.access_key_id, principal.secret)))
 }
 
 /// Repeats `send` while it gets 503, as real clients do. A node answers 503 during an election, or when a membership

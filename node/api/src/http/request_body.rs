@@ -12,12 +12,20 @@ use flotilla_runtime::{ByteStream, StreamError};
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 
-/// Maximum time between two chunks of a body.
+/// Maximum time between two chunks of a small or rejected body.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum time for receiving an entire body: enough for 1 MiB over a slow link.
+/// Maximum time for receiving all of a small or rejected body: enough for 1 MiB over a slow link.
 const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum time between two chunks of an upload. It exceeds the minute that common proxies wait.
+const UPLOAD_PAUSE: Duration = Duration::from_secs(65);
+/// Maximum time for receiving an upload into memory: enough for the largest layer part at 50 kB/s.
+const BUFFERED_UPLOAD_TIMEOUT: Duration = Duration::from_secs(600);
+/// An upload must deliver at least `MIN_RATE_BYTES` in each period of this length, not counting the period's longest
+/// pause. Slower uploads are aborted, because they would tie up resources.
+const MIN_RATE_WINDOW: Duration = Duration::from_secs(60);
+const MIN_RATE_BYTES: usize = 64 << 10;
 /// How many bytes of a rejected body are still read and discarded. If a body is left unread, the client may see a
 /// connection reset instead of the response.
 const DISCARD_LIMIT_BYTES: usize = 8 << 20;
@@ -38,7 +46,11 @@ pub(crate) enum CollectError {
 /// Limits the total bytes of the request bodies that are being read into memory. A body that does not fit is rejected
 /// at once. If it waited for room, one slow client could hold up the others.
 #[derive(Clone)]
-pub(crate) struct MemoryBudget(Arc<Mutex<usize>>);
+pub(crate) struct MemoryBudget {
+    left: Arc<Mutex<usize>>,
+    /// Whether the bodies are manifests or layer parts, which may take as long as other uploads.
+    is_for_uploads: bool,
+}
 
 /// The bytes that one body has taken from a budget. They are returned on drop.
 struct Reservation<'a> {
@@ -48,17 +60,21 @@ struct Reservation<'a> {
 
 impl MemoryBudget {
     pub(crate) fn new(bytes: usize) -> Self {
-        Self(Arc::new(Mutex::new(bytes)))
+        Self { left: Arc::new(Mutex::new(bytes)), is_for_uploads: false }
+    }
+
+    pub(crate) fn for_uploads(bytes: usize) -> Self {
+        Self { is_for_uploads: true, ..Self::new(bytes) }
     }
 
     fn release(&self, bytes: usize) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) += bytes;
+        *self.left.lock().unwrap_or_else(PoisonError::into_inner) += bytes;
     }
 }
 
 impl Reservation<'_> {
     fn reserve(&mut self, bytes: usize) -> Result<(), CollectError> {
-        let mut left = self.budget.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.budget.left.lock().unwrap_or_else(PoisonError::into_inner);
         *left = left.checked_sub(bytes).ok_or(CollectError::Busy)?;
         self.bytes += bytes;
         Ok(())
@@ -87,14 +103,21 @@ where
         return Err(CollectError::TooLong(limit_bytes));
     }
     let mut body = pin!(body);
-    let deadline = Instant::now() + BODY_TIMEOUT;
+    let (pause, total) = match budget.is_for_uploads {
+        true => (UPLOAD_PAUSE, BUFFERED_UPLOAD_TIMEOUT),
+        false => (CHUNK_TIMEOUT, BODY_TIMEOUT),
+    };
+    let deadline = Instant::now() + total;
+    let mut rate = RateWindow::default();
     let mut reservation = Reservation { budget, bytes: 0 };
     let mut collected = BytesMut::new();
     let mut seen = 0usize;
     loop {
-        let next = timeout_at(deadline.min(Instant::now() + CHUNK_TIMEOUT), body.frame());
+        let begun = Instant::now();
+        let next = timeout_at(deadline.min(begun + pause), body.frame());
         let Some(frame) = next.await.map_err(|_| CollectError::Slow)? else { break };
         let Ok(chunk) = frame.map_err(|_| CollectError::Truncated)?.into_data() else { continue };
+        rate.record(begun.elapsed(), chunk.len())?;
         seen = seen.saturating_add(chunk.len());
         if seen > max_read {
             break;
@@ -113,10 +136,27 @@ pub(crate) async fn discard<B: http_body::Body<Data = Bytes>>(body: B) {
     let _ = collect(body, 0, &MemoryBudget::new(0)).await;
 }
 
-/// A streamed body must deliver at least `MIN_RATE_BYTES` in each period of this length. Slower uploads are aborted,
-/// because they would tie up resources.
-const MIN_RATE_WINDOW: Duration = Duration::from_secs(60);
-const MIN_RATE_BYTES: usize = 64 << 10;
+/// The progress of a body since it last delivered [`MIN_RATE_BYTES`]. Only time spent waiting for the client counts,
+/// not time spent writing to the disk.
+#[derive(Default)]
+struct RateWindow {
+    waited: Duration,
+    longest_pause: Duration,
+    received: usize,
+}
+
+impl RateWindow {
+    /// Records a chunk that arrived after `pause`, and fails if the body is too slow.
+    fn record(&mut self, pause: Duration, bytes: usize) -> Result<(), CollectError> {
+        self.waited += pause;
+        self.longest_pause = self.longest_pause.max(pause);
+        self.received += bytes;
+        if self.received >= MIN_RATE_BYTES {
+            *self = Self::default();
+        }
+        if self.waited < self.longest_pause + MIN_RATE_WINDOW { Ok(()) } else { Err(CollectError::Slow) }
+    }
+}
 
 type Chunks = Pin<Box<dyn Stream<Item = Result<Bytes, StreamError>> + Send>>;
 
@@ -129,29 +169,23 @@ impl StreamingBody {
     where
         B: http_body::Body<Data = Bytes, Error: Send> + Send + 'static,
     {
-        let first = Some((Box::pin(body), Duration::ZERO, 0));
-        let chunks = stream::unfold(first, |state| async move {
-            let (mut body, mut waited, mut received) = state?;
-            loop {
-                let begun = Instant::now();
-                let next = timeout_at(begun + CHUNK_TIMEOUT, body.frame()).await;
-                // Only time spent waiting for the client counts, not time spent writing to the disk.
-                waited += begun.elapsed();
-                let frame = match next {
-                    Ok(Some(Ok(frame))) => frame,
+        let chunks = stream::unfold(Some((Box::pin(body), RateWindow::default())), |state| async move {
+            let (mut body, mut rate) = state?;
+            let begun = Instant::now();
+            let next = loop {
+                match timeout_at(begun + UPLOAD_PAUSE, body.frame()).await {
+                    Ok(Some(Ok(frame))) => {
+                        if let Ok(chunk) = frame.into_data() {
+                            break rate.record(begun.elapsed(), chunk.len()).map(|()| chunk);
+                        }
+                    }
                     Ok(None) => return None,
-                    Ok(Some(Err(_))) => return Some((Err(StreamError(Box::new(CollectError::Truncated))), None)),
-                    Err(_) => return Some((Err(StreamError(Box::new(CollectError::Slow))), None)),
-                };
-                let Ok(chunk) = frame.into_data() else { continue };
-                received += chunk.len();
-                if received >= MIN_RATE_BYTES {
-                    (waited, received) = (Duration::ZERO, 0);
-                } else if waited >= MIN_RATE_WINDOW {
-                    return Some((Err(StreamError(Box::new(CollectError::Slow))), None));
+                    Ok(Some(Err(_))) => break Err(CollectError::Truncated),
+                    Err(_) => break Err(CollectError::Slow),
                 }
-                return Some((Ok(chunk), Some((body, waited, received))));
-            }
+            };
+            let state = next.is_ok().then_some((body, rate));
+            Some((next.map_err(|error| StreamError(Box::new(error))), state))
         });
         Self(Arc::new(Mutex::new(Box::pin(chunks.fuse()))))
     }
@@ -166,7 +200,7 @@ impl StreamingBody {
     /// Reads and drops the rest of a rejected body, up to `DISCARD_LIMIT_BYTES`.
     pub(crate) async fn discard(self) {
         let (mut rest, mut seen) = (self.stream(), 0);
-        while let Some(Ok(chunk)) = rest.chunk().await {
+        while let Ok(Some(Ok(chunk))) = timeout(CHUNK_TIMEOUT, rest.chunk()).await {
             seen += chunk.len();
             if seen > DISCARD_LIMIT_BYTES {
                 return;
@@ -207,7 +241,7 @@ mod tests {
         }));
         assert!(matches!(collect(dripping, 100, &budget).await, Err(CollectError::Slow)));
         assert_eq!(start.elapsed(), BODY_TIMEOUT);
-        assert_eq!(*budget.0.lock().unwrap(), 100);
+        assert_eq!(*budget.left.lock().unwrap(), 100);
     }
 
     /// A body that declares a length but never sends a byte.
@@ -272,10 +306,49 @@ mod tests {
             Ok(received)
         };
         assert_eq!(received(&every_nine_seconds(CHUNK)).await, Ok(20), "for three minutes");
-        assert_eq!(received(&every_nine_seconds(b"a")).await, Err(6), "a byte at a time, for one");
+        assert_eq!(received(&every_nine_seconds(b"a")).await, Err(7), "a byte at a time, for one");
         let silent = StreamingBody::new(body(stream::iter([&b"a"[..]]).chain(stream::pending())));
         let start = Instant::now();
         assert_eq!(received(&silent).await, Err(1));
-        assert_eq!(start.elapsed(), CHUNK_TIMEOUT);
+        assert_eq!(start.elapsed(), UPLOAD_PAUSE);
+    }
+
+    /// Returns a body that sends each chunk after a pause of that many seconds.
+    fn pausing(
+        chunks: Vec<(u64, &'static [u8])>,
+    ) -> impl http_body::Body<Data = Bytes, Error = std::convert::Infallible> {
+        body(stream::iter(chunks).then(|(seconds, chunk)| async move {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            chunk
+        }))
+    }
+
+    /// The first read after a pause is often a single packet.
+    fn two_pauses_of_a_minute() -> Vec<(u64, &'static [u8])> {
+        vec![(5, b"a"), (60, b"a"), (0, &[7; MIN_RATE_BYTES]), (60, b"a")]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_streamed_body_may_pause_for_a_minute() {
+        let mut stream = StreamingBody::new(pausing(two_pauses_of_a_minute())).stream();
+        for _ in 0..4 {
+            stream.chunk().await.unwrap().unwrap();
+        }
+        assert!(stream.chunk().await.is_none());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_buffered_upload_may_pause_for_a_minute_but_not_trickle_or_last_for_ever() {
+        let budget = MemoryBudget::for_uploads(1 << 20);
+        let seconds_until = async |chunks, is_received| {
+            let start = Instant::now();
+            assert_eq!(collect(pausing(chunks), 1 << 20, &budget).await.is_ok(), is_received);
+            start.elapsed().as_secs()
+        };
+        assert_eq!(seconds_until(two_pauses_of_a_minute(), true).await, 125);
+        assert_eq!(seconds_until(vec![(66, &b"a"[..])], false).await, 65);
+        assert_eq!(seconds_until(vec![(9, &b"a"[..]); 20], false).await, 72);
+        assert_eq!(seconds_until(vec![(59, &b"a"[..]); 20], false).await, 177);
+        assert_eq!(seconds_until(vec![(59, &[7; MIN_RATE_BYTES][..]); 12], false).await, 600);
     }
 }

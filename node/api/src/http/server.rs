@@ -33,7 +33,8 @@ use super::{
 const MAX_STREAMS: u32 = 32;
 /// Ping interval of an idle HTTP/2 connection, to detect a peer that has vanished.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(20);
+/// This outlasts the longest pause of an upload, during which a congested link answers no ping.
+const PING_TIMEOUT: Duration = Duration::from_secs(70);
 /// Maximum bytes that wait to be sent on one HTTP/2 stream. While this buffer is full, the server takes no more data
 /// from the response body.
 const H2_SEND_BUFFER: usize = 64 << 10;

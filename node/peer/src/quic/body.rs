@@ -20,6 +20,9 @@ pub(super) const RESET_IDLE: VarInt = VarInt::from_u32(3);
 
 /// The longest wait for the next byte of a body.
 pub(crate) const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest wait for the next byte of a bulk request's body. It may be a client's upload that the other node
+/// forwards, so this exceeds the pause that the HTTP server allows. A dead node's connection closes much earlier.
+pub(super) const FORWARDED_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// The longest wait for room to send. A receiver grants more room only after it has read an eighth of its window
 /// (2 MiB of 16 MiB for a blob). This time is enough for that at 35 kB/s.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -116,11 +119,11 @@ impl Drop for SendHalf {
 }
 
 /// Returns the rest of the stream as a body. Dropping the body tells the other side to stop sending.
-pub(super) fn receive(stream: RecvStream, received: Counter) -> ByteStream {
+pub(super) fn receive(stream: RecvStream, received: Counter, idle_timeout: Duration) -> ByteStream {
     let failed = |error| StreamError(Box::new(error));
     let chunks = futures_util::stream::unfold(Some((stream, received)), move |state| async move {
         let (mut stream, received) = state?;
-        match timeout(BODY_IDLE_TIMEOUT, next_chunk(&mut stream)).await {
+        match timeout(idle_timeout, next_chunk(&mut stream)).await {
             Ok(Ok(Some(chunk))) => {
                 received.inc_by(chunk.len() as u64);
                 Some((Ok(chunk), Some((stream, received))))

@@ -13,7 +13,7 @@ use flotilla_runtime::{BoxFuture, ByteStream};
 use quinn::{Connection, RecvStream};
 
 use super::{
-    body::{BodyError, SendHalf, receive},
+    body::{BODY_IDLE_TIMEOUT, BodyError, SendHalf, receive},
     frame,
     link::{Link, RunningExchange},
     shared::QuicShared,
@@ -47,7 +47,7 @@ pub(super) async fn exchange(shared: &Arc<QuicShared>, to: NodeId, request: Requ
         .await?
     };
     let received = shared.metrics.bytes(class, Direction::In);
-    Ok(response.map(|head| (head, response_body(receive(recv, received), upload, running))))
+    Ok(response.map(|head| (head, response_body(receive(recv, received, BODY_IDLE_TIMEOUT), upload, running))))
 }
 
 /// Opens a stream and sends the request, except for its body.

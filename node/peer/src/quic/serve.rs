@@ -8,7 +8,7 @@ use tokio::{task::JoinSet, time::timeout};
 use tracing::Instrument;
 
 use super::{
-    body::{BodyError, SendHalf, receive},
+    body::{BODY_IDLE_TIMEOUT, BodyError, FORWARDED_IDLE_TIMEOUT, SendHalf, receive},
     config::ConnectionLimits,
     frame::{self, FrameError},
     shared::{QuicShared, lock},
@@ -101,7 +101,8 @@ async fn serve_stream(
             return Ok(());
         }
         shared.metrics.exchange(peer.class, Direction::In);
-        let body = receive(recv, shared.metrics.bytes(peer.class, Direction::In));
+        let idle_timeout = if peer.class == Class::Bulk { FORWARDED_IDLE_TIMEOUT } else { BODY_IDLE_TIMEOUT };
+        let body = receive(recv, shared.metrics.bytes(peer.class, Direction::In), idle_timeout);
         let request = Request { kind: header.kind, class: peer.class, seen: header.seen, head, body };
         let Some(router) = shared.router.get() else { return Ok(()) };
         let response = router.dispatch(Peer { node: peer.node }, request).await;
