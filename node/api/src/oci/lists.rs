@@ -15,9 +15,6 @@ use crate::{AppState, http::Body};
 /// The default and maximum number of entries per page. Pages are built in memory.
 const MAX_PAGE_SIZE: usize = 1000;
 
-/// Referrers per page. Kept small, because each referrer's manifest is read for its annotations.
-const REFERRERS_PER_PAGE: usize = 100;
-
 const CATALOG: &str = "/v2/_catalog";
 
 /// The paging parameter `?last=` holds either a repository name or an encrypted token. A token starts with this
@@ -168,7 +165,8 @@ pub(super) async fn referrers(
         None => app.services.pull.referrers(permit, target, digest).await.map(|list| (list.index, list.freshness))?,
         Some(_) => (Bytes::new(), Freshness::Hit),
     };
-    let (local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), REFERRERS_PER_PAGE)?;
+    // Only its size ends a page, because cosign and other users of go-containerregistry never ask for a second one.
+    let (local, next) = images.referrers(permit, repository, digest, &filter, last.as_ref(), usize::MAX)?;
     let comes_later =
         |other: &Digest| next.is_some_and(|end| images.is_later_referrer(repository, digest, other, &end));
     let index = if local.is_empty() && last.is_none() { index } else { merge_referrers(&index, &local, comes_later) };

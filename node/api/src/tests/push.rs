@@ -445,18 +445,23 @@ async fn referrers_are_filtered_by_type_and_include_the_fallback_tag() {
     }
 }
 
+/// cosign reads only the first page.
 #[tokio::test]
-async fn referrers_come_in_pages() {
+async fn referrers_come_in_pages_only_beyond_the_size_of_a_manifest() {
+    assert_eq!(pages_of_referrers(101, 0).await, [101]);
+    assert_eq!(pages_of_referrers(5, 1 << 20).await, [3, 2]);
+}
+
+/// Pushes `count` referrers with an annotation of `annotation_bytes` each, and returns how many each page lists.
+async fn pages_of_referrers(count: usize, annotation_bytes: usize) -> Vec<usize> {
     let world = World::for_pushes().await;
     world.push_blob("own/app", b"{}").await;
     // A referrer may be pushed before its subject.
     let subject = sha256(b"an image");
     let refers = json!({ "mediaType": MANIFEST, "digest": subject, "size": 8 });
-    for n in 0..=100 {
-        let image = manifest(
-            &[b"{}"],
-            json!({ "subject": refers, "artifactType": "a/b", "annotations": { "n": n.to_string() } }),
-        );
+    for n in 0..count {
+        let annotations = json!({ "n": n.to_string(), "text": "x".repeat(annotation_bytes) });
+        let image = manifest(&[b"{}"], json!({ "subject": refers, "artifactType": "a/b", "annotations": annotations }));
         assert_eq!(world.push_manifest("own/app", &sha256(&image), &image).await.status, 201);
     }
     let (mut next, mut pages, mut seen) =
@@ -472,5 +477,6 @@ async fn referrers_come_in_pages() {
         let link = reply.header("link").strip_prefix('<').and_then(|link| link.split_once('>'));
         next = link.map_or_else(String::new, |(path, _)| path.to_owned());
     }
-    assert_eq!((pages, seen.len()), (vec![100, 1], 101));
+    assert_eq!(seen.len(), count);
+    pages
 }

@@ -8,7 +8,7 @@ use flotilla_base::{
     ByteLen,
     store::{PAGE_ROWS, StoreError},
 };
-use flotilla_oci::{Digest, MediaType, Name};
+use flotilla_oci::{Digest, MANIFEST_LIMIT, MediaType, Name};
 use flotilla_registry::{
     cache_rule::Target,
     image::{ImageRecord, Provenance},
@@ -18,6 +18,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{Images, Permit, ServiceError, pull::tag_of};
+
+/// Maximum bytes of the entries of one page. With the index around them, they fit the size limit of a manifest.
+const PAGE_ENTRY_BYTES: u64 = MANIFEST_LIMIT.0 - 1024;
+/// Maximum bytes of the manifests on one page, each of which is read for its annotations.
+const PAGE_MANIFEST_BYTES: u64 = 100 * MANIFEST_LIMIT.0;
 
 /// One entry in a list of referrers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,6 +48,11 @@ impl Referrer {
             descriptor["annotations"] = json!(self.annotations);
         }
         descriptor
+    }
+
+    /// Returns the length of the referrer's entry in an index, with its comma.
+    fn entry_bytes(&self) -> u64 {
+        self.descriptor().to_string().len() as u64 + 1
     }
 }
 
@@ -87,7 +97,8 @@ struct Entry {
 
 impl Images {
     /// Returns one page of the stored artifacts that refer to `subject` and pass `filter`. The page has at most `limit`
-    /// of them, in digest order. Also returns the digest to pass as `after` for the next page.
+    /// of them, in digest order, and no more than fit a manifest. Also returns the digest to pass as `after` for the
+    /// next page.
     ///
     /// Some clients do not set a manifest's `subject` field, and list referrers in an index tagged `sha256-<hex>`
     /// instead. Those referrers come at the start of the first page.
@@ -117,6 +128,7 @@ impl Images {
             }
         }
         let mut after = after.copied();
+        let (mut entry_bytes, mut manifest_bytes) = (found.iter().map(Referrer::entry_bytes).sum::<u64>(), 0);
         loop {
             let page = tables.referrers(repository, subject, after.as_ref(), limit)?;
             if page.is_empty() {
@@ -126,7 +138,11 @@ impl Images {
                 let digest = image.digest;
                 let referrer = describe(&tables, repository, image)?;
                 if filter.passes(&referrer) {
-                    if found.len() >= limit && after.is_some() {
+                    entry_bytes += referrer.entry_bytes();
+                    manifest_bytes += referrer.size.0;
+                    let is_full =
+                        found.len() >= limit || entry_bytes > PAGE_ENTRY_BYTES || manifest_bytes > PAGE_MANIFEST_BYTES;
+                    if is_full && !found.is_empty() && after.is_some() {
                         return Ok((found, after));
                     }
                     found.push(referrer);
@@ -171,10 +187,17 @@ pub(crate) fn index_of_cached(
     repository: &Name,
     subject: &Digest,
 ) -> Result<Option<Bytes>, StoreError> {
-    let mut manifests = Vec::new();
-    for image in tables.referrers(repository, subject, None, PAGE_ROWS)? {
-        if image.provenance == Provenance::Cached && !is_archived(tables, repository, &image.digest)? {
-            manifests.push(describe(tables, repository, image)?.descriptor());
+    let (mut manifests, mut entry_bytes, mut after) = (Vec::new(), 0, None);
+    while entry_bytes <= PAGE_ENTRY_BYTES {
+        let page = tables.referrers(repository, subject, after.as_ref(), PAGE_ROWS)?;
+        let Some(last) = page.last() else { break };
+        after = Some(last.digest);
+        for image in page {
+            if image.provenance == Provenance::Cached && !is_archived(tables, repository, &image.digest)? {
+                let referrer = describe(tables, repository, image)?;
+                entry_bytes += referrer.entry_bytes();
+                manifests.push(referrer.descriptor());
+            }
         }
     }
     let index = || json!({ "schemaVersion": 2, "mediaType": MediaType::OCI_INDEX, "manifests": manifests });
