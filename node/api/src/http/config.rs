@@ -24,11 +24,8 @@ pub struct HttpConfig {
     /// The URL at which clients reach this node, `https://registry.example.com[:port]`. Replies use it wherever they
     /// refer to this node: in the token realm, `proxyEndpoint` and `repositoryUri`.
     ///
-    /// If it is not set, replies use the request's Host header, provided that it is a configured name or a loopback
-    /// name. Otherwise they use the node's local address.
-    ///
-    /// Behind NAT, clients cannot reach the local address. Set this option there, or add the external address to
-    /// `allowed_hosts`.
+    /// If it is not set, replies use the request's Host header, provided that it is a configured name, a loopback
+    /// name or an IP address. Otherwise they use the node's local address.
     pub public_url: Option<String>,
     /// The URLs at which clients can reach this node. Other nodes pass them on to clients and operators. Default:
     /// derived from `listen`.

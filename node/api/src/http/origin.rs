@@ -161,13 +161,9 @@ impl HostPolicy {
             return public.clone();
         }
         let scheme = if tls { "https" } else { "http" };
-        let is_here = |host: &&Authority| match address(host) {
-            // A client can put any IP address in the `Host` header. Accept only the address that it connected to, or
-            // one that the configuration lists.
-            Some(ip) => is_same_address(ip, local.ip()) || self.is_listed(host),
-            None => self.is_acceptable_host(host),
-        };
-        let authority = match host.filter(is_here) {
+        // Any address is accepted: behind NAT, the node cannot know the one that clients use. An unknown name is not,
+        // because its owner could point it elsewhere.
+        let authority = match host.filter(|host| self.is_acceptable_host(host)) {
             Some(host) => host.to_string(),
             None => local.to_string(),
         };
@@ -236,11 +232,6 @@ fn address(host: &Authority) -> Option<IpAddr> {
 fn is_dns_name(name: &str) -> bool {
     name.split('.')
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))
-}
-
-fn is_same_address(written: IpAddr, local: IpAddr) -> bool {
-    let (written, local) = (written.to_canonical(), local.to_canonical());
-    written == local || (written.is_loopback() && local.is_loopback())
 }
 
 pub(super) fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
@@ -329,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_host_is_never_echoed() {
+    fn an_address_is_echoed_but_a_foreign_name_is_not() {
         let local = "10.0.0.1:5000".parse().unwrap();
         let origin =
             |policy: &HostPolicy, host: &str| origin_of(policy, host, local, ListenerKind::Registry).to_string();
@@ -337,8 +328,8 @@ mod tests {
         assert_eq!(origin(&plain, "node1:5000"), "http://node1:5000");
         assert_eq!(origin(&plain, "evil.example"), "http://10.0.0.1:5000");
         assert_eq!(origin(&plain, "10.0.0.1:80"), "http://10.0.0.1:80");
-        for elsewhere in ["203.0.113.9:5000", "127.0.0.1:5000", "[2001:db8::1]:5000"] {
-            assert_eq!(origin(&plain, elsewhere), "http://10.0.0.1:5000", "{elsewhere}");
+        for translated in ["203.0.113.9:30500", "127.0.0.1:5000", "[2001:db8::1]:5000"] {
+            assert_eq!(origin(&plain, translated), format!("http://{translated}"));
         }
         assert_eq!(origin(&policy(None, &["192.0.2.1"]), "192.0.2.1:5000"), "http://192.0.2.1:5000");
         let loopback = origin_of(&plain, "127.0.0.2", LOOPBACK.parse().unwrap(), ListenerKind::Registry);
