@@ -44,11 +44,21 @@ pub enum CallError {
     Sign(#[from] sigv4::Unsignable),
     #[error("{endpoint} answered {status}, but not as a Flotilla node does: is another server listening there?")]
     NotANode { endpoint: Endpoint, status: StatusCode },
+    #[error("{endpoint} expects TLS: begin the endpoint with https://")]
+    NeedsTls { endpoint: Endpoint },
     #[error("{endpoint} sent a reply that this version does not understand")]
     Reply { endpoint: Endpoint, source: MalformedBody },
 }
 
 impl CallError {
+    /// Returns the error for a reply that no API of a node sends.
+    pub(crate) fn unexpected(endpoint: &Endpoint, status: StatusCode, body: &[u8]) -> Self {
+        match body.starts_with(b"Client sent an HTTP request to an HTTPS server") {
+            true => Self::NeedsTls { endpoint: endpoint.clone() },
+            false => Self::NotANode { endpoint: endpoint.clone(), status },
+        }
+    }
+
     /// Returns the AWS error code if the node answered with an error.
     pub fn code(&self) -> Option<&str> {
         if let Self::Service { code, .. } = self { Some(code) } else { None }
@@ -140,7 +150,7 @@ impl Client {
                 let code = body.bare_code().to_owned();
                 Err(CallError::Service { code, message: body.message, request_id })
             }
-            _ => Err(CallError::NotANode { endpoint: self.endpoint().clone(), status: reply.status() }),
+            _ => Err(CallError::unexpected(self.endpoint(), reply.status(), reply.body())),
         }
     }
 }

@@ -78,7 +78,7 @@ impl CliError {
                     2
                 }
             },
-            Self::Call(CallError::NotANode { .. }) | Self::NotReady { .. } => 3,
+            Self::Call(CallError::NotANode { .. } | CallError::NeedsTls { .. }) | Self::NotReady { .. } => 3,
             Self::Call(CallError::Sign(_))
             | Self::Credentials(_)
             | Self::Endpoint(_)

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-use super::{BoundListeners, serve_connection::Stream, shared::ACCEPT_PAUSE};
+use super::{BoundListeners, ListenerKind, serve_connection::Stream, shared::ACCEPT_PAUSE, tls::handshake};
 
 /// Maximum concurrent connections per listener. Others wait in the kernel's queue.
 const MAX_CONNECTIONS: usize = 64;
@@ -41,7 +41,7 @@ impl BoundListeners {
                 tokio::select! {
                     accepted = one.listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                         Ok((stream, _)) => {
-                            let tls = tls.cloned();
+                            let tls = tls.filter(|_| one.listener_kind != ListenerKind::Admin).cloned();
                             connections.spawn(async move { timeout(CONNECTION_TIMEOUT, connection(stream, tls)).await });
                         }
                         Err(_) => sleep(ACCEPT_PAUSE).await,
@@ -60,7 +60,7 @@ async fn connection(stream: TcpStream, tls: Option<TlsAcceptor>) {
     match tls {
         None => serve(Box::new(stream)).await,
         Some(tls) => {
-            if let Ok(stream) = tls.accept(stream).await {
+            if let Ok(stream) = handshake::accept(&tls, stream).await {
                 serve(Box::new(stream)).await;
             }
         }

@@ -27,6 +27,7 @@ use super::{
     reloadable::ReloadableSettings,
     respond::{finish, respond, restore_host},
     shared::{ConnectionInfo, ServerState, ShutdownStage, wait_for_stage},
+    tls::handshake,
 };
 
 /// A connection is dropped if the client accepts no data for this long, because it has vanished or has stopped reading.
@@ -65,7 +66,7 @@ pub(super) async fn connection<A: RequestHandler>(
     let tls = shared.tls.as_ref().filter(|_| listener_kind != ListenerKind::Admin);
     let peer = ConnectionInfo { client, local, tls: tls.is_some(), listener_kind };
     let Some(tls) = tls else { return serve(shared, &settings, Box::new(stream), peer, false).await };
-    match tokio::time::timeout(settings.timeouts.head, tls.accept(stream)).await {
+    match tokio::time::timeout(settings.timeouts.head, handshake::accept(tls, stream)).await {
         Ok(Ok(stream)) => {
             // HTTP/2 is only used if it was negotiated with ALPN.
             let is_h2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");

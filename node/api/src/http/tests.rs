@@ -389,6 +389,15 @@ async fn a_connection_made_during_a_hand_over_is_served_by_the_successor() {
 }
 
 #[tokio::test]
+async fn plain_http_on_a_tls_port_is_told_to_use_https() {
+    let (to, ..) = start(HttpConfig { tls: Some(TlsConfig::Internal), ..config() });
+    for (method, body) in [("GET", vec![]), ("PUT", vec![7; MIB])] {
+        let reply = send(to, method, "/v2/", &[], &body).await;
+        assert!(reply.status == 400 && reply.text().contains("https://"), "{method}: {}", reply.text());
+    }
+}
+
+#[tokio::test]
 async fn tls_prefers_http1_and_speaks_h2() {
     let dir = tempfile::tempdir().unwrap();
     let issued = rcgen::generate_simple_self_signed(vec!["localhost".to_owned()]).unwrap();

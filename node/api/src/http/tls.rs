@@ -2,6 +2,7 @@
 
 pub(super) mod config;
 pub(super) mod expiry;
+pub(super) mod handshake;
 pub(super) mod issuer;
 
 use std::{

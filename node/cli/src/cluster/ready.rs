@@ -30,7 +30,7 @@ pub(crate) async fn run(options: &ClientOptions, environment: &Environment) -> R
             let text = String::from_utf8_lossy(reply.body());
             Some(text.lines().next().unwrap_or("no reason given").chars().take(MAX_REASON_CHARS).collect::<String>())
         }
-        status => return Err(CallError::NotANode { endpoint: transport.endpoint().clone(), status }.into()),
+        status => return Err(CallError::unexpected(transport.endpoint(), status, reply.body()).into()),
     };
     let text = match (options.json, &reason) {
         (true, _) => session::json(&json!({"ready": reason.is_none(), "reason": reason})),
