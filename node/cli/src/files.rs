@@ -2,5 +2,6 @@
 
 pub(crate) mod atomic_file;
 pub(crate) mod input;
+pub(crate) mod output_file;
 pub(crate) mod private_file;
 pub(crate) mod yaml;

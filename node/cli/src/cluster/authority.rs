@@ -1,6 +1,6 @@
 //! Commands for the certificate authorities of the nodes and for the cluster key that encrypts secrets.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
 use flotilla_aws::flotilla::{
@@ -10,7 +10,10 @@ use flotilla_aws::flotilla::{
 
 use crate::{
     error::CliError,
-    files::atomic_file,
+    files::{
+        atomic_file,
+        output_file::{OutputFile, is_special_file},
+    },
     output::facts,
     session::{Report, Session},
     settings::Environment,
@@ -57,7 +60,7 @@ pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &En
             let exported = session.call::<ExportHttpAuthority>(&ExportHttpAuthorityInput {}).await?;
             let mut report = session.report(&exported, || exported.certificate.clone());
             if let Some(file) = output {
-                atomic_file::put(&atomic_file::resolve_links(environment.path(file)), &exported.certificate, MODE)?;
+                write_certificate(&environment.path(file), &exported.certificate)?;
                 report.text.clear();
             }
             report.notes.push(
@@ -68,6 +71,15 @@ pub(crate) async fn run(command: &CaCommand, session: &Session, environment: &En
             Ok(report)
         }
     }
+}
+
+fn write_certificate(path: &Path, certificate: &str) -> Result<(), CliError> {
+    if !is_special_file(path) {
+        return atomic_file::put(&atomic_file::resolve_links(path.to_owned()), certificate, MODE);
+    }
+    let mut output = OutputFile::create(path)?;
+    output.write(certificate.as_bytes())?;
+    output.finish().map(drop)
 }
 
 /// Runs `flotilla key rotate --cluster`.

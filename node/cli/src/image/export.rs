@@ -6,9 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, OpenOptions},
-    io::{BufWriter, Write},
-    path::{Path, PathBuf},
+    path::PathBuf,
 };
 
 use clap::Args;
@@ -27,7 +25,7 @@ use super::{
 };
 use crate::{
     error::CliError,
-    files::atomic_file,
+    files::output_file::OutputFile,
     output::{
         plain,
         progress::{Progress, ProgressUpdate},
@@ -50,7 +48,7 @@ pub struct ExportOptions {
     /// Images to export, named as for `docker pull`
     #[arg(required = true, value_name = "IMAGE")]
     pub images: Vec<String>,
-    /// File to write, replacing an existing one
+    /// File to write, replacing an existing one; or a pipe or device to write into, such as /dev/stdout
     #[arg(long, short, value_name = "FILE")]
     pub output: PathBuf,
     /// Only this platform of multi-platform images, such as linux/amd64
@@ -76,8 +74,9 @@ pub(super) async fn run(
     let names = options.images.iter().map(|text| ImageName::parse(text, authority));
     let names = names.collect::<Result<Vec<_>, _>>()?;
     let registry = RegistryClient::sign_in(session).await?;
-    let path = environment.path(&options.output);
-    let mut export = Export::begin(&registry, authority, Archive::create(&path)?);
+    let output = OutputFile::create(&environment.path(&options.output))?;
+    let is_stdout = output.is_stdout();
+    let mut export = Export::begin(&registry, authority, Archive(output));
     for name in &names {
         export.image(name, options.platform.as_deref()).await?;
     }
@@ -86,6 +85,9 @@ pub(super) async fn run(
     progress.end();
     let (exported, notes) = export.end(copied?)?;
     let mut report = session.report(&exported, || exported.text());
+    if is_stdout {
+        report.text.clear();
+    }
     report.notes.extend(notes);
     Ok(report)
 }
@@ -240,24 +242,12 @@ fn find_platform<'a>(name: &ImageName, list: &'a FetchedManifest, wanted: &str) 
     })
 }
 
-/// An archive that is being written to a temporary file.
-struct Archive {
-    path: PathBuf,
-    temp_path: PathBuf,
-    file: BufWriter<File>,
-}
+/// An archive that is being written.
+struct Archive(OutputFile);
 
 impl Archive {
-    fn create(path: &Path) -> Result<Self, CliError> {
-        let path = atomic_file::resolve_links(path.to_owned());
-        let temp_path = atomic_file::sibling(&path, ".", &format!(".new-{}", std::process::id()));
-        let file = OpenOptions::new().write(true).create_new(true).open(&temp_path);
-        let file = file.map_err(|source| CliError::WriteFile { path: temp_path.clone(), source })?;
-        Ok(Self { path, temp_path, file: BufWriter::with_capacity(1 << 20, file) })
-    }
-
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {
-        self.file.write_all(bytes).map_err(|source| CliError::WriteFile { path: self.temp_path.clone(), source })
+        self.0.write(bytes)
     }
 
     fn file(&mut self, name: &str, bytes: &[u8]) -> Result<(), CliError> {
@@ -302,20 +292,9 @@ impl Archive {
         self.write(&tar::padding(len))
     }
 
-    /// Finishes the archive, syncs it and renames it to its final name. A crash never leaves a partial file under that
-    /// name.
+    /// Finishes the archive, and returns its path.
     fn end(mut self) -> Result<PathBuf, CliError> {
         self.write(&tar::end())?;
-        let synced = self.file.flush().and_then(|()| self.file.get_ref().sync_all());
-        synced.map_err(|source| CliError::WriteFile { path: self.temp_path.clone(), source })?;
-        atomic_file::rename(&self.temp_path, &self.path)?;
-        Ok(self.path.clone())
-    }
-}
-
-impl Drop for Archive {
-    fn drop(&mut self) {
-        // Remove the temporary file of an unfinished archive. After the rename it no longer exists.
-        let _ = fs::remove_file(&self.temp_path);
+        self.0.finish()
     }
 }

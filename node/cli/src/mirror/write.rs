@@ -14,7 +14,7 @@ use super::{
 use crate::{
     error::CliError,
     files::{
-        atomic_file::{mode, put, rename, resolve_links, sibling},
+        atomic_file::{check_replaceable, mode, put, rename, resolve_links, sibling},
         input,
     },
 };
@@ -128,7 +128,9 @@ fn backup_of(path: &Path) -> PathBuf {
     sibling(path, "", BACKUP)
 }
 
+/// Reads a file that is about to be replaced or removed.
 fn read(path: &Path) -> Result<Option<String>, CliError> {
+    check_replaceable(path)?;
     match input::file(path, input::DOCUMENT_LIMIT) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
