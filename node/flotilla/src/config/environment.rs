@@ -1,7 +1,11 @@
+//! Reads the usual proxy variables. They are often set for a whole machine and meant for other programs, so what the
+//! node cannot use is skipped with a warning.
+
 use std::{env, ffi::OsString};
 
 use flotilla_base::Secret;
 use flotilla_upstream::UpstreamConfig;
+use url::Url;
 
 /// The proxy settings from the usual environment variables. Lower-case names take precedence over upper-case ones.
 #[derive(Debug, Default)]
@@ -36,13 +40,47 @@ impl EnvironmentProxies {
         }
     }
 
-    /// Copies the proxy settings from the environment into `config`. Settings from the configuration file take
-    /// precedence.
-    pub fn apply_defaults(self, config: &mut UpstreamConfig) {
-        config.https_proxy = config.https_proxy.take().or(self.https);
-        config.http_proxy = config.http_proxy.take().or(self.http);
-        config.no_proxy = config.no_proxy.take().or(self.no_proxy);
+    /// Copies the usable proxy settings from the environment into `config`. Settings from the configuration file take
+    /// precedence. Returns a warning for each setting that was skipped.
+    pub fn apply_defaults(self, config: &mut UpstreamConfig) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (name, configured, inherited) in
+            [("HTTPS_PROXY", &mut config.https_proxy, self.https), ("HTTP_PROXY", &mut config.http_proxy, self.http)]
+        {
+            let Some(inherited) = inherited.filter(|_| configured.is_none()) else { continue };
+            *configured = usable_proxy(inherited);
+            if configured.is_none() {
+                warnings.push(format!("{name} is ignored, because it is not the http:// or https:// URL of a proxy"));
+            }
+        }
+        if let Some(entries) = self.no_proxy.filter(|_| config.no_proxy.is_none()) {
+            let is_usable = |entry: &String| {
+                UpstreamConfig { no_proxy: Some(vec![entry.clone()]), ..UpstreamConfig::default() }.check().is_ok()
+            };
+            let (usable, skipped): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_usable);
+            config.no_proxy = Some(usable);
+            warnings.extend(skipped.iter().map(|entry| {
+                // A URL may have a password before its host.
+                let shown = entry.rsplit('@').next().unwrap_or_default();
+                format!("'{shown}' in NO_PROXY is ignored, because it is not a domain, an address or a network")
+            }));
+        }
+        warnings
     }
+
+    /// Returns the warnings of [`Self::apply_defaults`], without changing `config`.
+    pub(super) fn warnings(self, config: &UpstreamConfig) -> Vec<String> {
+        self.apply_defaults(&mut config.clone())
+    }
+}
+
+/// Returns the proxy that `text` names, if the node can use it. As in curl, anything after the port is dropped.
+fn usable_proxy(text: Secret) -> Option<Secret> {
+    let without_path = text.expose_str().and_then(|text| Url::parse(text).ok()?.join("/").ok());
+    let is_usable = |proxy: &Secret| {
+        UpstreamConfig { http_proxy: Some(proxy.clone()), ..UpstreamConfig::default() }.check().is_ok()
+    };
+    [Some(text), without_path.map(|url| String::from(url).into())].into_iter().flatten().find(is_usable)
 }
 
 #[cfg(test)]
@@ -70,6 +108,20 @@ mod tests {
         assert_eq!(proxies.no_proxy.unwrap(), ["a.example", ".b.example", "10.0.0.0/8"]);
         let none = read(&[]);
         assert!(none.https.is_none() && none.http.is_none() && none.no_proxy.is_none());
+    }
+
+    #[test]
+    fn unusable_values_are_skipped_and_the_rest_is_kept() {
+        let variables = [
+            ("HTTPS_PROXY", "socks5://me:hunter2@e:1"),
+            ("HTTP_PROXY", "http://me:hunter2@e:2/path?x"),
+            ("NO_PROXY", "a,10.*,<local>,http://me:hunter2@b,10.0.0.0/33,.c"),
+        ];
+        let mut config = UpstreamConfig::default();
+        let warnings = read(&variables).apply_defaults(&mut config);
+        assert!(warnings.len() == 5 && !warnings.concat().contains("hunter2"), "{warnings:?}");
+        assert_eq!((text(&config.https_proxy), text(&config.http_proxy)), (None, Some("http://me:hunter2@e:2/")));
+        assert_eq!(config.no_proxy.unwrap(), ["a", ".c"]);
     }
 
     #[test]
