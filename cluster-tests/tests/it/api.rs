@@ -6,4 +6,5 @@ pub(crate) mod bad_oci_input;
 pub(crate) mod cli;
 pub(crate) mod events;
 pub(crate) mod image_archives;
+pub(crate) mod named_files;
 pub(crate) mod parser_mutations;

@@ -15,7 +15,7 @@ use crate::{
 /// File name of the admin socket in a node's data folder.
 pub(crate) const SOCKET: &str = "admin.sock";
 /// The variable that sets `node.data_dir` for `flotilla serve`. It takes precedence over [`DEFAULT_FOLDERS`].
-const DATA_VARIABLE: &str = "FLOTILLA_NODE_DATA_DIR";
+pub(crate) const DATA_VARIABLE: &str = "FLOTILLA_NODE_DATA_DIR";
 /// The default data folders:
 /// - `n1`, inside [`DATA_FOLDER`], is where `flotilla dev` keeps its first node.
 /// - `/var/lib/flotilla` is the folder in the output of `flotilla config default`.
@@ -51,8 +51,11 @@ pub(crate) fn parse_command(
     environment: &Environment,
 ) -> Result<Option<(ClientCommand, ClientOptions)>, CliError> {
     let name = ["flotilla admin".to_owned()];
-    let matches =
-        with_delete_aliases(AdminCommandLine::command()).try_get_matches_from(name.into_iter().chain(admin.line));
+    let mut parser = with_delete_aliases(AdminCommandLine::command());
+    let matches = parser.try_get_matches_from_mut(name.into_iter().chain(admin.line));
+    if let Ok(matches) = &matches {
+        crate::files::local_path::check_arguments(&parser, matches).map_err(CliError::Usage)?;
+    }
     let AdminCommandLine { options: own, command } =
         match matches.and_then(|matches| AdminCommandLine::from_arg_matches(&matches)) {
             Ok(line) => line,

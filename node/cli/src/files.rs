@@ -2,6 +2,7 @@
 
 pub(crate) mod atomic_file;
 pub(crate) mod input;
+pub(crate) mod local_path;
 pub(crate) mod output_file;
 pub(crate) mod private_file;
 pub(crate) mod yaml;

@@ -4,8 +4,8 @@
 //! Start at `command.rs`, which lists the commands, and `run.rs`, which dispatches each command to its module.
 //!
 //! Invariants:
-//! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`] and
-//!   [`default_data_folder`] read the process's own environment.
+//! - Commands look settings up in an [`Environment`] that is passed in. Only [`run`], [`connect`],
+//!   [`check_variables`] and [`default_data_folder`] read the process's own environment.
 //! - Standard output carries only results: tables, or the API's JSON with `--json`. Notes go to standard error.
 //! - Control characters in text from a server never reach the terminal.
 //! - Every wait is bounded.
@@ -60,6 +60,10 @@ pub use cluster::{
 pub use command::{ClientCommand, with_delete_aliases};
 pub use dr::{DrCommand, PromoteOptions, divergence::DivergenceOptions, drill::DrillOptions};
 pub use error::{CliError, EXIT_CONFIG};
+pub use files::{
+    local_path::{check_arguments, check_path, check_variables},
+    output_file::is_special_file,
+};
 pub use flotilla_aws::sigv4::Credentials;
 pub use image::{CopyError, ExportOptions, ImageCommand, ImportOptions, Puller};
 pub use mirror::{CheckOptions, MirrorCommand, MirrorOptions};

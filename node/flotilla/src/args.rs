@@ -8,7 +8,6 @@ use std::{
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueHint};
 use clap_complete::Shell;
-use flotilla_api::BindError;
 use flotilla_base::causes;
 use flotilla_cli::{ClientCommand, ClientOptions, DrCommand, EXIT_CONFIG};
 use flotilla_dev::{DevArguments, DevError};
@@ -142,8 +141,16 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     if command_line.get(1).is_some_and(|command| command == sandbox::COMMAND) {
         return sandbox::main(&command_line[2..]);
     }
-    let matches = program().get_matches_from(command_line);
+    let mut parser = program();
+    let matches = parser.try_get_matches_from_mut(command_line).unwrap_or_else(|error| error.exit());
     let Arguments { client, command } = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    // Commands that read a node's configuration check its variables with it, and have their own exit code.
+    let configures = matches!(command, Command::Dev(_) | Command::Serve(_) | Command::Cluster(_) | Command::Config(_));
+    let variables = || if configures { Ok(()) } else { flotilla_cli::check_variables() };
+    if let Err(why) = flotilla_cli::check_arguments(&parser, &matches).and_then(|()| variables()) {
+        print_error(&NodeError::Usage(why));
+        return ExitCode::from(if configures { EXIT_CONFIG } else { EXIT_USAGE });
+    }
     match command {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
         Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),
@@ -212,8 +219,7 @@ fn is_permanent(error: &NodeError) -> bool {
         }
         NodeError::Start(StartError::Member(error)) => error.needs_token(),
         // A retry cannot fix these errors. Others, such as a missing file or an unavailable address, may be temporary.
-        NodeError::Start(StartError::NoPeerPort(_))
-        | NodeError::Bind(BindError::NoAddress | BindError::TooFewConnections { .. } | BindError::Host(_)) => true,
+        NodeError::Start(StartError::NoPeerPort(_)) => true,
         _ => false,
     }
 }
@@ -260,14 +266,14 @@ fn check_config(file: Option<&Path>, live: bool) -> ExitCode {
     }
 }
 
-/// Prints the warnings about `config` and the problems with its paths, and returns whether it can be used.
+/// Prints the warnings about `config` and its problems on this machine, and returns whether it can be used.
 #[expect(clippy::print_stderr, reason = "prints the command's output")]
 fn report_problems(file: &Path, config: &Config) -> bool {
     for warning in config.warnings() {
         eprintln!("warning: {warning}");
     }
     let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(config.path_problems()),
+        Ok(runtime) => runtime.block_on(config.problems()).into_iter().map(|problem| problem.text).collect(),
         Err(error) => vec![format!("cannot check the paths in it: {error}")],
     };
     for problem in &problems {

@@ -18,13 +18,13 @@ use flotilla_jobs::{
 };
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_recovery::{divergence, root_keys};
-use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn, upstream as upstream_table};
+use flotilla_registry::{NodeRecord, NodeState, Refusal, access::PrincipalArn};
 use flotilla_runtime::{Host, Publisher};
 use flotilla_service::{DataKeys, LimitsConfig, NodeIdentity, Rate, Services, ServicesConfig};
 use flotilla_state::{Founding, Op};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, data_folder::DataFolder};
 use flotilla_transfer::{EvictionPolicy, Origins, Transfer};
-use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
+use flotilla_upstream::{UpstreamConfig, Upstreams};
 use prometheus_client::registry::Registry;
 
 use crate::{
@@ -409,18 +409,10 @@ fn limits(config: &Config) -> LimitsConfig {
 /// - The environment's proxies, where the file sets none.
 /// - The plain-HTTP hosts in `rules.allowed_upstreams`.
 fn upstream_config(config: &Config, cluster: ClusterId, context: ProcessContext) -> UpstreamConfig {
-    let mut upstream = config.upstream.clone();
+    let mut upstream = config.upstream_with_plain_hosts();
     upstream.hop_header_id = cluster.to_string();
     upstream.own_addresses = context.own_addresses;
     context.proxies.apply_defaults(&mut upstream);
-    for entry in &config.rules.allowed_upstreams {
-        let Ok(url) = upstream_table::parse_url(entry) else { continue };
-        let base_url = format!("http://{}", url.host);
-        if url.plain && !upstream.hosts.contains_key(&url.host) {
-            let base_url = url::Url::parse(&base_url).ok();
-            upstream.hosts.insert(url.host, HostConfig { base_url, ..HostConfig::default() });
-        }
-    }
     upstream
 }
 

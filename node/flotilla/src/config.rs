@@ -16,10 +16,11 @@ use flotilla_base::{ByteLen, readable_size};
 use flotilla_consensus::ConsensusConfig;
 use flotilla_jobs::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 use flotilla_peer::PeerConfig;
+use flotilla_registry::upstream::parse_url;
 use flotilla_scanner::ScanningConfig;
 use flotilla_service::{AccessConfig, AuditConfig, KmsConfig, LimitsConfig, PullConfig, RulesConfig};
 use flotilla_storage::Watermarks;
-use flotilla_upstream::UpstreamConfig;
+use flotilla_upstream::{HostConfig, UpstreamConfig};
 use serde::{Deserialize, Deserializer};
 
 /// The file that `flotilla config default` prints. A test compares it with the defaults in the code.
@@ -304,6 +305,21 @@ impl Config {
     pub fn api_config(&self) -> ListenersConfig {
         ListenersConfig { http: self.http.clone(), mirror: self.mirror.clone(), admin: self.admin.clone() }
     }
+
+    pub(crate) fn tcp_addresses(&self) -> Vec<SocketAddr> {
+        [&self.http.listen[..], &self.mirror.listen, &self.admin.listen].concat()
+    }
+
+    /// Returns the `[upstream]` section, with an entry for each plain-HTTP host in `rules.allowed_upstreams`.
+    pub(crate) fn upstream_with_plain_hosts(&self) -> UpstreamConfig {
+        let mut upstream = self.upstream.clone();
+        let allowed = self.rules.allowed_upstreams.iter().filter_map(|entry| parse_url(entry).ok());
+        for url in allowed.filter(|url| url.plain) {
+            let base_url = url::Url::parse(&format!("http://{}", url.host)).ok();
+            upstream.hosts.entry(url.host).or_insert(HostConfig { base_url, ..HostConfig::default() });
+        }
+        upstream
+    }
 }
 
 fn optional_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<ByteLen>, D::Error> {
@@ -346,6 +362,17 @@ mod tests {
 
         // The file must also parse with its optional keys uncommented, which proves that those keys exist.
         parsed(&default_file_with_examples()).unwrap();
+    }
+
+    #[test]
+    fn every_key_that_takes_a_path_refuses_a_url() {
+        let text = default_file_with_examples();
+        let paths: Vec<_> = text.match_indices(" = \"/").map(|(at, _)| at + 4).collect();
+        assert!(paths.len() >= 12, "{paths:?}");
+        for at in paths {
+            let changed = format!("{}s3:/{}", &text[..at], &text[at..]);
+            assert!(parsed(&changed).is_err_and(|error| error.contains("not a URL")), "{}", &text[at - 30..at + 10]);
+        }
     }
 
     #[test]

@@ -52,6 +52,9 @@ pub enum NodeError {
     Config(#[from] ConfigError),
     #[error("{0}")]
     Usage(String),
+    /// The configuration names a file or folder that cannot be used. It may become usable later.
+    #[error("{0}")]
+    Unusable(String),
     #[error(transparent)]
     Folder(#[from] FolderError),
     #[error(transparent)]
@@ -107,7 +110,10 @@ pub struct RunOptions {
 impl RunOptions {
     /// Returns the options for serving an existing data folder, with all other options off.
     pub fn of(config: Config, max_level: u16) -> Self {
-        let configured = config.cluster.root_credentials_file.clone();
+        // A bare file name has no folder that could be synced.
+        let with_folder =
+            |file: &PathBuf| if file.iter().count() == 1 { Path::new(".").join(file) } else { file.clone() };
+        let configured = config.cluster.root_credentials_file.as_ref().map(with_folder);
         let credentials = configured.unwrap_or_else(|| config.node.data_dir.join("credentials"));
         Self { config, credentials, init: false, init_only: false, reloader: None, until_stdin_ends: false, max_level }
     }
@@ -218,11 +224,12 @@ async fn run_process(
         true => Some(acquire_folder_with_retry(&run_options.config.node.data_dir).await?),
         false => None,
     };
-    // Bind the ports first, so that a busy port is reported before the data folder is modified.
-    let bound = BoundListeners::take_over(run_options.config.api_config(), sockets)?;
     for warning in run_options.config.warnings() {
         tracing::warn!("{warning}");
     }
+    run_options.config.check_for_start().await.map_err(NodeError::Unusable)?;
+    // Bind the ports first, so that a busy port is reported before the data folder is modified.
+    let bound = BoundListeners::take_over(run_options.config.api_config(), sockets)?;
     choose_free_ports(&mut run_options.config.peer.listen).map_err(NodeError::PeerPort)?;
     let host = Host::system();
     let mut folder = match locked_folder {

@@ -42,6 +42,27 @@ pub(super) struct BoundListener {
     pub(super) listener_kind: ListenerKind,
 }
 
+impl ListenersConfig {
+    /// Makes the checks of [`BoundListeners::bind`] that need no file and no port.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn check(&self) -> Result<(), BindError> {
+        self.checked_settings().map(drop)
+    }
+
+    fn checked_settings(&self) -> Result<ReloadableSettings, BindError> {
+        let (max, addresses) = (self.http.max_connections(), self.http.listen.len() + self.mirror.listen.len());
+        if max <= addresses {
+            return Err(BindError::TooFewConnections { max, addresses });
+        }
+        if self.http.listen.is_empty() {
+            return Err(BindError::NoAddress);
+        }
+        Ok(ReloadableSettings::new(self)?)
+    }
+}
+
 impl BoundListeners {
     /// Binds all configured addresses. If one of them fails, none stays bound.
     ///
@@ -58,16 +79,9 @@ impl BoundListeners {
     /// # Errors
     /// Same as [`Self::bind`].
     pub fn take_over(config: ListenersConfig, sockets: Vec<net::TcpListener>) -> Result<Self, BindError> {
-        let settings = ReloadableSettings::new(&config)?;
+        let settings = config.checked_settings()?;
         let ListenersConfig { http: config, mirror, admin } = config;
-        let (max, addresses) = (config.max_connections(), config.listen.len() + mirror.listen.len());
-        if max <= addresses {
-            return Err(BindError::TooFewConnections { max, addresses });
-        }
         let tls = config.tls.as_ref().map(Certificates::read).transpose()?;
-        if config.listen.is_empty() {
-            return Err(BindError::NoAddress);
-        }
         let wanted = config.listen.iter().map(|address| (address, ListenerKind::Registry));
         let wanted = wanted.chain(mirror.listen.iter().map(|address| (address, ListenerKind::Mirror)));
         let wanted = wanted.chain(admin.listen.iter().map(|address| (address, ListenerKind::Admin)));
@@ -75,7 +89,7 @@ impl BoundListeners {
         // Close the sockets that are no longer configured before binding new ones. An old socket may hold a port that
         // is now needed on another address.
         let mut sockets: BTreeMap<_, _> = sockets.filter(|(at, _)| wanted.clone().any(|(one, _)| one == at)).collect();
-        let mut listeners = Vec::with_capacity(addresses + admin.listen.len());
+        let mut listeners = Vec::new();
         for (&address, listener_kind) in wanted {
             let bound = sockets.remove(&address).map_or_else(|| listen(address), Ok).and_then(|socket| {
                 socket.set_nonblocking(true)?;

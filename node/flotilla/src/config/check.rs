@@ -1,11 +1,15 @@
 //! Validates the constraints of a configuration that its types do not express.
 
+use std::net::SocketAddr;
+
 use flotilla_base::ByteLen;
+use flotilla_cli::check_path;
 use flotilla_registry::upstream;
 use flotilla_service::OidcIssuer;
 use flotilla_state::MIN_BLOB_GRACE;
+use tokio::sync::Semaphore;
 
-use super::{Config, ConfigError, PeerSection, StorageConfig};
+use super::{Config, ConfigError, PeerSection, StorageConfig, environment::EnvironmentProxies};
 
 /// Maximum value of `collection.grace_seconds`, the time for which unreferenced blobs are kept.
 const MAX_GRACE_SECONDS: u64 = 30 * 24 * 3600;
@@ -50,7 +54,8 @@ impl Config {
     pub(crate) fn warnings(&self) -> Vec<String> {
         let unknown = self.unknown_variables.iter();
         let ignored = unknown.map(|name| format!("{name} names no configuration key, and is ignored"));
-        ignored.chain(self.plain_mirror_warning()).collect()
+        let proxies = EnvironmentProxies::from_env().warnings(&self.upstream);
+        ignored.chain(self.plain_mirror_warning()).chain(proxies).collect()
     }
 
     /// Returns a warning if the mirror endpoint is reachable from other machines without TLS. docker sends its Docker
@@ -79,12 +84,19 @@ impl Config {
                 "listen: other nodes cannot dial {address}: set advertise to an address that reaches this node"
             ));
         }
+        check_distinct(listen)?;
         self.peer.transport().validate()
     }
 
     pub(super) fn check(&self) -> Result<(), ConfigError> {
         let value = |key, reason: &str| Err(ConfigError::Value { key, reason: reason.to_owned() });
-        if let Err(error) = self.upstream.check() {
+        for (key, path) in self.paths() {
+            check_path(path).or_else(|reason| value(key, &reason))?;
+        }
+        if self.node.data_dir.as_os_str().is_empty() {
+            return value("node.data_dir", "must not be empty");
+        }
+        if let Err(error) = self.upstream_with_plain_hosts().check() {
             return value("upstream", &error.to_string());
         }
         let StorageConfig { high_watermark, low_watermark, .. } = self.storage;
@@ -161,6 +173,12 @@ impl Config {
         if upstream::parse_host(&self.mirror.upstream).is_none() {
             return value("mirror.upstream", "is not a registry host");
         }
+        if let Err(error) = self.api_config().check() {
+            return value("http", &error.to_string());
+        }
+        if let Err(reason) = check_distinct(&self.tcp_addresses()) {
+            return value("http.listen, mirror.listen and admin.listen", &reason);
+        }
         if let Err(reason) = self.check_joining() {
             return value("cluster.join", &reason);
         }
@@ -173,11 +191,29 @@ impl Config {
         if let Some(Err(reason)) = self.access.oidc.iter().map(OidcIssuer::check).find(Result::is_err) {
             return value("access.oidc", &reason);
         }
+        if self.raft.max_pending > Semaphore::MAX_PERMITS {
+            return value("raft.max_pending", "is too large");
+        }
         if self.storage.verify_interval_seconds == 0 {
             return value("storage.verify_interval_seconds", "must be at least 1");
         }
-        crate::process::telemetry::check(&self.log).map_err(|reason| ConfigError::Value { key: "log.level", reason })
+        crate::process::telemetry::check(&self.log)
     }
+}
+
+/// Checks that all `addresses` can be bound at once.
+fn check_distinct(addresses: &[SocketAddr]) -> Result<(), String> {
+    for (index, one) in addresses.iter().enumerate() {
+        let overlaps = |other: &&SocketAddr| {
+            let has_wildcard = one.ip().is_unspecified() || other.ip().is_unspecified();
+            let shares_ip = one.ip() == other.ip() || (has_wildcard && one.is_ipv4() == other.is_ipv4());
+            shares_ip && one.port() == other.port() && one.port() != 0
+        };
+        if let Some(other) = addresses[..index].iter().find(overlaps) {
+            return Err(format!("{other} and {one} need the same port"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that `text` has the form `host:port`.

@@ -3,6 +3,7 @@
 use std::{fs, path::Path};
 
 use flotilla_base::text;
+use flotilla_cli::check_path;
 use toml::Table;
 
 use super::{Config, ConfigError, FILE_LIMIT, reload::ConfigValues, toml_error, variables::Variables};
@@ -25,6 +26,8 @@ impl Config {
         if file.is_none() && variables.set.is_empty() {
             return Err(ConfigError::NotGiven);
         }
+        file.map_or(Ok(()), check_path)
+            .map_err(|reason| ConfigError::Value { key: "the configuration file", reason })?;
         let read = |path: &Path| {
             let text = fs::File::open(path).and_then(|file| text::read(file, FILE_LIMIT));
             text.map_err(|source| ConfigError::Read { path: path.to_owned(), source })

@@ -1,10 +1,18 @@
-//! Checks every path that a configuration names, for `flotilla config check`. Files are read with the same code that a
-//! node uses, so the results cannot differ. Nothing is created, and no program is run.
+//! Checks a configuration against this machine: its files, folders and addresses. `flotilla config check` and a
+//! starting node both run these checks, which read files with the code that uses them later. Nothing is created, and no
+//! program is run.
 
-use std::{env, error::Error, fs, io, path::Path};
+use std::{
+    env,
+    error::Error,
+    fs, io,
+    net::{SocketAddr, UdpSocket},
+    path::{Path, PathBuf},
+};
 
 use flotilla_api::TlsConfig;
 use flotilla_base::causes;
+use flotilla_cli::is_special_file;
 use flotilla_peer::BootstrapSecret;
 use flotilla_recovery::root_keys;
 use flotilla_runtime::Host;
@@ -17,60 +25,152 @@ use rustix::fs::{Access, access};
 use super::Config;
 use crate::{assemble::external_keys, member, passphrase};
 
+/// The keys without which a node cannot start. It needs the others only for some work, and reads them again then.
+const REQUIRED_KEYS: [&str; 6] = [
+    "node.data_dir",
+    "node.keyring_passphrase_file",
+    "node.keyring_passphrase_command",
+    "http.tls",
+    "upstream",
+    "kms.endpoint",
+];
+
+/// The reason why a key cannot be used on this machine.
+#[derive(Debug)]
+pub(crate) struct Problem {
+    /// The key and the reason.
+    pub(crate) text: String,
+    pub(crate) stops_node: bool,
+}
+
 impl Config {
-    /// Returns one message for each key whose path cannot be used.
-    pub(crate) async fn path_problems(&self) -> Vec<String> {
+    /// Returns every path in the configuration, with its key.
+    pub(super) fn paths(&self) -> Vec<(&'static str, &PathBuf)> {
+        let tls = if let Some(TlsConfig::Files(files)) = &self.http.tls { Some(files) } else { None };
+        let keys = [
+            ("node.data_dir", Some(&self.node.data_dir)),
+            ("node.keyring_passphrase_file", self.node.keyring_passphrase_file.as_ref()),
+            ("cluster.join_token_file", self.cluster.join_token_file.as_ref()),
+            ("cluster.bootstrap_secret_file", self.cluster.bootstrap_secret_file.as_ref()),
+            ("cluster.root_credentials_file", self.cluster.root_credentials_file.as_ref()),
+            ("http.tls.cert_file", tls.map(|files| &files.cert_file)),
+            ("http.tls.key_file", tls.map(|files| &files.key_file)),
+            ("upstream.ca_file", self.upstream.ca_file.as_ref()),
+            ("events.file", self.events.file.as_ref()),
+            ("scanning.trivy", Some(&self.scanning.trivy)),
+            ("scanning.memory_dir", Some(&self.scanning.memory_dir)),
+            ("kms.credentials_file", self.kms.credentials_file.as_ref()),
+        ];
+        let hosts = self.upstream.hosts.values().map(|host| ("upstream.hosts.*.ca_file", host.ca_file.as_ref()));
+        let issuers = self.access.oidc.iter().map(|issuer| ("access.oidc.jwks_file", issuer.jwks_file.as_ref()));
+        keys.into_iter().chain(hosts).chain(issuers).filter_map(|(key, path)| Some((key, path?))).collect()
+    }
+
+    /// Returns whether the files of `key`, or of the keys below it, can be read for a check. Reading a pipe would
+    /// consume what the node needs.
+    fn can_read_twice(&self, key: &str) -> bool {
+        let is_pipe = |file: &Path| fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir());
+        !self.paths().iter().any(|(name, path)| name.starts_with(key) && is_pipe(path))
+    }
+
+    /// Logs the problems with which a node can start.
+    ///
+    /// # Errors
+    /// Returns the other problems.
+    pub(crate) async fn check_for_start(&self) -> Result<(), String> {
+        let mut fatal = Vec::new();
+        for Problem { text, stops_node } in self.problems().await {
+            match stops_node {
+                true => fatal.push(text),
+                false => tracing::warn!("{text}"),
+            }
+        }
+        if fatal.is_empty() { Ok(()) } else { Err(fatal.join("; ")) }
+    }
+
+    /// Returns the problems of all keys.
+    pub(crate) async fn problems(&self) -> Vec<Problem> {
         let host = Host::system();
         let mut problems = Vec::new();
         let mut note = |key: &str, outcome: Result<(), String>| {
-            problems.extend(outcome.err().map(|reason| format!("{key}: {reason}")));
+            let stops_node = REQUIRED_KEYS.contains(&key);
+            problems.extend(outcome.err().map(|reason| Problem { text: format!("{key}: {reason}"), stops_node }));
         };
         let data_dir = &self.node.data_dir;
         note("node.data_dir", writable_folder(data_dir));
-        // Skip a pipe: reading it would consume the passphrase that the node needs.
-        let is_pipe = |file: &Path| fs::metadata(file).is_ok_and(|found| !found.is_file() && !found.is_dir());
-        if self.node.keyring_passphrase_file.as_deref().is_some_and(|file| !is_pipe(file)) {
-            let key = "node.keyring_passphrase_file";
+        let key = "node.keyring_passphrase_file";
+        if self.node.keyring_passphrase_file.is_some() && self.can_read_twice(key) {
             let outcome = reason(passphrase::read(&self.node).await);
             note(key, outcome.map_err(|reason| reason.replace(&format!("{key}: "), "")));
         }
         if let Some(program) = self.node.keyring_passphrase_command.first() {
             note("node.keyring_passphrase_command", executable(program));
         }
-        // Operators delete the token once the node has joined, so check it only before that.
-        if self.cluster.join_token_file.is_some() && !data_folder::has_joined(data_dir) {
-            note("cluster.join_token_file", reason(member::join_token(&host, self)));
+        // Operators delete the token and root's keys once the node has joined, so check them only before that.
+        let is_new = !data_folder::has_joined(data_dir);
+        let key = "cluster.join_token_file";
+        if self.cluster.join_token_file.is_some() && is_new && self.can_read_twice(key) {
+            note(key, reason(member::join_token(&host, self)));
         }
-        if let Some(file) = &self.cluster.bootstrap_secret_file {
-            note("cluster.bootstrap_secret_file", reason(BootstrapSecret::read(&host, file).await));
+        let key = "cluster.bootstrap_secret_file";
+        if let Some(file) = self.cluster.bootstrap_secret_file.as_ref().filter(|_| self.can_read_twice(key)) {
+            note(key, reason(BootstrapSecret::read(&host, file).await));
         }
-        if let Some(file) = self.cluster.root_credentials_file.as_ref().filter(|_| !data_folder::has_joined(data_dir)) {
+        let key = "cluster.root_credentials_file";
+        if let Some(file) = self.cluster.root_credentials_file.as_ref().filter(|_| is_new && self.can_read_twice(key)) {
             // A missing file is created with the cluster. It must not be created here.
-            let outcome =
-                if file.exists() { reason(root_keys::load_or_generate(&host, file)) } else { writable_file(file) };
-            note("cluster.root_credentials_file", outcome);
+            let exists = file.exists();
+            note(
+                key,
+                if exists { reason(root_keys::load_or_generate(&host, file)) } else { creatable(file, data_dir) },
+            );
         }
-        if let Some(TlsConfig::Files(files)) = &self.http.tls {
+        if let Some(TlsConfig::Files(files)) = self.http.tls.as_ref().filter(|_| self.can_read_twice("http.tls")) {
             note("http.tls", reason(files.check()));
         }
-        let upstreams = Upstreams::new(host.clone(), self.upstream.clone(), &mut Registry::default());
-        if let Ok(upstreams) = &upstreams {
-            note("kms.endpoint", external_keys::connect(&host, &self.kms, upstreams).map(drop).map_err(str::to_owned));
+        if self.can_read_twice("upstream") {
+            let upstreams = Upstreams::new(host.clone(), self.upstream_with_plain_hosts(), &mut Registry::default());
+            if let Ok(upstreams) = &upstreams {
+                let connected = external_keys::connect(&host, &self.kms, upstreams);
+                note("kms.endpoint", connected.map(drop).map_err(str::to_owned));
+            }
+            note("upstream", reason(upstreams));
         }
-        note("upstream", reason(upstreams));
-        if let Some(file) = &self.kms.credentials_file {
+        if let Some(file) = self.kms.credentials_file.as_ref().filter(|_| self.can_read_twice("kms")) {
             note("kms.credentials_file", external_keys::credentials(file).map(drop));
         }
-        for issuer in &self.access.oidc {
+        for issuer in self.access.oidc.iter().filter(|_| self.can_read_twice("access.oidc")) {
             note("access.oidc.jwks_file", issuer.check_keys_file(&host));
         }
-        if let Some(file) = &self.events.file {
-            note("events.file", writable_file(&data_dir.join(file)));
+        let event_file = self.events.file.as_ref().map(|file| data_dir.join(file));
+        if let Some(file) = &event_file {
+            note("events.file", writable_file(file));
         }
         if self.scanning.enabled && self.scanning.trivy != ScanningConfig::default().trivy {
             note("scanning.trivy", executable(&self.scanning.trivy.to_string_lossy()));
         }
+        for address in self.tcp_addresses().iter().chain(&self.peer.listen) {
+            note("listen", own_address(*address));
+        }
+        if let Some(file) = event_file.filter(|file| is_special_file(file)) {
+            let text = format!("events.file: {} is not a regular file, and rotation would rename it", file.display());
+            problems.push(Problem { text, stops_node: true });
+        }
         problems
+    }
+}
+
+/// Checks that this machine has the IP address of `address`. Its port is not tried, because the node may be using it.
+fn own_address(mut address: SocketAddr) -> Result<(), String> {
+    address.set_port(0);
+    UdpSocket::bind(address).map(drop).map_err(|error| format!("cannot listen on {}: {error}", address.ip()))
+}
+
+/// Checks that the missing `file` can be created. Of its folders, the node creates only those that lead to `data_dir`.
+fn creatable(file: &Path, data_dir: &Path) -> Result<(), String> {
+    match file.parent().filter(|folder| !data_dir.starts_with(folder) && !folder.exists()) {
+        Some(folder) => Err(format!("the folder {} does not exist", folder.display())),
+        None => writable_file(file),
     }
 }
 
@@ -128,7 +228,7 @@ mod tests {
     async fn problems(data_dir: &Path, rest: &str, path: &Path) -> Vec<String> {
         let rest = rest.replace("PATH", path.to_str().unwrap());
         let config: Config = toml::from_str(&format!("[node]\ndata_dir = '{}'\n{rest}", data_dir.display())).unwrap();
-        config.path_problems().await
+        config.problems().await.into_iter().map(|problem| problem.text).collect()
     }
 
     #[tokio::test]

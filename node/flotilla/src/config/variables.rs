@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, ffi::OsString, fs::File, path::PathBuf};
 
 use flotilla_base::text;
+use flotilla_cli::check_path;
 use toml::{Table, Value};
 
 use super::{ConfigError, FILE_LIMIT, default_file_with_examples};
@@ -57,6 +58,7 @@ impl Variables {
                     return Err(invalid(format!("cannot be combined with {direct}: set only one of them")));
                 }
                 (None, Some((_, key))) => {
+                    check_path(value.as_ref()).map_err(invalid)?;
                     let text = File::open(value).and_then(|file| text::read(file, FILE_LIMIT));
                     let unreadable = |error| invalid(format!("cannot read {}: {error}", value.display()));
                     (key, text.map_err(unreadable)?.trim().to_owned())

@@ -4,23 +4,26 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
-use crate::config::{LogConfig, LogFormat};
+use crate::config::{ConfigError, LogConfig, LogFormat};
 
 /// Default filters for libraries that log their internals at `info`. openraft is switched off, because it logs several
 /// lines a second while a member is down. The `consensus` crate logs the missing member once instead, and also logs
 /// openraft's fatal errors.
 const LIBRARY_FILTERS: &str = "openraft=off,sled=warn,hyper=warn,rustls=warn,h2=warn";
+const LEVEL_VARIABLE: &str = "FLOTILLA_LOG";
 
 fn filter(level: &str) -> Result<EnvFilter, String> {
     EnvFilter::try_new(format!("{LIBRARY_FILTERS},{level}")).map_err(|error| error.to_string())
 }
 
-/// Validates the configured log level.
+/// Validates the configured log level, and the variable that overrides it.
 ///
 /// # Errors
-/// Returns the reason why the level is invalid.
-pub fn check(config: &LogConfig) -> Result<(), String> {
-    filter(&config.level).map(|_| ())
+/// Names the key or the variable, and the reason.
+pub fn check(config: &LogConfig) -> Result<(), ConfigError> {
+    filter(&config.level).map_err(|reason| ConfigError::Value { key: "log.level", reason })?;
+    let given = std::env::var(LEVEL_VARIABLE).ok().map(|level| filter(&level));
+    given.transpose().map(drop).map_err(|reason| ConfigError::Value { key: LEVEL_VARIABLE, reason })
 }
 
 /// A handle for changing the log level while the node runs.
@@ -54,7 +57,7 @@ impl LogLevel {
 /// # Errors
 /// Returns the reason why the level is invalid.
 pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
-    let given = std::env::var("FLOTILLA_LOG").ok();
+    let given = std::env::var(LEVEL_VARIABLE).ok();
     let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);
     let registry = tracing_subscriber::registry().with(layer);
     let _already = match config.format {
