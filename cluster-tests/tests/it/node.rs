@@ -6,4 +6,5 @@ pub(crate) mod listeners;
 pub(crate) mod memory;
 pub(crate) mod readiness;
 pub(crate) mod serve;
+pub(crate) mod start_checks;
 pub(crate) mod start_stop;

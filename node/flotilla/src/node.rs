@@ -228,6 +228,7 @@ async fn run_process(
         tracing::warn!("{warning}");
     }
     run_options.config.check_for_start().await.map_err(NodeError::Unusable)?;
+    open_files::limit_connections(&mut run_options.config);
     // Bind the ports first, so that a busy port is reported before the data folder is modified.
     let bound = BoundListeners::take_over(run_options.config.api_config(), sockets)?;
     choose_free_ports(&mut run_options.config.peer.listen).map_err(NodeError::PeerPort)?;
