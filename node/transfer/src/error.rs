@@ -43,6 +43,14 @@ impl TransferError {
         matches!(self, Self::Storage(error) if matches!(**error, StorageError::Full { .. }))
     }
 
+    /// Returns whether the source sent wrong bytes, or a wrong number of them.
+    pub(crate) fn is_mismatch(&self) -> bool {
+        match self {
+            Self::Upstream(error) => matches!(**error, UpstreamError::Mismatch { .. }),
+            error => matches!(error, Self::Mismatch(_)),
+        }
+    }
+
     pub(crate) fn from_upstream(digest: &Digest, error: UpstreamError) -> Self {
         match error {
             UpstreamError::NotFound { .. } => Self::NotFound(*digest),

@@ -13,6 +13,7 @@ mod regions;
 mod replicas;
 mod rollouts;
 mod untrusted_origins;
+mod wrong_bytes;
 
 use std::{sync::Arc, time::Duration};
 
@@ -200,9 +201,9 @@ async fn wrong_bytes_never_complete_and_are_not_kept() {
     assert!(matches!(error, TransferError::Mismatch(_)), "{error:?}");
     assert!(got < LEN);
     assert!(!bench.transfer.wait_for_fill(&wanted.digest).await);
-    let again = bench.transfer.open(&wanted).await;
-    assert!(matches!(again, Err(TransferError::Mismatch(_))), "a poisoned source is left alone for a while");
-    assert_eq!(bench.fetch.opened().len(), 1);
+    bench.fetch.script("a", [Reply::body(&bytes)]);
+    assert_eq!(pull_blob(&bench.transfer, &wanted).await, bytes, "the next pull must ask the upstream again");
+    assert_eq!(bench.fetch.opened(), [("a".to_owned(), 0), ("a".to_owned(), 0)]);
 }
 
 #[tokio::test(start_paused = true)]

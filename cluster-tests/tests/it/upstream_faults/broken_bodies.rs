@@ -129,7 +129,7 @@ fn corrupt_upstream_data_is_never_served_as_the_blob() {
     }
     hub.on();
     hub.heal();
-    // A node avoids an upstream for a minute after receiving corrupt data. Restart the node to clear that backoff.
+    // A node avoids an upstream for up to a minute after repeated corrupt data. A restart clears that backoff.
     assert!(flotilla.terminate().success());
     flotilla.start_again();
     for layer in image.layers() {

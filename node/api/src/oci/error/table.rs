@@ -277,9 +277,8 @@ fn from_dr_unavailable(apart: DisasterRecoveryError) -> OciError {
 fn from_transfer(error: &TransferError) -> OciError {
     match error {
         TransferError::NotFound(_) => no_blob(),
-        // The upstream sent wrong bytes, and will not be asked for this blob again for a minute. Tell the client to
-        // wait that long.
-        TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(60)),
+        // The upstream sent wrong bytes, and is soon asked again unless it keeps doing that.
+        TransferError::Mismatch(_) => bad_gateway("mismatch").retry_after(Duration::from_secs(5)),
         TransferError::Origin(_) => bad_gateway("origin"),
         TransferError::Lost(_) => {
             let text = "no reachable node has this blob";
@@ -293,7 +292,7 @@ fn from_transfer(error: &TransferError) -> OciError {
         }
         TransferError::Storage(_) => internal(),
         TransferError::Upstream(error) if matches!(**error, UpstreamError::Mismatch { .. }) => {
-            from_upstream(error).retry_after(Duration::from_secs(60))
+            from_upstream(error).retry_after(Duration::from_secs(5))
         }
         TransferError::Upstream(error) => from_upstream(error),
         TransferError::Busy => OciError::new(

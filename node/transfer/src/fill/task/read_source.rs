@@ -343,7 +343,10 @@ impl FillTask<'_> {
                         self.head_reported_failure = true;
                         for (origin, reason) in reasons {
                             let error = reason.into_error(&digest, &origin);
-                            self.core.failures.remember(&digest, &origin, &error);
+                            // The node that got the wrong bytes decides when the upstream is asked again.
+                            if !error.is_mismatch() {
+                                self.core.failures.remember(&digest, &origin, &error);
+                            }
                             self.fill.mark_failed(&origin, error);
                         }
                         if !self.fill.has_origins() || self.fill.next_origin(&self.core.failures).is_some() {
@@ -393,7 +396,11 @@ async fn open(
             Ok(SourceDownload::Peer(Box::new(remote)))
         }
         Source::Origin(origin) => {
-            let result = core.open_origin(origin, &fill.digest, from, fill.shared_priority()).await;
+            // `source_failed` records a failure. Recording it here too would count wrong bytes twice.
+            let result = match core.failures.get(&fill.digest, origin) {
+                Some(error) => Err(error),
+                None => core.fetch.open(origin, &fill.digest, from, fill.shared_priority()).await,
+            };
             result.map(SourceDownload::Origin).map_err(SourceFailure::Origin)
         }
     }
