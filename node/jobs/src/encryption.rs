@@ -182,8 +182,12 @@ impl Conversion {
             progress.finished_for.take_if(|finished| !finished.suits(&keys));
             (progress.pass_bytes, progress.unlisted) = (Some(0), 0);
         }
-        if let Err(error) = blobs.remove_plain_leftovers().await {
+        let still_plain = blobs.remove_plain_leftovers().await.unwrap_or_else(|error| {
             tracing::warn!(error = causes(&error), "failed to remove unencrypted remains of blobs");
+            Vec::new()
+        });
+        for digest in &still_plain {
+            self.check(digest, true).await;
         }
         for byte in 0..=u8::MAX {
             let digests = match blobs.list_complete(byte).await {

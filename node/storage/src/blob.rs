@@ -2,6 +2,7 @@
 //! describes the life cycle and the locks.
 
 mod deletion;
+mod disk_health;
 mod encryption;
 mod error;
 mod eviction;
@@ -18,6 +19,7 @@ mod uploads;
 mod write;
 
 pub use deletion::HiddenBlob;
+pub use disk_health::DiskHealth;
 pub use encryption::{BlobKeys, EncryptedFile, public_key_of};
 pub use error::StorageError;
 pub use eviction::{

@@ -19,7 +19,7 @@ mod sled;
 
 pub use blob::{
     AlwaysEvictable, BadUploadId, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection, BlobStore,
-    BlobTotals, BlobUsage, Checksum, DamagedBlobs, EncryptedFile, Evictable, EvictionEnd, EvictionGoal,
+    BlobTotals, BlobUsage, Checksum, DamagedBlobs, DiskHealth, EncryptedFile, Evictable, EvictionEnd, EvictionGoal,
     EvictionOutcome, EvictionRequest, HiddenBlob, PartialWriter, PieceMismatch, PieceVerifier, StorageError, Upload,
     UploadError, UploadId, Watermarks, public_key_of,
 };

@@ -24,6 +24,9 @@ struct State {
     /// The error number with which reads of each of these files fail.
     unreadable: BTreeMap<PathBuf, i32>,
     immovable: BTreeSet<PathBuf>,
+    failing_stats: BTreeSet<PathBuf>,
+    /// Files whose next read returns a wrong byte.
+    garbled: BTreeSet<PathBuf>,
     size_bytes: Option<u64>,
     inodes: Option<u64>,
 }
@@ -43,6 +46,14 @@ impl TestDisk {
     /// Makes renaming or removing `path` fail.
     pub(crate) fn make_immovable(&self, path: &Path) {
         self.state.lock().unwrap().immovable.insert(path.to_owned());
+    }
+
+    pub(crate) fn fail_stat(&self, path: &Path) {
+        self.state.lock().unwrap().failing_stats.insert(path.to_owned());
+    }
+
+    pub(crate) fn garble_next_read(&self, path: &Path) {
+        self.state.lock().unwrap().garbled.insert(path.to_owned());
     }
 
     /// Clears all faults and limits that were set on this wrapper.
@@ -114,6 +125,9 @@ impl Disk for TestDisk {
     }
 
     fn stat(&self, path: &Path) -> io::Result<Stat> {
+        if self.state.lock().unwrap().failing_stats.contains(path) {
+            return Err(rustix::io::Errno::IO.into());
+        }
         self.memory.stat(path)
     }
 
@@ -161,7 +175,11 @@ impl TestFile {
 impl File for TestFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         self.check_readable()?;
-        self.file.read_at(offset, into)
+        let read = self.file.read_at(offset, into)?;
+        if read > 0 && self.state.lock().unwrap().garbled.remove(&self.path) {
+            into[0] ^= 1;
+        }
+        Ok(read)
     }
 
     fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>> {

@@ -54,7 +54,8 @@ impl DamageLog {
         Self { metrics, ..Self::default() }
     }
 
-    /// Moves the newly found damaged blobs from the blob store's list into this log, and schedules their repair.
+    /// Moves the newly found damaged blobs from the blob store's list into this log, and schedules their repair. A blob
+    /// that has come back from the quarantine counts as repaired.
     ///
     /// Returns `true` if there were too many to keep track of. The caller must then start a full repair run to find the
     /// rest.
@@ -68,6 +69,13 @@ impl DamageLog {
         for digest in found.digests {
             has_overflowed |= !self.change(&mut state, digest, CopyState::Damaged);
             state.schedule(digest);
+        }
+        for digest in found.restored {
+            // The blob may have been quarantined again since.
+            if state.open.contains_key(&digest) && blobs.indexed_len(&digest).is_some() {
+                self.metrics.repaired.inc();
+                self.change(&mut state, digest, CopyState::Repaired);
+            }
         }
         has_overflowed
     }

@@ -93,7 +93,8 @@ impl Replicas {
             tokio::select! {
                 () = drain.begun() => {}
                 () = immediate.clone().run_immediate_repair() => {}
-                () = immediate.report_damage() => {}
+                () = immediate.clone().report_damage() => {}
+                () = immediate.transfer.blobs().watch_quarantine() => {}
             }
         });
         let running = job.clone();

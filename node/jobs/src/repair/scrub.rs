@@ -136,6 +136,10 @@ impl Scrub {
             }
         }
         blobs.check_files().await;
+        if let Err(error) = blobs.check_quarantine().await {
+            tracing::warn!(error = causes(&error), "the scrub could not list the quarantine");
+            pass.skipped += 1;
+        }
         self.replicas.collect_damage();
         self.update(&pass, |state| {
             let verified_at = if pass.skipped == 0 { Some(pass.began_at) } else { state.verified_at };

@@ -141,3 +141,36 @@ async fn a_copy_of_a_pushed_blob_is_not_evicted_while_the_owners_copies_are_dama
     until("the keepers are repaired", async || [N1, N2].iter().all(|node| fleet.is_intact(*node, &digest))).await;
     until("the copy may go", async || fleet.node(N3).may_evict(&[digest]).await == [true]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn blobs_that_all_nodes_misread_for_a_while_come_back_by_themselves() {
+    for others in [&[][..], &[("r", N2), ("r", N3)]] {
+        let mut fleet = Fleet::with_nodes(others).await;
+        let blobs = fleet.add_durable_blobs(N1, 12).await;
+        let nodes = &[N1, N2, N3][..=others.len()];
+        let copies = || nodes.iter().flat_map(|node| blobs.iter().map(move |digest| (*node, digest)));
+        until("every node has all blobs", async || copies().all(|(node, digest)| fleet.is_intact(node, digest))).await;
+        // An open file follows its move to the quarantine.
+        let open = |(node, digest)| fleet.node(node).host.disk.open(&sealed_path(digest)).unwrap();
+        let files: Vec<_> = copies().map(open).collect();
+        let flip_all = || {
+            for file in &files {
+                let mut byte = [0];
+                file.read_at(7, &mut byte).unwrap();
+                file.write_at(7, &[!byte[0]]).unwrap();
+            }
+        };
+        let all_report = |count: usize| {
+            let line = format!("flotilla_blobs_unrecoverable {count}\n");
+            nodes.iter().all(|node| fleet.node(*node).metrics().contains(&line))
+        };
+        flip_all();
+        for (node, digest) in copies() {
+            assert!(!fleet.node(node).blobs.verify(digest).await.unwrap());
+        }
+        until("every node reports the loss", async || all_report(blobs.len())).await;
+        flip_all();
+        until("every copy is back", async || copies().all(|(node, digest)| fleet.is_intact(node, digest))).await;
+        until("no node reports a loss", async || all_report(0)).await;
+    }
+}

@@ -4,4 +4,5 @@ pub(super) mod block_checksums;
 pub(super) mod checksum;
 pub(super) mod damage;
 pub(super) mod pieces;
+pub(super) mod quarantine;
 pub(super) mod verify;

@@ -6,6 +6,7 @@
 //!   subfolders.
 //! - `uploads/<id>` holds an upload from a client.
 //! - In each of these folders, the name of an encrypted data file ends in `.enc`.
+//! - `probe` is the file with which `disk_health` tests the disk.
 
 use std::{
     collections::BTreeSet,
@@ -38,7 +39,7 @@ pub(super) struct Paths {
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) partials: Vec<(Digest, u64)>,
-    pub(super) quarantined: u64,
+    pub(super) quarantined: Vec<PathBuf>,
     pub(super) quarantined_bytes: u64,
     pub(super) uploads: Vec<(UploadId, u64)>,
 }
@@ -119,8 +120,8 @@ impl Layout {
     /// Returns the paths for the data file `plain`, or for its encrypted form if only that exists. Does blocking I/O,
     /// and so do the methods that call it.
     fn find(&self, plain: PathBuf) -> Paths {
-        let is_missing = self.disk.stat(&plain).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
-        let is_encrypted = is_missing && self.disk.stat(&plain.with_extension(ENCRYPTED)).is_ok();
+        let is_missing = |path: &Path| self.disk.stat(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound);
+        let is_encrypted = is_missing(&plain) && !is_missing(&plain.with_extension(ENCRYPTED));
         Paths::of(plain).encrypted(is_encrypted)
     }
 
@@ -157,6 +158,10 @@ impl Layout {
         self.dir.join("uploads")
     }
 
+    pub(super) fn probe(&self) -> PathBuf {
+        self.dir.join("probe")
+    }
+
     pub(super) fn quarantine(&self) -> PathBuf {
         self.dir.join("quarantine")
     }
@@ -179,8 +184,9 @@ impl Layout {
             inventory.partials.push((digest, len(&path)?));
         }
         for path in disk.list(&self.quarantine()).map_err(io_error("list", &self.quarantine()))? {
-            inventory.quarantined += 1;
-            inventory.quarantined_bytes += disk.stat(&path).map_err(io_error("examine", &path))?.len_bytes;
+            // A damaged file must not keep the node from starting.
+            inventory.quarantined_bytes += disk.stat(&path).map_or(0, |stat| stat.len_bytes);
+            inventory.quarantined.push(path);
         }
         for path in disk.list(&self.uploads()).map_err(io_error("list", &self.uploads()))? {
             match plain_name(&path).and_then(|name| name.parse().ok()) {

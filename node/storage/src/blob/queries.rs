@@ -1,6 +1,8 @@
 //! Queries for replication, repair and garbage collection: which blobs this node stores, and whether there is spare
 //! room for another replica.
 
+use std::sync::Arc;
+
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 
@@ -77,8 +79,8 @@ impl BlobStore {
     /// # Errors
     /// [`StorageError::Busy`] if the blob is being written or is about to be deleted.
     pub async fn touch(&self, digest: &Digest) -> Result<Option<ByteLen>, StorageError> {
-        let (inner, digest) = (self.0.clone(), *digest);
-        let touch = move || {
+        let digest = *digest;
+        let touch = move |inner: &Arc<Inner>| {
             let _stripe = inner.lock_stripe(&digest);
             match inner.check_absent(&digest) {
                 Ok(()) => Ok(None),
@@ -86,7 +88,7 @@ impl BlobStore {
                 Err(error) => Err(error),
             }
         };
-        self.0.host.blocking.run(touch).await
+        self.0.clone().run_on_disk(touch).await
     }
 
     /// Returns whether there is room for a replica of `len` bytes.

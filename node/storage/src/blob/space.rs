@@ -49,7 +49,7 @@ impl Space {
     pub(super) fn new(inventory: Inventory) -> Self {
         Self {
             idle_partials: inventory.partials.into_iter().collect(),
-            quarantined: inventory.quarantined,
+            quarantined: inventory.quarantined.len() as u64,
             quarantined_bytes: inventory.quarantined_bytes,
             ..Self::default()
         }

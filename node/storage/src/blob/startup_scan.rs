@@ -60,7 +60,8 @@ impl BlobStore {
     /// [`BlobStore::usage`] and from listings.
     ///
     /// # Errors
-    /// Fails on a disk error. An unreadable folder of complete blobs is only logged and skipped.
+    /// Fails on a disk error. An unreadable folder of complete blobs is only logged, and left to
+    /// [`BlobStore::check_files`].
     pub async fn open_with_background_scan(
         host: Host,
         config: BlobConfig,
@@ -108,18 +109,36 @@ impl Inner {
     /// # Errors
     /// Returns the first disk error, after scanning the remaining folders.
     fn count_all(&self, drain: &Drain) -> Result<(), StorageError> {
-        let (mut found, mut outcome) = (Vec::new(), Ok(()));
+        let (mut found, mut unscanned, mut outcome) = (Vec::new(), Vec::new(), Ok(()));
         for byte in 0..=u8::MAX {
             if drain.is_begun() {
                 return outcome;
             }
             match self.count_folder(byte) {
                 Ok(more) => found.extend(more),
-                Err(error) => outcome = outcome.and(Err(error)),
+                Err(error) => {
+                    unscanned.push(byte);
+                    outcome = outcome.and(Err(error));
+                }
             }
         }
         self.index_scanned(found);
+        *self.unscanned() = unscanned;
         outcome
+    }
+
+    /// Scans the folders again that the startup scan could not read.
+    pub(super) fn count_unscanned(&self) {
+        let unscanned = std::mem::take(&mut *self.unscanned());
+        for byte in unscanned {
+            let Ok(found) = self.count_folder(byte) else {
+                self.unscanned().push(byte);
+                continue;
+            };
+            for (digest, len, used_twice, _) in found {
+                self.lru().insert_completed(&digest, len, used_twice, self.lru_now_s());
+            }
+        }
     }
 
     /// Scans one folder, adds its blobs to the space accounting, and returns them.

@@ -41,7 +41,7 @@
 //! - A writer holds neither lock during slow work, such as rehashing a partial file. Its `WriteGuard` protects that
 //!   work.
 //! - The eviction lock lets one thread at a time make room. Take it before any stripe lock.
-//! - `space` and `lru` are locked for one change at a time. They are taken after any other lock.
+//! - `space`, `lru` and `quarantine` are locked for one change at a time. They are taken after any other lock.
 
 use std::{
     path::PathBuf,
@@ -51,7 +51,7 @@ use std::{
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::Digest;
-use flotilla_runtime::Host;
+use flotilla_runtime::{BoxFuture, Host};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -59,6 +59,7 @@ use tokio::{
 
 use super::{
     BlobKeys, BlobReader, PartialWriter, StorageError,
+    disk_health::DiskMonitor,
     error::is_damage,
     eviction::{
         Watermarks,
@@ -66,7 +67,7 @@ use super::{
         on_demand::{Evictable, EvictionLog},
         usage_marks::PendingMarks,
     },
-    integrity::{damage::DamagedBlobs, pieces},
+    integrity::{damage::DamagedBlobs, pieces, quarantine::Quarantine},
     layout,
     layout::{Layout, io_error},
     open_blob::{OpenBlob, Phase, Pin},
@@ -156,6 +157,11 @@ pub(super) struct Inner {
     eviction_log: Mutex<EvictionLog>,
     damaged: Mutex<DamagedBlobs>,
     pub(super) damage_found: Notify,
+    quarantine: Mutex<Quarantine>,
+    pub(super) quarantine_changed: Notify,
+    /// The folders that the startup scan could not read, each named by the first byte of its hashes.
+    unscanned: Mutex<Vec<u8>>,
+    pub(super) disk_monitor: DiskMonitor,
     pub(super) keys: OnceLock<Arc<dyn BlobKeys>>,
     written: Mutex<Vec<Digest>>,
     pub(super) blob_written: Notify,
@@ -199,8 +205,13 @@ impl BlobStore {
         if let Some(found) = self.0.lookup(digest) {
             return Ok(found);
         }
-        let (inner, digest) = (self.0.clone(), *digest);
-        self.0.host.blocking.run(move || inner.load(&digest)).await
+        // Boxed, so that the rare path does not enlarge the future of every request.
+        let (store, digest) = (self.clone(), *digest);
+        let load: BoxFuture<'static, _> = Box::pin(async move {
+            store.recheck_requested(&digest).await;
+            store.0.run_on_disk(move |inner| inner.load(&digest)).await
+        });
+        load.await
     }
 
     /// Starts writing a blob of `len` bytes. If a partial file exists, hashes it again (at about 1 GB/s) and continues
@@ -264,6 +275,8 @@ impl Inner {
         let lru = SegmentedLru::new(seconds(config.reuse_after));
         let mut inventory = layout.open(&*host.disk)?;
         let uploads = std::mem::take(&mut inventory.uploads);
+        let mut quarantine = Quarantine::default();
+        quarantine.add_found(&inventory.quarantined);
         let mut space = Space::new(inventory);
         space.reserved_bytes = uploads.iter().map(|(_, len)| len).sum();
         let inner = Self {
@@ -285,6 +298,10 @@ impl Inner {
             eviction_log: Mutex::default(),
             damaged: Mutex::default(),
             damage_found: Notify::new(),
+            quarantine: Mutex::new(quarantine),
+            quarantine_changed: Notify::new(),
+            unscanned: Mutex::default(),
+            disk_monitor: DiskMonitor::default(),
             keys: OnceLock::new(),
             written: Mutex::default(),
             blob_written: Notify::new(),
@@ -330,6 +347,14 @@ impl Inner {
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedBlobs> {
         lock(&self.damaged)
+    }
+
+    pub(super) fn quarantine_schedule(&self) -> MutexGuard<'_, Quarantine> {
+        lock(&self.quarantine)
+    }
+
+    pub(super) fn unscanned(&self) -> MutexGuard<'_, Vec<u8>> {
+        lock(&self.unscanned)
     }
 
     pub(super) fn written(&self) -> MutexGuard<'_, Vec<Digest>> {
@@ -404,7 +429,7 @@ impl Inner {
         if self.is_hidden(digest) || self.retry_quarantine(digest).unwrap_or(true) {
             return Ok(BlobLookup::Absent);
         }
-        let unlocked = disk.open(&paths.data).and_then(|file| self.unlock(&paths.data, file));
+        let unlocked = disk.open_to_read(&paths.data).and_then(|file| self.unlock(&paths.data, file));
         let (len, file) = match unlocked.and_then(|file| file.map(|file| Ok((file.len()?, file))).transpose()) {
             Ok(Some(opened)) => opened,
             Ok(None) => return Ok(BlobLookup::Absent),

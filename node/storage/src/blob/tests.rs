@@ -12,10 +12,12 @@ use super::{integrity::pieces::PIECE_BYTES, *};
 mod background_scan;
 mod damage;
 mod disk_faults;
+mod disk_health;
 mod encryption;
 mod eviction;
 mod followers;
 mod making_room;
+mod quarantine;
 mod uploads;
 
 const P: usize = PIECE_BYTES as usize;

@@ -114,8 +114,8 @@ impl BlobStore {
             return Err(UploadError::TooMany);
         }
         let id = UploadId(self.0.host.entropy.u128());
-        let inner = self.0.clone();
-        let session = self.0.host.blocking.run(move || inner.create_upload(id, &recipients)).await?;
+        let create = self.0.clone().run_on_disk(move |inner| inner.create_upload(id, &recipients));
+        let session = self.unless_hung(create).await??;
         self.0.uploads().sessions.insert(id, Arc::new(session));
         self.sweep_uploads();
         Ok(id)

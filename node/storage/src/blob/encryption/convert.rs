@@ -21,8 +21,8 @@ use crate::blob::{
 impl BlobStore {
     /// Makes exactly `recipients` open the blob, or makes it plain if there are none. Readers are not disturbed.
     ///
-    /// Returns `false` if that is not possible yet, because a key is not available or the disk has no room for a second
-    /// copy. Only one call may run at a time.
+    /// Returns `false` if that is not possible yet, because a key is not available, the disk has no room for a second
+    /// copy, or the only copy is a plain file in the quarantine. Only one call may run at a time.
     ///
     /// # Errors
     /// Fails on a disk error. The blob is then unchanged, unless it was damaged.
@@ -109,11 +109,11 @@ impl BlobStore {
     }
 
     /// Deletes the plain files of blobs that must be encrypted but cannot be converted: interrupted downloads, and
-    /// damaged copies in the quarantine.
+    /// spare copies in the quarantine. Returns the blobs whose plain file had to stay, because it may be the last copy.
     ///
     /// # Errors
     /// Fails on a disk error.
-    pub async fn remove_plain_leftovers(&self) -> Result<(), StorageError> {
+    pub async fn remove_plain_leftovers(&self) -> Result<Vec<Digest>, StorageError> {
         let inner = self.0.clone();
         let remove = move || {
             let (disk, quarantine) = (&*inner.host.disk, inner.layout.quarantine());
@@ -125,12 +125,10 @@ impl BlobStore {
             for digest in idle.iter().filter(|digest| is_exposed(&inner.layout.partial(digest).data)) {
                 inner.remove_partial(digest, None)?;
             }
-            for path in disk.list(&quarantine).map_err(io_error("list", &quarantine))? {
-                if is_exposed(&path) {
-                    inner.remove_quarantined(&path);
-                }
-            }
-            Ok(())
+            let quarantined = disk.list(&quarantine).map_err(io_error("list", &quarantine))?;
+            inner.quarantine_schedule().add_found(&quarantined);
+            let exposed = quarantined.iter().filter(|path| is_exposed(path)).filter_map(|path| layout::parse(path));
+            Ok(exposed.filter(|digest| !inner.remove_plain_if_spare(digest)).collect())
         };
         self.0.host.blocking.run(remove).await
     }
@@ -140,10 +138,11 @@ impl Inner {
     /// Changes the keys of an encrypted blob, and returns whether they are now `recipients`. Returns `None` if the blob
     /// must be encrypted or decrypted instead.
     fn protect_in_place(&self, digest: &Digest, recipients: &[PublicKey]) -> Result<Option<bool>, StorageError> {
+        let is_exposed = !recipients.is_empty() && !self.remove_plain_if_spare(digest);
         let _stripe = self.lock_stripe(digest);
         let (disk, paths) = (&*self.host.disk, self.layout.complete(digest));
         let stat = match paths.stat(disk) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(true)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Some(!is_exposed)),
             stat => stat.map_err(io_error("examine", &paths.data))?,
         };
         match (paths.is_encrypted(), !recipients.is_empty()) {

@@ -1,5 +1,6 @@
 //! Handles damage to the files on disk:
-//! - A damaged blob is moved to the quarantine folder and reported for repair.
+//! - A damaged blob is moved to the quarantine folder and reported for repair. The `quarantine` module checks it
+//!   again.
 //! - A missing blob is removed from the index and reported for repair.
 //! - A lost file of piece hashes (the outboard) is rebuilt from its blob.
 
@@ -19,12 +20,6 @@ use crate::blob::{
     write::resume,
 };
 
-/// Maximum number of damaged files that are kept for an operator to inspect. The limit stops a failing disk from
-/// filling up with them.
-///
-/// At the limit, the store makes room by deleting a kept file whose blob has since been repaired. If no such file
-/// exists, the newly damaged file is deleted instead.
-const MAX_QUARANTINED_BLOBS: u64 = 8;
 /// Maximum number of damaged digests queued for [`BlobStore::take_damaged`].
 const MAX_REPORTS: usize = 16_384;
 
@@ -34,6 +29,8 @@ pub struct DamagedBlobs {
     pub digests: Vec<Digest>,
     /// Number of additional damaged blobs that did not fit into `digests`.
     pub unlisted: u64,
+    /// The blobs that have come back from the quarantine.
+    pub restored: Vec<Digest>,
 }
 
 impl BlobStore {
@@ -114,27 +111,13 @@ impl Inner {
         self.damage_found.notify_one();
     }
 
-    /// Returns whether the quarantine has room for one more file. If it is full, first tries to delete a file whose
-    /// blob has been repaired.
-    fn make_room_in_quarantine(&self) -> bool {
-        if self.space().quarantined < MAX_QUARANTINED_BLOBS {
-            return true;
+    pub(super) fn report_restored(&self, digest: &Digest) {
+        let mut damaged = self.damaged();
+        // The repair job finds the others at its next attempt.
+        if damaged.restored.len() < MAX_REPORTS {
+            damaged.restored.push(*digest);
         }
-        let disk = &*self.host.disk;
-        let is_repaired = |path: &Path| layout::parse(path).is_some_and(|digest| self.lru().entry(&digest).is_some());
-        let repaired =
-            disk.list(&self.layout.quarantine()).unwrap_or_default().into_iter().find(|path| is_repaired(path));
-        repaired.is_some_and(|path| self.remove_quarantined(&path))
-    }
-
-    /// Deletes a file from the quarantine, and returns whether that succeeded.
-    pub(in crate::blob) fn remove_quarantined(&self, path: &Path) -> bool {
-        let disk = &*self.host.disk;
-        let Some(stat) = disk.stat(path).ok().filter(|_| disk.remove(path).is_ok()) else { return false };
-        let mut space = self.space();
-        space.quarantined = space.quarantined.saturating_sub(1);
-        space.quarantined_bytes = space.quarantined_bytes.saturating_sub(stat.len_bytes);
-        true
+        self.damage_found.notify_one();
     }
 
     /// Quarantines an open, complete blob that failed verification. Repeated calls for the same blob do nothing.
@@ -161,11 +144,11 @@ impl Inner {
             .map(|done| done.is_some())
     }
 
-    /// Moves a damaged blob's file to the quarantine folder for inspection, and reports the damage. If that folder is
-    /// full, deletes the file instead. The caller must hold the lock for this digest (`lock_stripe`).
+    /// Moves a damaged blob's file to the quarantine folder, and reports the damage. The file is never deleted here,
+    /// because it may be the last copy and the error may pass. The caller must hold the blob's stripe lock.
     ///
     /// # Errors
-    /// Fails if the file cannot be moved or deleted. The store still treats the blob as absent, because it remembers
+    /// Fails if the file cannot be moved. The store still treats the blob as absent, because it remembers
     /// the damage in memory.
     pub(in crate::blob) fn move_to_quarantine(
         &self,
@@ -178,18 +161,16 @@ impl Inner {
         let to = self.layout.quarantined(digest, from.is_encrypted());
         let earlier = disk.stat(&to).ok();
         let found = disk.stat(&from.data).ok();
-        // A blob that is damaged before it could be encrypted must not stay behind as a plain file.
-        let may_keep = found.is_some() && (from.is_encrypted() || self.recipients(digest).is_empty());
-        let keep = may_keep && (earlier.is_some() || self.make_room_in_quarantine());
-        let moved = if keep { disk.rename(&from.data, &to) } else { disk.remove(&from.data) };
+        let moved = disk.rename(&from.data, &to);
         // The file may have been deleted from outside the store.
         let gone = disk.stat(&from.data).is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        let kept = keep && moved.is_ok();
+        let kept = moved.is_ok();
         if let Err(error) = moved
             && !gone
         {
             if self.table().damaged.insert(*digest, len).is_none() {
                 tracing::error!(%digest, cause, %error, "damaged blob could not be quarantined");
+                self.schedule_recheck((*digest, from.is_encrypted()));
                 self.report_damage(digest);
             }
             return Err(io_error("quarantine", &from.data)(error));
@@ -199,15 +180,19 @@ impl Inner {
         // file's current length may differ if it is damaged.
         let counted_len = self.lru().entry(digest).map_or(len, |indexed| indexed.len);
         self.lru().remove(digest);
-        if found.is_some() {
+        if kept {
+            self.schedule_recheck((*digest, from.is_encrypted()));
             self.metrics.quarantined.inc();
             tracing::warn!(%digest, cause, "damaged blob quarantined");
         } else {
             tracing::warn!(%digest, "the file of a blob is missing");
         }
         let shard = self.layout.shard(digest);
-        let cleanup =
-            layout::remove(disk, &from.pieces).and_then(|_| disk.sync_dir(&shard).map_err(io_error("sync", &shard)));
+        let sync = |folder: &Path| disk.sync_dir(folder).map_err(io_error("sync", folder));
+        // The file's new name must be durable before the loss of its old one is.
+        let cleanup = sync(&self.layout.quarantine())
+            .and_then(|()| layout::remove(disk, &from.pieces))
+            .and_then(|_| sync(&shard));
         if let Err(error) = cleanup {
             // A warning is enough. At worst, a power loss brings the damaged file back, and the damage is detected
             // again.

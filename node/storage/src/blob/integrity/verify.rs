@@ -57,9 +57,11 @@ impl BlobStore {
         self.0.host.blocking.run(list).await
     }
 
-    /// Detects and reports blobs whose file has disappeared or changed its length, without reading any data. Cancel
-    /// safe.
+    /// Detects and reports blobs whose file has disappeared or changed its length, without reading any data. Also
+    /// counts the blobs that the startup scan could not. Cancel safe.
     pub async fn check_files(&self) {
+        let inner = self.0.clone();
+        self.0.host.blocking.run(move || inner.count_unscanned()).await;
         let mut from = Some(0);
         while let Some(at) = from {
             let (inner, (page, next)) = (self.0.clone(), self.digests_page(at, CHECK_BATCH_SIZE));

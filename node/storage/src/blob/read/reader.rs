@@ -344,11 +344,12 @@ impl BlobReader {
     fn read(&mut self, upto: u64, is_complete: bool, reservation: Option<Reservation>, cx: &mut Context<'_>) {
         let from = std::mem::replace(&mut self.read_offset, upto);
         let guard = self.live_chunks.track(reservation);
-        let (inner, blob, blocking) = (self.inner.clone(), self.blob().clone(), self.inner.host.blocking);
-        let mut reading: BoxFuture<'static, _> = Box::pin(blocking.run(move || match is_complete {
-            true => read_complete(&inner, &blob, from, upto, guard),
-            false => read_growing(&inner, &blob, from, upto, guard),
-        }));
+        let blob = self.blob().clone();
+        let mut reading: BoxFuture<'static, _> =
+            Box::pin(self.inner.clone().run_on_disk(move |inner| match is_complete {
+                true => read_complete(inner, &blob, from, upto, guard),
+                false => read_growing(inner, &blob, from, upto, guard),
+            }));
         // Poll once to start the read: the work is submitted to the blocking pool on the first poll.
         self.ahead = Some(match reading.as_mut().poll(cx) {
             Poll::Ready(read) => PendingRead::Read(read),
@@ -451,8 +452,13 @@ fn read_complete(
         Some(expected) => (expected.start, read_blocks(inner, blob, &expected)),
         None => (piece_start, read_piece(inner, blob, piece_start)),
     };
+    // One failed read may be a glitch, so ask the device once more.
+    let read = read.map(|buffer| (start, buffer)).or_else(|_| {
+        blob.file.uncache(piece_start, pieces::end_of(piece_start, blob.len) - piece_start);
+        read_piece(inner, blob, piece_start).map(|buffer| (piece_start, buffer))
+    });
     // An unreadable piece is treated like a corrupt one.
-    let buffer = read.map_err(|cause| {
+    let (start, buffer) = read.map_err(|cause| {
         inner.quarantine(blob, &cause.to_string());
         blob.failure().unwrap_or(StorageError::Quarantined { digest: blob.digest })
     })?;

@@ -301,6 +301,32 @@ async fn plain_remains_of_a_blob_that_must_be_encrypted_are_removed() {
     assert_eq!((file_count(&disk, "partial"), file_count(&disk, "quarantine")), (0, 0));
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_read_error_during_a_conversion_loses_neither_a_plain_nor_an_encrypted_blob() {
+    let (bytes, throttle) = (marked(3 * FRAME), Throttle::new(ByteLen::gib(100)));
+    let digest = sha256(&bytes);
+    for from in [&[][..], &[2]] {
+        let disk = crate::test_disk::TestDisk::default();
+        drop(fill(&open_with(&disk.memory, from, &[2]).await, &bytes).await.unwrap());
+        let store = quarantine::open_durable(&disk).await;
+        store.use_keys(Arc::new(TestKeys { recipients: vec![1].into(), available: vec![1, 2].into() }));
+        let path = encrypted_path(&digest).with_extension(if from.is_empty() { "" } else { "enc" });
+        disk.make_unreadable(&path, rustix::io::Errno::IO.raw_os_error());
+        let _outcome = store.protect(&digest, public_keys(&[1]), &throttle).await;
+        let still_plain = store.remove_plain_leftovers().await.unwrap();
+        assert_eq!((store.usage().quarantined, still_plain.len()), (1, usize::from(from.is_empty())), "{from:?}");
+        assert_eq!(store.protect(&digest, public_keys(&[1]), &throttle).await.unwrap(), !from.is_empty());
+
+        disk.heal();
+        store.check_quarantine().await.unwrap();
+        assert_eq!(store.take_written(), Some(vec![digest]), "the conversion must learn that the blob is back");
+        assert!(store.protect(&digest, public_keys(&[1]), &throttle).await.unwrap());
+        let store = open_with(&disk.memory, &[1], &[1]).await;
+        assert_eq!(read(open_complete(&store, &digest).await).await.unwrap(), bytes);
+        assert!(!shows_marker(&disk.memory));
+    }
+}
+
 /// Stored files must open in every later release. The fixture is `MARKER`, encrypted for key 1, without the zeros that
 /// fill its header.
 #[tokio::test]

@@ -78,21 +78,22 @@ impl Inner {
     pub(in crate::blob) fn rename_into_place(&self, from: &Paths, digest: &Digest) -> Result<(), StorageError> {
         let disk = &*self.host.disk;
         let (old, shard) = (self.layout.complete(digest), self.layout.shard(digest));
-        let (to, replaced) = (old.clone().encrypted(from.is_encrypted()), old.stat(disk).ok());
+        let (to, replaced) = (old.clone().encrypted(from.is_encrypted()), old.stat(disk));
+        let was_absent = replaced.as_ref().is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound);
         let placed = (|| {
             disk.create_dir(&shard).map_err(io_error("create", &shard))?;
             disk.rename(&from.pieces, &to.pieces).map_err(io_error("rename", &from.pieces))?;
             disk.rename(&from.data, &to.data).map_err(io_error("rename", &from.data))?;
             disk.sync_dir(&shard).map_err(io_error("sync", &shard))
         })();
-        if let (Ok(()), Some(replaced)) = (&placed, replaced) {
+        if let (Ok(()), Ok(replaced)) = (&placed, replaced) {
             self.count_removed(digest, replaced.len_bytes);
             if old != to {
                 // If this fails, the next start removes the file.
                 let _ = layout::remove(disk, &old.data);
             }
         }
-        if placed.is_err() && replaced.is_none() {
+        if placed.is_err() && was_absent {
             // The blob was never reported as complete, so it is safe to remove its files. The next download starts
             // over.
             for path in [&to.data, &to.pieces] {
