@@ -137,7 +137,10 @@ impl Cluster {
     pub fn mount(self: &Arc<Self>, router: Router) -> Router {
         self.spawn_key_sync();
         let router = router.mount::<GetNodeReport>(self).mount::<GetCacheReport>(self).mount::<Evict>(self);
-        let router = router.mount::<GetConversionReport>(self).mount::<GetUpstreamReport>(self);
+        let router = router
+            .mount::<report::GetDiskHealth>(self)
+            .mount::<GetConversionReport>(self)
+            .mount::<GetUpstreamReport>(self);
         router.mount::<ChangeKeys>(self).mount::<GetKeys>(self).mount::<GetIntegrityReport>(self)
     }
 
@@ -178,13 +181,16 @@ impl Cluster {
     /// it becomes ready anyway and serves what it has.
     ///
     /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
-    /// stops, because its state would then silently go stale.
+    /// stops, because its state would then silently go stale, or while its blob disk cannot be used.
     ///
     /// # Errors
     /// Returns the reason why the node is not ready.
     pub fn ready(&self) -> Result<(), &'static str> {
         if !self.view.load().is_founded() {
             return Err("no cluster is founded here yet");
+        }
+        if let Some(fault) = self.blobs.disk_health().fault() {
+            return Err(fault);
         }
         match self.consensus.status().health {
             ConsensusHealth::Healthy if self.consensus.is_ready() => Ok(()),

@@ -133,6 +133,7 @@ pub async fn assemble(
         Arc::new(EvictionPolicy::new(view.clone()).for_node(folder.record.node).with_caught_up(consensus.caught_up()));
     let handovers = refetch.handovers();
     let blobs = BlobStore::open_with_background_scan(host.clone(), blob_config, refetch, &mut registry).await?;
+    blobs.watch_disk();
     let keys = DataKeys::start(host, view.clone(), keyring.clone(), &blobs, external_keys);
     divergence::retain_replayable_layers(host, folder.path(), &blobs).await;
     if let Some(port) = &port {

@@ -72,6 +72,10 @@ pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     }
 }
 
+pub(crate) fn reports_disk_trouble(health: &Health, node: NodeId) -> bool {
+    health.get(node).is_some_and(|peer| peer.sample.disk_full)
+}
+
 /// This node's handle on the cluster: its peers, their health, and the leases that it has granted. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Cluster {
@@ -188,6 +192,11 @@ impl Cluster {
     /// Returns whether the failure detector suspects that `node` is down. This node is never suspect.
     pub(crate) fn is_suspect(&self, node: NodeId) -> bool {
         node != self.node && self.health.load().is_suspect(node)
+    }
+
+    /// Returns whether `node` reports that its disk is full, slow or unusable.
+    pub(crate) fn has_disk_trouble(&self, node: NodeId) -> bool {
+        reports_disk_trouble(&self.health.load(), node)
     }
 
     /// Returns the node that fetches this blob for the whole region, called the *region head*. Other nodes ask it

@@ -7,12 +7,14 @@ mod disks;
 mod fairness;
 mod fake;
 mod fleet;
+mod hanging_disk;
 mod holders;
 mod ranges;
 mod regions;
 mod replicas;
 mod rollouts;
 mod untrusted_origins;
+mod unusable_disks;
 mod wrong_bytes;
 
 use std::{sync::Arc, time::Duration};

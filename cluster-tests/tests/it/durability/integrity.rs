@@ -242,3 +242,27 @@ fn assert_backup_saves_all_but(cluster: &Cluster, unreadable: &Content, rest: &I
     let is_saved = |blob: &Content| files.iter().any(|file| is_intact(file, blob) == Some(true));
     assert!(rest.blobs.iter().all(is_saved), "{files:?}");
 }
+
+#[test]
+fn a_node_that_cannot_use_its_blob_disk_says_so_and_recovers() {
+    let cluster = push::cluster();
+    let (healthy, failing) = (push::root(&cluster, 0), cluster.client(2));
+    let (blobs, away) = (cluster.node(2).folder().join("blobs"), cluster.node(2).folder().join("away"));
+    fs::rename(&blobs, &away).unwrap();
+    fs::write(&blobs, "every operation below this path fails").unwrap();
+    wait_for("/readyz to name the fault", WAIT_TIMEOUT, || {
+        let answer = failing.get("/readyz");
+        answer.status == 503 && answer.body == b"the blob disk returns errors\n"
+    });
+    let warning = format!("node '{}' is not ready, and other nodes avoid it", cluster.name(2));
+    wait_for("the status to warn", WAIT_TIMEOUT, || run(&cluster, &["status"]).1.contains(&warning));
+    assert!(!run(&cluster, &["status"]).1.contains("is full"));
+    let image = Image::oci(1803, &[5000, 6000, 7000]);
+    push::image(&healthy, APP, "v1", &image);
+    pull(&push::root(&cluster, 1), APP, "v1", &image);
+
+    fs::remove_file(&blobs).unwrap();
+    fs::rename(&away, &blobs).unwrap();
+    wait_for("the node to be ready again", WAIT_TIMEOUT, || failing.get("/readyz").status == 200);
+    image.blobs.iter().for_each(|blob| wait_for_copies(&cluster, blob, 3));
+}

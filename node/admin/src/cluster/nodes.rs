@@ -8,6 +8,7 @@ use flotilla_peer::PeerHealth;
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
+use flotilla_storage::DiskHealth;
 
 use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Membership};
 
@@ -28,6 +29,8 @@ pub struct NodeView {
     /// Whether draining has finished: other nodes have taken over this node's blobs, and it is no longer a Raft voter.
     pub drained: bool,
     pub suspect: bool,
+    /// The state of the node's blob disk. It counts as working if no report was requested.
+    pub disk: DiskHealth,
     /// The node's health as seen by the local node. `None` for the local node itself, and for a node that never
     /// responded.
     pub health_seen: Option<PeerHealth>,
@@ -285,6 +288,7 @@ impl Cluster {
         };
         let has_vote = matches!(role, NodeRole::Leader | NodeRole::Voter);
         NodeView {
+            disk: DiskHealth::Working,
             role,
             share: view.cluster.map.share(id),
             drained: node.is_draining() && !has_vote && view.cluster.map.is_settled(),

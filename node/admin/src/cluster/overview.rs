@@ -148,8 +148,11 @@ impl Cluster {
         if node.suspect && !in_maintenance {
             warnings.push(format!("node '{name}' is unreachable"));
         }
+        if let Some(fault) = node.disk.fault() {
+            warnings.push(format!("node '{name}' is not ready, and other nodes avoid it: {fault}"));
+        }
         if let Some(peer) = node.health_seen.as_ref().filter(|_| !node.suspect) {
-            if peer.sample.disk_full {
+            if node.is_disk_full() {
                 warnings.push(format!("the disk of node '{name}' is full: it stores nothing new"));
             }
             if peer.sample.clock.0.abs_diff(peer.last_heard.0) > CLOCK_WARNING_MS {

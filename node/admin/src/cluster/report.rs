@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
 use flotilla_runtime::{ByteStream, Clock};
-use flotilla_storage::BlobUsage;
+use flotilla_storage::{BlobUsage, DiskHealth};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
@@ -24,6 +24,25 @@ impl Protocol for GetNodeReport {
     const AFTER_SEEN: bool = false;
     type Request = ();
     type Response = NodeReport;
+}
+
+/// Asks a node why its pings report a full disk. They do that for a slow or unusable disk too, so that nodes of every
+/// release avoid it.
+pub(super) struct GetDiskHealth;
+
+impl Protocol for GetDiskHealth {
+    const KIND: Kind = Kind(0x0308);
+    const CLASS: Class = Class::Control;
+    const DEADLINE: Duration = GetNodeReport::DEADLINE;
+    const AFTER_SEEN: bool = false;
+    type Request = ();
+    type Response = DiskHealth;
+}
+
+impl Serve<GetDiskHealth> for Cluster {
+    async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<DiskHealth>, Fault> {
+        Ok(Answer::head(self.blobs.disk_health()))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -80,22 +99,27 @@ impl Cluster {
             let id = node.record.id;
             if id == self.node.node {
                 node.report = Some(Ok(self.report()));
+                node.disk = self.blobs.disk_health();
             } else if node.suspect {
                 node.report = Some(Err("it is unreachable".to_owned()));
             } else {
                 let (peers, clock) = (self.peers.clone(), self.host.clock.clone());
                 let is_unheard = node.health_seen.as_ref().is_none_or(|peer| peer.rtt.is_none());
+                let seems_full = node.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full);
                 calls.spawn(async move {
-                    let answer = peers.call::<GetNodeReport>(id, &()).await;
+                    let disk =
+                        async { if seems_full { peers.call::<GetDiskHealth>(id, &()).await.ok() } else { None } };
+                    let (answer, disk) = tokio::join!(peers.call::<GetNodeReport>(id, &()), disk);
                     let health = if is_unheard && answer.is_ok() { ping(&peers, &clock, id).await } else { None };
-                    (id, answer, health)
+                    (id, answer, health, disk.map(|disk| disk.head).unwrap_or_default())
                 });
             }
         }
         while let Some(answered) = calls.join_next().await {
-            let Ok((id, answer, health)) = answered else { continue };
+            let Ok((id, answer, health, disk)) = answered else { continue };
             let node = nodes.iter_mut().find(|node| node.record.id == id);
             if let Some(node) = node {
+                node.disk = disk;
                 node.report = Some(answer.map(|answer| answer.head).map_err(|error| causes(&error)));
                 if let Some(health) = health {
                     node.applied_lag = applied_lag(&self.view.load(), &health);
@@ -103,6 +127,12 @@ impl Cluster {
                 }
             }
         }
+    }
+}
+
+impl NodeView {
+    pub fn is_disk_full(&self) -> bool {
+        self.disk == DiskHealth::Working && self.health_seen.as_ref().is_some_and(|peer| peer.sample.disk_full)
     }
 }
 

@@ -18,7 +18,7 @@ use flotilla_peer::{
 };
 use flotilla_runtime::{BoxFuture, Host, Published};
 use flotilla_state::View;
-use flotilla_storage::BlobStore;
+use flotilla_storage::{BlobStore, DiskHealth};
 use flotilla_upstream::Upstreams;
 use prometheus_client::registry::Registry;
 use tokio::sync::{mpsc, watch};
@@ -220,11 +220,13 @@ impl StatusSampler {
         let status = consensus.as_ref().map(|consensus| consensus.status());
         let heartbeat = consensus.as_ref().map(|consensus| consensus.heartbeat());
         let heard = status.as_ref().map_or(Duration::MAX, |status| status.leader_heard);
+        let has_trouble =
+            |blobs: &BlobStore| blobs.usage().free < self.reserve || blobs.disk_health() != DiskHealth::Working;
         HealthSample {
             seen: consensus.map(|consensus| consensus.view().load().seen()).unwrap_or_default(),
             clock: self.host.clock.now(),
             leader: status.and_then(|status| status.leader),
-            disk_full: self.blobs.get().is_some_and(|blobs| blobs.usage().free < self.reserve),
+            disk_full: self.blobs.get().is_some_and(has_trouble),
             draining: self.draining.load(Ordering::Relaxed),
             level: self.max_level,
             leader_heard_ms: u64::try_from(heard.as_millis()).unwrap_or(u64::MAX),

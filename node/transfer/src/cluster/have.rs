@@ -11,6 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{
     COPIES, Cluster, blob_key,
     protocol::{Have, Holding},
+    reports_disk_trouble,
 };
 
 /// How long a healthy node may need to check its disk for a blob. When this node asks other nodes for a blob, it allows
@@ -61,7 +62,7 @@ impl Cluster {
     }
 
     /// Asks the other nodes for the blob, and returns those that store it, best first. Complete copies rank highest,
-    /// then nodes in this region, then those with the shortest round-trip time. Cancel safe.
+    /// then nodes in this region, then those without disk trouble, then the nearest. Cancel safe.
     ///
     /// Nodes that are suspected to be down are not asked. If a node in this region has the complete blob, the search
     /// does not wait for other regions.
@@ -135,7 +136,14 @@ impl Cluster {
             }
         }
         holders.sort_by_key(|holder| {
-            (!holder.is_complete(), !self.is_in_region(holder.node), health.rtt(holder.node), holder.node)
+            let node = holder.node;
+            (
+                !holder.is_complete(),
+                !self.is_in_region(node),
+                reports_disk_trouble(&health, node),
+                health.rtt(node),
+                node,
+            )
         });
         holders
     }

@@ -40,11 +40,11 @@ impl Default for HolderHints {
 
 impl Cluster {
     /// Returns the nearest node that was recently seen to have the complete blob, and forgets this hint. Returns `None`
-    /// if there is no hint, or if that node seems to be down.
+    /// if there is no hint, or if that node seems to be down or has disk trouble.
     pub(crate) fn take_hint(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
         self.hints.holders.remove(digest);
-        (!self.is_suspect(holder)).then_some(holder)
+        (!self.is_suspect(holder) && !self.has_disk_trouble(holder)).then_some(holder)
     }
 
     /// Like [`Cluster::take_hint`], but returns a node only if it is in this region. This saves traffic between

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use super::{
     Cluster,
     protocol::{Have, Holding, MAX_HAVE_DIGESTS},
+    reports_disk_trouble,
 };
 
 /// Number of requests in flight at once. Each asks about up to [`MAX_HAVE_DIGESTS`] blobs. Sending them one by one
@@ -19,7 +20,8 @@ const CONCURRENT_BATCHES: usize = 4;
 /// The other nodes' answers about one blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SurveyResult {
-    /// The nodes that have the complete blob, best first: this region before others, then by round-trip time.
+    /// The nodes that have the complete blob, best first: this region before others, then those without disk
+    /// trouble, then by round-trip time.
     pub holders: Vec<NodeId>,
     /// Whether every node in scope answered. Only then does an empty `holders` prove that none of them has the blob.
     pub is_complete: bool,
@@ -86,7 +88,14 @@ impl Cluster {
         }
         let own = self.region(&nodes.map);
         for result in &mut surveyed {
-            result.holders.sort_by_key(|node| (nodes.map.region_of(*node) != Some(own), health.rtt(*node), *node));
+            result.holders.sort_by_key(|node| {
+                (
+                    nodes.map.region_of(*node) != Some(own),
+                    reports_disk_trouble(&health, *node),
+                    health.rtt(*node),
+                    *node,
+                )
+            });
         }
         surveyed
     }

@@ -87,7 +87,10 @@ pub(crate) async fn run(
     let ended = tokio::select! {
         biased;
         never = count_for_clients => never,
-        ended = FillTask::new(&core, &fill, role).run() => ended,
+        // Dropping the task releases its lease, for which other nodes may be waiting.
+        ended = core.blobs.unless_hung(Box::pin(FillTask::new(&core, &fill, role).run())) => {
+            ended.unwrap_or(Err(FillError::PassThrough(PassThroughReason::DiskFailed)))
+        }
     };
     let (stage, result) = match ended {
         Ok(()) => (FillStage::Complete, "sealed"),

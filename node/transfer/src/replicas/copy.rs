@@ -211,7 +211,7 @@ impl Transfer {
             {
                 core.cluster.notify_owners(digest, len);
             }
-            while joined.flight.changed().await.is_ok() {}
+            core.blobs.unless_hung(async { while joined.flight.changed().await.is_ok() {} }).await?;
             let stage = joined.follow.fill().stage().borrow().clone();
             match stage {
                 FillStage::Complete => return Ok(()),

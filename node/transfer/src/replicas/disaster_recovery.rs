@@ -71,7 +71,9 @@ impl Transfer {
         let (mut in_region, elsewhere): (Vec<NodeId>, Vec<NodeId>) = holders.iter().copied().partition(is_there);
         // Skip nodes that seem to be down. If such a node must keep the blob, it fetches the blob itself when it is
         // back.
-        for node in nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).iter() {
+        let mut candidates = nodes.map.candidates(region, blob_key(digest), MAX_CANDIDATES).as_slice().to_vec();
+        candidates.sort_by_key(|node| cluster.has_disk_trouble(*node));
+        for node in candidates {
             if in_region.len() >= copies {
                 break;
             }

@@ -84,14 +84,16 @@ impl Default for Verifier {
 impl Serve<Verify> for Transfer {
     async fn serve(self: Arc<Self>, from: Peer, request: (Digest, u64), _: ByteStream) -> Result<Answer<bool>, Fault> {
         let (verifier, digest) = (&self.core.verifier, &request.0);
-        let _permit = verifier.reads.acquire().await;
+        let blobs = &self.core.blobs;
+        let _permit = blobs.unless_hung(verifier.reads.acquire()).await.map_err(|error| Fault::failed(&error))?;
         // A node that asks again is about to give up a copy later than it planned, or another copy. It gets a new
         // check.
         let is_first_request = |told: Arc<Mutex<BTreeSet<_>>>| told.lock().is_ok_and(|mut told| told.insert(from.node));
         if verifier.verified.get(&request).is_some_and(is_first_request) {
             return self.holds(digest).await.map(Answer::head).map_err(|error| Fault::failed(&error));
         }
-        let is_intact = self.core.blobs.verify(digest).await.map_err(|error| Fault::failed(&error))?;
+        let is_intact = blobs.unless_hung(blobs.verify(digest)).await.and_then(|verified| verified);
+        let is_intact = is_intact.map_err(|error| Fault::failed(&error))?;
         if is_intact {
             verifier.verified.put(request, Arc::new(Mutex::new([from.node].into())), VERIFICATION_TTL);
         }

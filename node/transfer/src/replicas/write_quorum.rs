@@ -10,17 +10,23 @@ use flotilla_registry::NodeState;
 use flotilla_runtime::ByteStream;
 use flotilla_state::ClusterNode;
 use flotilla_storage::{BlobLookup, StorageError};
+use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 
 use crate::{
     Transfer, TransferError,
-    cluster::{MAX_CANDIDATES, blob_key},
+    cluster::{MAX_CANDIDATES, blob_key, reports_disk_trouble},
 };
 
 /// Number of nodes that must store a pushed blob before the push is acknowledged.
 const WRITE_QUORUM: usize = 2;
 /// Maximum number of nodes that are asked, one after another, to store a copy.
 const MAX_NODES_TRIED: usize = 4;
+/// How long a push waits for one node's copy before it also asks the next node. The time that the blob takes at
+/// [`SLOW_COPY_RATE`] is added.
+const COPY_PATIENCE: Duration = Duration::from_secs(5);
+/// Bytes per second.
+const SLOW_COPY_RATE: ByteLen = ByteLen::mib(4);
 /// How long a newly copied blob is protected from eviction, by keeping it open. In this time, the node that asked for
 /// the copy can record the blob in the replicated state.
 const PIN_DURATION: Duration = Duration::from_secs(10);
@@ -101,23 +107,23 @@ impl Transfer {
         if cluster.is_alone() {
             return Ok(Some(copies));
         }
-        for node in cluster.other_candidates(digest).into_iter().chain(self.remote_nodes()) {
+        // A node with disk trouble is the last resort. Its disk may be only slow, or it may be able to make room.
+        let map = cluster.nodes().map.clone();
+        let in_region = map.candidates(cluster.region(&map), blob_key(digest), MAX_CANDIDATES);
+        let troubled = in_region.iter().filter(|node| *node != cluster.node && cluster.has_disk_trouble(*node));
+        for node in cluster.other_candidates(digest).into_iter().chain(troubled).chain(self.remote_nodes()) {
             if !others.contains(&node) {
                 others.push(node);
             }
         }
-        let request = from(&[cluster.node]);
+        others.retain(|node| !cluster.is_suspect(*node));
+        others.sort_by_key(|node| cluster.has_disk_trouble(*node));
+        others.truncate(MAX_NODES_TRIED);
         // Try to make one extra copy if this node is being drained. It may be removed from the cluster at any moment,
         // and its own copy would then be gone.
         let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
-        for node in others.into_iter().filter(|node| !cluster.is_suspect(*node)).take(MAX_NODES_TRIED) {
-            if self.request_copy(node, &request).await == StoreOutcome::Stored {
-                copies.push(node);
-            }
-            if copies.len() >= WRITE_QUORUM + usize::from(is_draining) {
-                break;
-            }
-        }
+        let wanted = WRITE_QUORUM - 1 + usize::from(is_draining);
+        copies.extend(self.copy_to_first(others, wanted, &from(&[cluster.node])).await);
         if copies.len() >= WRITE_QUORUM {
             self.verify_remaining(*digest, &copies);
             return Ok(Some(copies));
@@ -126,6 +132,30 @@ impl Transfer {
         let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
         let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
         Ok(is_only_one.then_some(copies))
+    }
+
+    /// Asks `nodes` in turn to store a copy, until `wanted` of them have one, and returns those. If a node takes long
+    /// or reports disk trouble, the next one is asked too.
+    async fn copy_to_first(&self, nodes: Vec<NodeId>, wanted: usize, request: &StoreCopyRequest) -> Vec<NodeId> {
+        let patience = COPY_PATIENCE + Duration::from_secs(request.len.0 / SLOW_COPY_RATE.0);
+        let (mut nodes, mut running, mut stored) = (nodes.into_iter(), FuturesUnordered::new(), Vec::new());
+        let mut health = self.core.cluster.health.clone();
+        while stored.len() < wanted {
+            let asked = nodes.next();
+            running.extend(asked.map(|node| async move { (node, self.request_copy(node, request).await) }));
+            let trouble = health.wait_until(|health| asked.is_some_and(|node| reports_disk_trouble(health, node)));
+            tokio::select! {
+                biased;
+                answer = running.next() => match answer {
+                    Some((node, StoreOutcome::Stored)) => stored.push(node),
+                    Some(_) => {}
+                    None => break,
+                },
+                Some(_) = trouble => {}
+                () = tokio::time::sleep(patience), if asked.is_some() => {}
+            }
+        }
+        stored
     }
 
     /// Asks `node` to copy a blob from one of `holders`, which are tried in order. `node` may be this node.
@@ -260,13 +290,20 @@ impl Transfer {
 
 impl Serve<StoreCopy> for Transfer {
     async fn serve(self: Arc<Self>, _: Peer, request: StoreCopyRequest, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        let stored = self.core.blobs.unless_hung(self.store_for_peer(&request)).await;
+        stored.map_err(|error| Fault::failed(&error))?
+    }
+}
+
+impl Transfer {
+    async fn store_for_peer(&self, request: &StoreCopyRequest) -> Result<Answer<bool>, Fault> {
         // If this node already has the blob, verify it, because the requester will rely on this copy. A damaged copy is
         // quarantined, and `store_locally` then fetches a new one. It does the same for a locked copy.
         match self.core.blobs.verify(&request.digest).await {
             Ok(_) | Err(StorageError::Locked { .. }) => {}
             Err(error) => return Err(Fault::failed(&error)),
         }
-        match self.store_locally(&request).await {
+        match self.store_locally(request).await {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {
                 let kind = if error.is_disk_full() { FaultKind::Full } else { FaultKind::Failed };

@@ -20,13 +20,13 @@ use flotilla_peer::{
 };
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
-use flotilla_runtime::{BoxFuture, ByteStream, Host, MemoryDisk, Publisher, StreamError, Tasks};
+use flotilla_runtime::{BoxFuture, ByteStream, Host, Publisher, StreamError, Tasks};
 use flotilla_state::{CLUSTER_VERSION, Cluster as Nodes, Command, CommandBatch, Op, Overlay, View};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
-use super::fake::FakeFetch;
+use super::{fake::FakeFetch, hanging_disk::HangingDisk};
 use crate::{
     NoRecords, Transfer,
     cluster::{Cluster, blob_key, relay::Relay},
@@ -46,6 +46,7 @@ pub(super) struct Node {
     pub transfer: Arc<Transfer>,
     pub blobs: BlobStore,
     pub host: Host,
+    pub disk: HangingDisk,
     view: Publisher<View>,
     health: Publisher<Health>,
     registry: Registry,
@@ -103,7 +104,8 @@ impl Fleet {
     }
 
     async fn start(&self, id: NodeId, max_bytes: ByteLen) -> Node {
-        let host = Host { disk: Arc::new(MemoryDisk::default()), tasks: Tasks::default(), ..Host::system() };
+        let disk = HangingDisk::default();
+        let host = Host { disk: Arc::new(disk.clone()), tasks: Tasks::default(), ..Host::system() };
         let mut registry = Registry::default();
         let config = BlobConfig {
             dir: "/blobs".into(),
@@ -123,7 +125,7 @@ impl Fleet {
         let transfer =
             Transfer::from_cluster(cluster, blobs.clone(), self.fetch.clone(), Arc::new(NoRecords), &mut registry);
         peers.serve(Arc::new(transfer.mount(Router::new(views))));
-        Node { id, transfer, blobs, host, view, health, registry }
+        Node { id, transfer, blobs, host, disk, view, health, registry }
     }
 
     pub(super) fn node(&self, id: NodeId) -> &Node {

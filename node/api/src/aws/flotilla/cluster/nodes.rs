@@ -112,6 +112,7 @@ impl Handle for ReweightNode {
 }
 
 pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
+    let disk_full = node.is_disk_full();
     let NodeView { record, member, health_seen, .. } = node;
     let (report, report_failure) = match node.report {
         Some(Ok(report)) => (Some(report_shape(report)), None),
@@ -156,7 +157,7 @@ pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
         rtt_milliseconds: health_seen.as_ref().and_then(|peer| peer.rtt).map(|rtt| rtt.as_secs_f64() * 1000.0),
         applied_lag: node.applied_lag,
         clock_offset_milliseconds: clock_offset,
-        disk_full: sample.is_some_and(|sample| sample.disk_full),
+        disk_full,
         stopping: sample.is_some_and(|sample| sample.draining),
         report,
         report_failure,
