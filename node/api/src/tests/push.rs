@@ -1,6 +1,6 @@
 //! Tests of the push workflows in the OCI distribution specification, and of invalid pushes.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use aws_lc_rs::digest;
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -443,6 +443,21 @@ async fn referrers_are_filtered_by_type_and_include_the_fallback_tag() {
         found.sort_unstable();
         assert_eq!(found, kinds);
     }
+}
+
+/// Otherwise fast pushes would use up the open files. A blob that is never recorded stays open for 10 s.
+#[tokio::test]
+async fn a_pushed_blob_is_released_once_it_is_recorded() {
+    let world = World::for_pushes().await;
+    world.push_blob("own/app", b"a layer").await;
+    let digest = sha256(b"a layer").parse().unwrap();
+    let released = async {
+        // A blob cannot be hidden while it is held open.
+        while world.blobs.hide(&digest).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(5), released).await.expect("the node must release a recorded blob");
 }
 
 /// cosign reads only the first page.

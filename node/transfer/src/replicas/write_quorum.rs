@@ -7,8 +7,8 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, FaultKind, Kind, Peer, Protocol, Serve};
 use flotilla_registry::NodeState;
-use flotilla_runtime::ByteStream;
-use flotilla_state::ClusterNode;
+use flotilla_runtime::{ByteStream, Published};
+use flotilla_state::{BlobRecord, ClusterNode, View};
 use flotilla_storage::{BlobLookup, StorageError};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
@@ -30,6 +30,8 @@ const SLOW_COPY_RATE: ByteLen = ByteLen::mib(4);
 /// How long a newly copied blob is protected from eviction, by keeping it open. In this time, the node that asked for
 /// the copy can record the blob in the replicated state.
 const PIN_DURATION: Duration = Duration::from_secs(10);
+/// How often the node checks whether it can close such a blob early. Fast pushes would otherwise use up its open files.
+const PIN_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of asking a node to store a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -261,12 +263,12 @@ impl Transfer {
             if let Some(root) = reader.root() {
                 self.core.records.record_root(digest, root);
             }
-            let drain = self.core.host.tasks.drain();
+            let (drain, view, digest) = (self.core.host.tasks.drain(), self.core.cluster.view.clone(), *digest);
             self.core.host.tasks.spawn("pushed blob", async move {
                 let _held = reader;
                 tokio::select! {
                     () = drain.begun() => {}
-                    () = tokio::time::sleep(PIN_DURATION) => {}
+                    _ = tokio::time::timeout(PIN_DURATION, until_recorded(&view, &digest)) => {}
                 }
             });
         }
@@ -285,6 +287,14 @@ impl Transfer {
 
     pub(crate) fn mount_store_copy(self: &Arc<Self>, router: flotilla_peer::Router) -> flotilla_peer::Router {
         router.mount::<StoreCopy>(self)
+    }
+}
+
+/// Waits until the replicated state protects the blob from eviction and collection.
+async fn until_recorded(view: &Published<View>, digest: &Digest) {
+    let is_protected = |record: BlobRecord| record.is_durable() && record.is_referenced() && !record.condemned;
+    while !view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(is_protected)) {
+        tokio::time::sleep(PIN_CHECK_INTERVAL).await;
     }
 }
 
