@@ -1,7 +1,7 @@
 //! Maintains the time in the replicated state, which is taken from the leader's timestamps on log entries.
 //!
-//! This time never goes backwards. It makes a large jump forwards only if the clocks of a majority of nodes agree. See
-//! invariant 19 in `docs/invariants.md`.
+//! This time makes a large jump forwards only if the clocks of a majority of nodes agree, and goes backwards only to undo
+//! such a jump. See invariant 19 in `docs/invariants.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -24,6 +24,9 @@ const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
 /// clocks agree. A clock agrees if it is at most this far behind the new time.
 const CLOCK_SKEW: Duration = Duration::from_secs(5);
 
+/// From this level on, an `AdvanceTime` to a time before its entry's timestamp sets the time back.
+const TIME_UNDO_LEVEL: u16 = 11;
+
 /// Maximum number of expired rows of one kind that one periodic cleanup deletes. After downtime all rows may have
 /// expired, and deleting them in one write would make readers wait.
 const MAX_EXPIRED_ROWS: usize = 512;
@@ -41,7 +44,8 @@ impl Applier<'_, '_> {
             _ => (batch.at, allowed(batch.at)),
         };
         if accepted {
-            self.meta.time = self.meta.time.max(to);
+            let is_undo = to < batch.at && self.meta.cluster_version >= TIME_UNDO_LEVEL;
+            self.meta.time = if is_undo { to } else { self.meta.time.max(to) };
         }
         Ok(accepted)
     }

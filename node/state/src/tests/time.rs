@@ -1,7 +1,7 @@
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_registry::{NodeRecord, NodeState, Refusal};
 
-use crate::{ApplyError, CommandBatch, Op, Outcome, Overlay, apply, apply_at_level, tests::support::*};
+use crate::{ApplyError, CommandBatch, Founding, Op, Outcome, Overlay, apply, apply_at_level, tests::support::*};
 
 fn time(world: &World) -> Timestamp {
     world.tables().meta().unwrap().time
@@ -79,6 +79,21 @@ fn a_large_step_needs_the_clocks_of_more_than_half_of_the_nodes() {
         let step = clocks.iter().map(|id| (NodeId(*id), at(600))).collect();
         let reply = world.run(Op::AdvanceTime { to: at(600), clocks: step });
         assert_eq!(reply.is_ok(), accepted, "{clocks:?}: {reply:?}");
+    }
+}
+
+#[test]
+fn a_step_can_be_undone_from_level_11() {
+    for (level, expected) in [(10, at(600)), (11, at(5))] {
+        let mut world = World::unfounded();
+        world.ok(Op::Found(Box::new(Founding { node: NodeRecord { speaks: level, ..node(1) }, ..founding() })));
+        let step = |to| Op::AdvanceTime { to, clocks: vec![(NodeId(1), to)] };
+        world.ok(step(at(600)));
+        world.ok(step(at(599)));
+        assert_eq!(time(&world), at(600), "the slower of two steps ahead must not set the time back");
+        world.now = at(600);
+        world.ok(step(at(5)));
+        assert_eq!(time(&world), expected, "level {level}");
     }
 }
 
