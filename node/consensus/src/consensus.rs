@@ -7,7 +7,7 @@ use std::{
 use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
-use flotilla_runtime::{Blocking, BoxFuture, Host, Published, Publisher};
+use flotilla_runtime::{Blocking, BoxFuture, Clock, Host, Published, Publisher};
 use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, OpProperties, Outcome, View};
 use openraft::{
     EmptyNode,
@@ -23,6 +23,7 @@ use crate::{
     ConsensusConfig, DisasterRecoveryError, ProposeError, StartError, Unavailable,
     election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
+    log_check::LogCheck,
     log_store::LogStore,
     metrics::Metrics,
     network::rollback_check::RollbackChecker,
@@ -63,13 +64,17 @@ pub struct ConsensusParts {
     pub health: Published<PeersHealth>,
     /// The highest cluster version (the version of the state's format and rules) that this build supports.
     pub max_level: u16,
+    /// Whether a sudden change of the clock may be a fault. A test moves a simulated clock to let time pass.
+    pub clock_may_jump: bool,
 }
 
 impl ConsensusParts {
     /// Returns the parts for a standalone node, which does not communicate with other nodes.
     pub fn alone(node: NodeId, host: Host, dir: PathBuf, config: ConsensusConfig) -> Self {
         let health = Publisher::new(PeersHealth::default()).1;
-        Self { node, host, dir, config, connect: Box::new(Peers::none), health, max_level: CLUSTER_VERSION }
+        let clock_may_jump = matches!(host.clock, Clock::System);
+        let connect = Box::new(Peers::none);
+        Self { node, host, dir, config, connect, health, max_level: CLUSTER_VERSION, clock_may_jump }
     }
 }
 
@@ -79,6 +84,7 @@ pub struct Consensus {
     pub(crate) blocking: Blocking,
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
+    pub(crate) log_check: Arc<LogCheck>,
     pub(crate) state: Arc<StateMachineInner>,
     pub(crate) view: Published<View>,
     pub(crate) leader_client: LeaderClient,
@@ -274,8 +280,11 @@ impl Consensus {
     /// share one request to the leader. Cancel safe.
     ///
     /// # Errors
-    /// [`Unavailable`] after 2 s, or immediately if the process has to restart.
+    /// [`Unavailable`] after 2 s, or immediately if the process has to restart or this node's log is in dispute.
     pub async fn read_barrier(&self) -> Result<LogIndex, Unavailable> {
+        if self.log_check.is_in_doubt() {
+            return Err(unavailable());
+        }
         let (waiting, answer) = oneshot::channel();
         self.barriers.try_send(waiting).map_err(|_| unavailable())?;
         match timeout(read_barrier::BARRIER_TIMEOUT, answer).await {

@@ -35,6 +35,13 @@ pub enum StartError {
     )]
     LogLost { dir: PathBuf, last: Option<LogIndex>, applied: LogIndex },
     #[error(
+        "this node has applied changes that the rest of the cluster lacks, because other nodes' disks were rolled \
+         back: to give the changes up, move the node's folder away and let it join again as a new node; to keep them, \
+         stop the other nodes, delete {}, start this node and promote it",
+        marker.display()
+    )]
+    Forked { marker: PathBuf },
+    #[error(
         "the state was written at cluster version {state}, but this build supports only up to {program}: \
          run a newer flotilla"
     )]

@@ -1,6 +1,10 @@
 use std::{
     error::Error,
-    sync::{Arc, OnceLock},
+    io,
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use flotilla_base::causes;
@@ -9,7 +13,8 @@ use tokio::sync::watch;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ConsensusHealth {
     Healthy,
-    /// Consensus has halted on this node for the given reason. An operator must intervene.
+    /// Consensus does not work on this node for the given reason. The node recovers by itself from trouble with its
+    /// disk. Otherwise an operator must intervene.
     Stopped(String),
 }
 
@@ -22,25 +27,59 @@ pub(crate) struct Halt(Arc<HaltInner>);
 
 #[derive(Default)]
 struct HaltInner {
-    reason: OnceLock<String>,
+    cause: OnceLock<Cause>,
     is_set: watch::Sender<bool>,
+    /// Number of disk operations that have taken too long and are still running.
+    hung: AtomicUsize,
+}
+
+struct Cause {
+    reason: String,
+    is_disk_error: bool,
+}
+
+/// Keeps the node unhealthy until it is dropped.
+pub(crate) struct Hang<'a>(&'a Halt);
+
+impl Drop for Hang<'_> {
+    fn drop(&mut self) {
+        self.0.0.hung.fetch_sub(1, Ordering::Relaxed);
+    }
 }
 
 impl Halt {
-    pub(crate) fn set(&self, error: &dyn Error) {
+    pub(crate) fn set(&self, error: &(dyn Error + 'static)) {
         let reason = causes(error);
-        if self.0.reason.set(reason.clone()).is_ok() {
+        let is_disk_error =
+            std::iter::successors(Some(error), |error| (*error).source()).any(<dyn Error>::is::<io::Error>);
+        if self.0.cause.set(Cause { reason: reason.clone(), is_disk_error }).is_ok() {
             self.0.is_set.send_replace(true);
             tracing::error!(reason, "consensus has stopped on this node");
         }
     }
 
     pub(crate) fn health(&self) -> ConsensusHealth {
-        self.0.reason.get().map_or(ConsensusHealth::Healthy, |reason| ConsensusHealth::Stopped(reason.clone()))
+        match self.reason() {
+            Some(reason) => ConsensusHealth::Stopped(reason.to_owned()),
+            None if self.0.hung.load(Ordering::Relaxed) > 0 => {
+                ConsensusHealth::Stopped("the disk of the log does not respond".to_owned())
+            }
+            None => ConsensusHealth::Healthy,
+        }
     }
 
     pub(crate) fn reason(&self) -> Option<&str> {
-        self.0.reason.get().map(String::as_str)
+        self.0.cause.get().map(|cause| cause.reason.as_str())
+    }
+
+    /// Returns whether an I/O error has halted consensus, so that a restart may help.
+    pub(crate) fn is_disk_error(&self) -> bool {
+        self.0.cause.get().is_some_and(|cause| cause.is_disk_error)
+    }
+
+    pub(crate) fn hang(&self) -> Hang<'_> {
+        self.0.hung.fetch_add(1, Ordering::Relaxed);
+        Hang(self)
     }
 
     /// Waits until consensus halts. Cancel safe.

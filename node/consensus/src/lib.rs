@@ -24,10 +24,13 @@ mod catch_up;
 mod clocks;
 mod config;
 mod consensus;
+mod disk_watch;
 mod election;
 mod error;
 mod halt;
+mod log_check;
 mod log_store;
+mod lone_clock;
 mod maintenance;
 mod membership;
 mod metrics;
@@ -43,6 +46,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 mod ticker;
+mod time_keeper;
 mod types;
 
 pub use config::{ConsensusConfig, Profile};

@@ -20,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{
-    ByteLen, LogIndex,
+    ByteLen, LogIndex, NodeId,
     codec::{self, CodecError},
 };
 use flotilla_runtime::{Blocking, Disk};
@@ -34,6 +34,7 @@ use tokio::sync::watch;
 
 use crate::{
     StartError,
+    disk_watch::watched,
     halt::Halt,
     log_store::entry_cache::EntryCache,
     types::{Entry, LogId, StorageError, StorageIoError, TypeConfig, Vote},
@@ -63,6 +64,10 @@ struct LogStoreInner {
     // on the blocking pool.
     segments: Mutex<Segments>,
     recent: Mutex<EntryCache>,
+    /// The vote and the last log id on disk. Async code reads them here, because a hung disk keeps `segments` locked.
+    position: Mutex<(Option<Vote>, Option<LogId>)>,
+    /// The last entry known to be committed, and the index at which that was last saved.
+    committed: Mutex<(Option<LogId>, u64)>,
     len_bytes: AtomicU64,
     /// Number of bytes appended since the last compaction began.
     bytes_since_compaction: AtomicU64,
@@ -72,8 +77,7 @@ struct Segments {
     log: SegmentLog,
     last: Option<LogId>,
     purged: Option<LogId>,
-    committed: Option<LogId>,
-    committed_saved: u64,
+    vote: Option<Vote>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -122,11 +126,14 @@ impl LogStore {
         let committed = committed.filter(|committed| Some(*committed) <= last);
         let len_bytes = log.len_bytes();
         let committed_saved = committed.map_or(0, |id| id.index);
+        let vote = log.slot(Slot::Vote).map(|bytes| decode(&bytes)).transpose().map_err(StartError::LogRecord)?;
         Ok(Self(Arc::new(LogStoreInner {
             blocking,
             halt,
             snapshot_end,
-            segments: Mutex::new(Segments { log, last, purged, committed, committed_saved }),
+            segments: Mutex::new(Segments { log, last, purged, vote }),
+            position: Mutex::new((vote, last)),
+            committed: Mutex::new((committed, committed_saved)),
             recent: Mutex::default(),
             len_bytes: len_bytes.into(),
             bytes_since_compaction: len_bytes.into(),
@@ -143,7 +150,7 @@ impl LogStore {
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {
-        self.0.segments().last
+        lock(&self.0.position).1
     }
 
     pub(crate) fn purged(&self) -> Option<LogId> {
@@ -151,19 +158,31 @@ impl LogStore {
     }
 
     /// Returns the vote that is stored on disk.
-    pub(crate) fn vote(&self) -> Result<Option<Vote>, CodecError> {
-        self.0.segments().log.slot(Slot::Vote).map(|bytes| decode(&bytes)).transpose()
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        lock(&self.0.position).0
     }
 
-    pub(crate) fn has_vote(&self) -> bool {
-        self.0.segments().log.slot(Slot::Vote).is_some()
+    /// Makes `node` a candidate again if it was the leader. Does blocking I/O. Call this only before Raft starts.
+    ///
+    /// openraft would continue the term. If the disk was rolled back, the leader would then write other entries under
+    /// ids that it has already used.
+    pub(crate) fn resign(&self, node: NodeId) -> Result<(), StartError> {
+        let Some(vote) = self.vote().filter(|vote| vote.committed && vote.leader_id.node_id == node) else {
+            return Ok(());
+        };
+        let mut segments = self.0.segments();
+        let vote = Vote { committed: false, ..vote };
+        segments.log.save(Slot::Vote, &encode(&vote).map_err(StartError::LogRecord)?)?;
+        segments.vote = Some(vote);
+        self.0.publish(&segments);
+        Ok(())
     }
 
     /// Marks all entries up to `id` as committed, because a snapshot contains them or this node has applied them.
     pub(crate) fn raise_committed(&self, id: LogId) {
-        let mut segments = self.0.segments();
-        if Some(id) <= segments.last && Some(id) > segments.committed {
-            segments.committed = Some(id);
+        if Some(id) <= self.last() {
+            let (committed, _) = &mut *lock(&self.0.committed);
+            *committed = Some(id).max(*committed);
         }
     }
 
@@ -189,7 +208,8 @@ impl LogStore {
         let records = records.collect::<Result<Vec<_>, CodecError>>().map_err(StartError::LogRecord)?;
         segments.log.append(&records)?;
         segments.last = entries.last().map(|entry| entry.log_id).or(segments.last);
-        self.0.len_bytes.store(segments.log.len_bytes(), Ordering::Relaxed);
+        segments.vote = Some(*vote);
+        self.0.publish(&segments);
         Ok(())
     }
 
@@ -213,10 +233,10 @@ impl LogStore {
         work: impl FnOnce(&LogStoreInner, &mut Segments) -> Result<T, LogFailure> + Send + 'static,
     ) -> Result<T, StorageError> {
         let inner = self.0.clone();
-        let done = self.0.blocking.run(move || {
+        let done = watched(self.0.blocking, &self.0.halt, move || {
             let mut segments = inner.segments();
             let done = work(&inner, &mut segments);
-            inner.len_bytes.store(segments.log.len_bytes(), Ordering::Relaxed);
+            inner.publish(&segments);
             done
         });
         done.await.map_err(|failure| {
@@ -250,14 +270,23 @@ impl LogStore {
     }
 }
 
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl LogStoreInner {
+    fn publish(&self, segments: &Segments) {
+        self.len_bytes.store(segments.log.len_bytes(), Ordering::Relaxed);
+        *lock(&self.position) = (segments.vote, segments.last);
+    }
+
     // Ignoring poisoning is safe: the log protects its own invariants and refuses further use after a failed write.
     fn segments(&self) -> MutexGuard<'_, Segments> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.segments)
     }
 
     fn recent(&self) -> MutexGuard<'_, EntryCache> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.recent)
     }
 }
 
@@ -300,41 +329,38 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let vote = *vote;
         self.with_segments(
             |failure| StorageIoError::write_vote(failure),
-            move |_, segments| Ok(segments.log.save(Slot::Vote, &encode(&vote)?)?),
-        )
-        .await
-    }
-
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.with_segments(
-            |failure| StorageIoError::read_vote(failure),
-            |_, segments| Ok(segments.log.slot(Slot::Vote).map(|bytes| decode(&bytes)).transpose()?),
-        )
-        .await
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        let Some(id) = committed else { return Ok(()) };
-        {
-            let mut segments = self.0.segments();
-            segments.committed = Some(id);
-            if id.index < segments.committed_saved.saturating_add(SAVE_COMMITTED_INTERVAL) {
-                return Ok(());
-            }
-        }
-        self.with_segments(
-            |failure| StorageIoError::write_logs(failure),
             move |_, segments| {
-                segments.log.save(Slot::Committed, &encode(&id)?)?;
-                segments.committed_saved = id.index;
+                segments.log.save(Slot::Vote, &encode(&vote)?)?;
+                segments.vote = Some(vote);
                 Ok(())
             },
         )
         .await
     }
 
+    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
+        Ok(self.vote())
+    }
+
+    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+        let Some(id) = committed else { return Ok(()) };
+        {
+            let (committed, saved) = &mut *lock(&self.0.committed);
+            *committed = Some(id);
+            if id.index < saved.saturating_add(SAVE_COMMITTED_INTERVAL) {
+                return Ok(());
+            }
+            *saved = id.index;
+        }
+        self.with_segments(
+            |failure| StorageIoError::write_logs(failure),
+            move |_, segments| Ok(segments.log.save(Slot::Committed, &encode(&id)?)?),
+        )
+        .await
+    }
+
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(self.0.segments().committed)
+        Ok(lock(&self.0.committed).0)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>

@@ -1,33 +1,23 @@
-//! Periodic maintenance of the Raft group: compacting the log, checking the clock, updating metrics, and advancing the
-//! state's time (the leader's clock as recorded in the log).
+//! Periodic maintenance of the Raft group: compacting the log, checking the clock and updating metrics.
 
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId};
-use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Blocking, Published};
-use flotilla_state::{COMMAND_LIMIT, Op, View};
+use flotilla_state::{COMMAND_LIMIT, View};
 use tokio::{
-    sync::{mpsc, watch},
-    time::{MissedTickBehavior, interval},
+    sync::watch,
+    time::{MissedTickBehavior, interval, timeout},
 };
 
 use crate::{
-    StartError,
-    clocks::ClockStatus,
-    election::last_contact::LastContact,
-    halt::Halt,
-    log_store::LogStore,
-    metrics::Metrics,
-    network::rollback_check::RollbackChecker,
-    proposal::{
-        leader_client::LeaderClient,
-        proposal_batcher::{PendingOp, ResultReceiver},
-    },
+    ConsensusHealth, StartError, clocks::ClockStatus, election::last_contact::LastContact, halt::Halt,
+    log_check::LogCheck, log_store::LogStore, metrics::Metrics, network::rollback_check::RollbackChecker,
+    proposal::leader_client::LeaderClient,
 };
 
-/// The leader records its current time in the replicated state at least this often.
-const TIME_TICK_INTERVAL: Duration = Duration::from_secs(60);
+/// How often the positions of the other nodes are saved.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// How often this node compares its clock with the others. A clock that stays wrong is logged once every
 /// `CLOCK_WARNING_PERIOD` checks.
@@ -41,7 +31,7 @@ pub(crate) struct Maintenance {
     pub leader_contact: LastContact,
     pub log: LogStore,
     pub view: Published<View>,
-    pub queue: mpsc::Sender<PendingOp>,
+    pub log_check: Arc<LogCheck>,
     pub compact_bytes: u64,
     pub metrics: Metrics,
     pub halt: Halt,
@@ -52,10 +42,7 @@ impl Maintenance {
     pub(crate) async fn run(self) {
         let mut stopping = self.stopping.clone();
         let mut raft = self.leader_client.writer.raft.metrics();
-        // The loop below regularly proposes an operation that records the current time. `_last` holds the receiver for
-        // the latest result. It is never read, but dropping it would cancel the queued operation.
-        let mut _last = None;
-        let mut ticks = interval(TIME_TICK_INTERVAL);
+        let mut ticks = interval(SAVE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut ticker = interval(CLOCK_CHECK_INTERVAL);
         ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -65,7 +52,6 @@ impl Maintenance {
             let is_clock = tokio::select! {
                 _ = stopping.wait_for(|stopping| *stopping) => return,
                 _ = ticks.tick() => {
-                    _last = self.propose_tick();
                     is_minute = true;
                     false
                 }
@@ -83,7 +69,8 @@ impl Maintenance {
             if is_minute {
                 let cluster = self.view.load().cluster.clone();
                 let is_present = |node| cluster.get(node).is_some_and(|node| !node.record.state.is_gone());
-                self.rollback_checker.save(self.blocking, is_present).await;
+                // A hung disk must not stop the metrics. The write goes on by itself.
+                let _ = timeout(CLOCK_CHECK_INTERVAL, self.rollback_checker.save(self.blocking, is_present)).await;
             }
             let now = raft.borrow_and_update().clone();
             self.on_raft_metrics(&now).await;
@@ -109,7 +96,7 @@ impl Maintenance {
             }
         }
         let applied = now.last_applied.map(|id| id.index);
-        let stopped = self.halt.reason().is_some();
+        let stopped = self.log_check.health() != ConsensusHealth::Healthy;
         // `has_leader` is false if the known leader has lost its majority, even if no new leader has been elected yet.
         let has_leader = self.leader_client.writer.has_leader(now, &self.leader_contact);
         self.metrics.observe(has_leader, now.last_log_index, applied, self.log.len_bytes(), stopped);
@@ -142,17 +129,6 @@ impl Maintenance {
             }
         }
         *failed_checks = failed_checks.wrapping_add(1);
-    }
-
-    fn propose_tick(&self) -> Option<ResultReceiver> {
-        let leads = self.leader_client.writer.check_leadership(&self.leader_client.writer.raft.metrics().borrow());
-        if leads.is_err() || !self.view.load().is_founded() {
-            return None;
-        }
-        let (tick, answer) = PendingOp::new(PrincipalArn::system(), None, Op::Tick).ok()?;
-        // A tick only serves to record the current time. If the queue is full it can be dropped, because the queued
-        // operations record the time too.
-        self.queue.try_send(tick).ok().map(|()| answer)
     }
 }
 

@@ -32,6 +32,7 @@ use tokio::{
 
 use self::append::Appender;
 use crate::{
+    log_check::LogCheck,
     network::{
         contacts::MemberContacts,
         protocol::{Install, SnapshotHeader, Vote as VoteProtocol},
@@ -56,6 +57,7 @@ pub(crate) struct Network {
     pub blocking: Blocking,
     pub contacts: MemberContacts,
     pub rollback_checker: RollbackChecker,
+    pub log_check: Arc<LogCheck>,
     pub fence: Fence,
     /// The delay before retrying an unreachable member. It is only one heartbeat interval, so that a returning member
     /// hears from the leader quickly and starts no election.
@@ -67,6 +69,15 @@ pub(crate) struct MemberClient {
     network: Network,
     target: NodeId,
     appender: Appender,
+}
+
+impl MemberClient {
+    /// Fails unless the member's history agrees with this node's. Entries or a snapshot would otherwise be added to
+    /// another log, or replace it.
+    async fn compare_logs(&self, vote: Vote) -> Result<(), PeerError> {
+        let compared = self.network.log_check.compare_once(self.target, vote).await;
+        compared.inspect_err(|error| self.network.fence.check_error(self.target, error))
+    }
 }
 
 type RpcError = RPCError<NodeId, EmptyNode, RaftError<NodeId>>;
@@ -85,7 +96,9 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<NodeId>, RpcError> {
-        self.appender.append(request, option.hard_ttl()).await.map_err(rpc_error)
+        self.compare_logs(request.vote).await.map_err(rpc_error)?;
+        let answer = self.appender.append(request, option.hard_ttl()).await;
+        answer.inspect_err(|_| self.network.log_check.compare_again(self.target)).map_err(rpc_error)
     }
 
     async fn vote(&mut self, request: VoteRequest<NodeId>, _: RPCOption) -> Result<VoteResponse<NodeId>, RpcError> {
@@ -107,6 +120,8 @@ impl RaftNetwork<TypeConfig> for MemberClient {
         _: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
         let unreachable = |error: PeerError| StreamingError::Unreachable(Unreachable::new(&error));
+        self.network.log_check.compare_again(self.target);
+        self.compare_logs(vote).await.map_err(unreachable)?;
         let SnapshotFile(file) = *snapshot.snapshot;
         let Ok(len) = file.len() else {
             return Err(unreachable(PeerError::unreachable(self.target, "the snapshot's file cannot be read")));

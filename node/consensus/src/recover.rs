@@ -13,6 +13,7 @@ use flotilla_storage::SegmentLogConfig;
 use crate::{
     ConsensusConfig, StartError,
     halt::Halt,
+    log_check::{history::LogHistory, refuse_forked_log},
     log_store::{LogStore, applied_mark::AppliedMark},
     snapshot::{SnapshotFolder, builder::SnapshotBuilderContext},
     state_machine::{
@@ -55,6 +56,7 @@ pub(crate) fn recover(
     // The log is stored in segment files, and compaction can only delete whole files. Keep the files small, so that a
     // compaction frees most of the log.
     let segments = SegmentLogConfig { segment_bytes: (config.compact_after.0 / 8).clamp(4096, LARGEST_SEGMENT) };
+    refuse_forked_log(&*host.disk, &log_dir)?;
     let snapshots = SnapshotFolder::open(host.disk.clone(), dir.join("snapshot")).map_err(StartError::Snapshot)?;
     let snapshot = snapshots.current().map_err(StartError::Snapshot)?;
     let snapshot_end = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id);
@@ -92,10 +94,15 @@ pub(crate) fn recover(
     // new as the state, and the log still holds this node's Raft vote.
     if let Some(applied) = record.applied
         && record.applied > log.last()
-        && (snapshot_end < record.applied || !log.has_vote())
+        && (snapshot_end < record.applied || log.vote().is_none())
     {
         let last = log.last().map(|id| LogIndex(id.index));
         return Err(StartError::LogLost { dir: log_dir, last, applied: LogIndex(applied.index) });
+    }
+    let history = LogHistory::open(host.disk.clone(), &log_dir, record.applied);
+    let hashes = HashHistory::default();
+    if let Some(applied) = record.applied {
+        hashes.push(LogIndex(applied.index), &view.tables().hash()?);
     }
     let applied_mark = AppliedMark::open(&*host.disk, &log_dir);
     let applied_mark = applied_mark.map_err(|source| StartError::Io {
@@ -122,7 +129,8 @@ pub(crate) fn recover(
         snapshots,
         publisher,
         applied: AppliedState { generation, view, record }.into(),
-        hashes: HashHistory::default(),
+        hashes,
+        history,
         builder_context,
         max_level,
     });

@@ -14,8 +14,11 @@ use crate::{
     Consensus, ConsensusParts, StartError,
     boot::next_boot,
     catch_up,
+    disk_watch::DiskRecovery,
     election::{candidacy::Candidacy, last_contact::LastContact},
     halt::Halt,
+    log_check::LogCheck,
+    lone_clock::LoneClock,
     maintenance::{Maintenance, kept_entries, openraft_config},
     membership::MembershipManager,
     metrics::Metrics,
@@ -31,6 +34,7 @@ use crate::{
     recover::{Recovered, recover},
     snapshot::builder::SnapshotBuilderContext,
     state_machine::{state_hash_check::StateHashChecker, store_factory::StoreFactory},
+    time_keeper,
     types::Raft,
 };
 
@@ -50,13 +54,14 @@ pub(crate) async fn start(
     store_factory: Arc<dyn StoreFactory>,
     registry: &mut Registry,
 ) -> Result<Arc<Consensus>, StartError> {
-    let ConsensusParts { node, host, dir, config, connect, health, max_level } = parts;
+    let ConsensusParts { node, host, dir, config, connect, health, max_level, clock_may_jump } = parts;
+    let (log_dir, state_dir, snapshot_dir) = (dir.join("raft"), dir.join("state"), dir.join("snapshot"));
     let metrics = Metrics::register(registry);
     let (stopping, stopped) = watch::channel(false);
     let builder_context = SnapshotBuilderContext { stopping: stopped.clone(), metrics: metrics.clone() };
     let (own_host, own_config) = (host.clone(), config.clone());
     let opened = host.blocking.run(move || {
-        let mut boot = next_boot(&*own_host.disk, &dir)?;
+        let mut boot = next_boot(&own_host, &dir)?;
         let rollback_checker = RollbackChecker::open(own_host.disk.clone(), dir.join("acknowledged"));
         let recovered = recover(&own_host, &dir, &own_config, store_factory, builder_context, max_level)?;
         let promises = PromiseStore::open(own_host.disk.clone(), &dir.join("state"))?;
@@ -85,11 +90,14 @@ pub(crate) async fn start(
             write_promotion_entries(&recovered.log, applied, OpId { node, boot, seq: 0 }, promotion)?;
             // Operation ids must be unique, and the promotion has just used the first id of this `boot` (`seq: 0`).
             // Switch to a new `boot` number, or this process's first operation would get that id too.
-            boot = next_boot(&*own_host.disk, &dir)?;
+            boot = next_boot(&own_host, &dir)?;
         }
-        Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted))
+        recovered.log.resign(node)?;
+        let lone_clock = clock_may_jump.then(|| LoneClock::open(&own_host, &dir.join("raft")));
+        Ok::<_, StartError>((boot, rollback_checker, recovered, promises, is_promoted, lone_clock))
     });
-    let (boot, rollback_checker, Recovered { log, state, view, halt }, promises, is_promoted) = opened.await?;
+    let (boot, rollback_checker, Recovered { log, state, view, halt }, promises, is_promoted, lone_clock) =
+        opened.await?;
 
     let raft_config = openraft_config(config.profile, kept_entries(config.compact_after))?;
     let inner = state.0.clone();
@@ -97,7 +105,9 @@ pub(crate) async fn start(
     let contacts = MemberContacts::default();
     let retry_delay = config.profile.heartbeat();
     let fence = Fence::new(node, view.clone(), halt.clone());
+    let log_check = LogCheck::new(inner.history.clone(), peers.clone(), halt.clone(), &host, &log_dir);
     let network = Network {
+        log_check: log_check.clone(),
         peers: peers.clone(),
         blocking: host.blocking,
         contacts: contacts.clone(),
@@ -105,7 +115,6 @@ pub(crate) async fn start(
         fence: fence.clone(),
         retry_delay,
     };
-    let last_log_at_start = log.last();
     let raft = Raft::new(node, raft_config, network, log.clone(), state).await;
     let raft = raft.map_err(|error| StartError::Raft(halt.reason().map_or_else(|| causes(&error), str::to_owned)))?;
     let is_alone = replay_if_sole_voter(&raft, node, &halt).await?;
@@ -133,7 +142,7 @@ pub(crate) async fn start(
         op_ids: op_ids.clone(),
         quorum_timeout: config.profile.election().1,
         last_timestamp: Mutex::default(),
-        last_log_at_start,
+        lone_clock,
         promises: promises.clone(),
         is_handing_over: AtomicBool::new(false),
     });
@@ -160,7 +169,18 @@ pub(crate) async fn start(
     host.tasks.spawn("members", members.run());
     host.tasks.spawn("fence", fence.clone().run(raft.clone(), stopped.clone()));
     let leader_contact = LastContact::now();
-    let candidacy = Candidacy::new(leader_client.clone(), leader_contact.clone(), log.clone());
+    let candidacy = Candidacy::new(leader_client.clone(), leader_contact.clone(), log.clone(), log_check.clone());
+    let writer = leader_client.writer.clone();
+    host.tasks.spawn("compare logs", log_check.clone().run(writer.clone(), leader_contact.clone(), stopped.clone()));
+    host.tasks.spawn("keep time", time_keeper::run(writer.clone(), queue.clone(), stopped.clone()));
+    let disk_recovery = DiskRecovery {
+        disk: host.disk.clone(),
+        blocking: host.blocking,
+        dirs: [log_dir, state_dir, snapshot_dir],
+        halt: halt.clone(),
+        fence: fence.clone(),
+    };
+    host.tasks.spawn("recover from disk errors", disk_recovery.run(stopped.clone()));
     host.tasks
         .spawn("stand for election", candidacy.clone().run(config.profile, host.entropy.clone(), stopped.clone()));
     let (has_caught_up, caught_up) = Publisher::new(is_alone);
@@ -173,6 +193,7 @@ pub(crate) async fn start(
     let hash_checker = StateHashChecker {
         leader_client: leader_client.clone(),
         hashes: inner.hashes.clone(),
+        log: log.clone(),
         halt: halt.clone(),
         stopping: stopped.clone(),
     };
@@ -184,7 +205,7 @@ pub(crate) async fn start(
         leader_contact: leader_contact.clone(),
         log: log.clone(),
         view: view.clone(),
-        queue: queue.clone(),
+        log_check: log_check.clone(),
         compact_bytes: config.compact_after.0,
         metrics: metrics.clone(),
         halt: halt.clone(),
@@ -196,6 +217,7 @@ pub(crate) async fn start(
         blocking: host.blocking,
         raft,
         log,
+        log_check,
         state: inner,
         view,
         leader_client,
@@ -224,7 +246,12 @@ pub(crate) async fn start(
         //
         // Only a sole voter does this. With more voters the update needs a majority, and waiting for one would delay
         // serving stored content.
-        if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
+        if consensus.time_in_doubt_after().is_some() {
+            tracing::warn!("this node was off for long, or its clock is wrong: nothing expires for up to an hour");
+            if let Err(error) = writer.write(Vec::new()).await {
+                tracing::warn!(?error, "failed to advance the state's time at startup");
+            }
+        } else if let Err(error) = consensus.propose(&PrincipalArn::system(), None, Op::Tick).await {
             tracing::warn!(%error, "failed to advance the state's time at startup");
         }
     }

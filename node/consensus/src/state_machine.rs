@@ -30,7 +30,9 @@ use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
 
 use crate::{
     SnapshotError,
+    disk_watch::watched,
     halt::Halt,
+    log_check::history::LogHistory,
     log_store::applied_mark::AppliedMark,
     snapshot,
     snapshot::{
@@ -72,6 +74,7 @@ pub(crate) struct StateMachineInner {
     /// I/O while holding it. Code on the blocking pool may do both.
     pub applied: Mutex<AppliedState>,
     pub hashes: HashHistory,
+    pub history: LogHistory,
     pub builder_context: SnapshotBuilderContext,
     /// The highest cluster version (the version of the state's format and rules) that this build supports.
     pub max_level: u16,
@@ -103,8 +106,15 @@ impl StateMachineInner {
 
     /// Syncs the state to disk and marks it as cleanly closed. Nothing may be applied afterwards. Does blocking I/O.
     pub(crate) fn close(&self) -> Result<(), StoreError> {
+        if self.history.is_unsaved() {
+            self.history.save();
+        }
         let applied = self.applied();
         applied.generation.make_durable()?;
+        // After a disk error, the next start must check the state.
+        if self.halt.is_disk_error() {
+            return Ok(());
+        }
         let operation = "mark the state as cleanly closed";
         let fingerprint = self.store_factory.fingerprint(applied.generation.number());
         let marked = fingerprint.and_then(|fingerprint| self.markers.set(Marker::Clean, &fingerprint));
@@ -143,6 +153,7 @@ impl StateMachineInner {
         let record = AppliedRecord { applied: meta.last_log_id, members: meta.last_membership.clone() };
         if let Some(end) = meta.last_log_id {
             self.hashes.push(LogIndex(end.index), &view.tables().hash()?);
+            self.history.record_snapshot(end);
         }
         applied.generation.supersede();
         *applied = AppliedState { generation, view: view.clone(), record };
@@ -275,8 +286,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let inner = self.0.clone();
         let last = entries.last().map(|entry| entry.log_id).unwrap_or_default();
-        let done = self.0.blocking.run(move || {
+        let done = watched(self.0.blocking, &self.0.halt, move || {
             inner.mark_applied(&entries)?;
+            inner.history.record(&entries);
             let done = catch_store_panic(|| {
                 inner.applied().apply_entries(entries, &inner.publisher, &inner.hashes, inner.max_level)
             });

@@ -104,7 +104,7 @@ impl Consensus {
             last_log: last.map(LogIndex),
             applied: raft.last_applied.map(|id| LogIndex(id.index)),
             state_hash: self.state.hashes.newest(),
-            health: self.halt.health(),
+            health: self.log_check.health(),
             log_bytes: self.log.len_bytes(),
             is_isolated: self.check_isolated(&raft),
             leader_heard: if leads { Duration::ZERO } else { self.leader_contact.elapsed() },

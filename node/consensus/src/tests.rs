@@ -1,6 +1,8 @@
+mod clock_jumps;
 mod cluster;
 mod crash;
 mod damage;
+mod disk_faults;
 mod divergence;
 mod elections;
 mod faulty_nodes;
@@ -19,6 +21,7 @@ mod readiness;
 mod rebuild;
 mod refound;
 mod regions;
+mod rollbacks;
 mod seeded_rng;
 mod slow_links;
 mod slow_network;

@@ -334,6 +334,10 @@ async fn run_node(
             shut_down(host, &services, &consensus, port.as_ref()).await;
             return after_refusal(refusal, &consensus, folder.record.node);
         }
+        reason = consensus.restart_required() => {
+            shut_down(host, &services, &consensus, port.as_ref()).await;
+            return Ok(after_promotion(reason, &consensus, folder.record.node));
+        }
         signal = signals.next_stop() => {
             tracing::info!(signal, "stopped before receiving the cluster's state");
             shut_down(host, &services, &consensus, port.as_ref()).await;

@@ -82,7 +82,7 @@ impl Collection {
 
     /// Runs one collection. Cancel safe: the next run finds the remaining work.
     pub(crate) async fn run(&self) -> Result<(), RunError> {
-        if self.group.is_leader() {
+        if self.group.is_leader() && !self.group.is_time_in_doubt() {
             self.unlink_orphaned_blobs().await?;
             self.delete_unreferenced_records().await?;
         }

@@ -24,6 +24,11 @@ pub trait RaftGroup: Propose {
 
     fn is_clock_wrong(&self) -> bool;
 
+    /// Returns whether the time is too doubtful to delete anything for its age.
+    fn is_time_in_doubt(&self) -> bool {
+        self.is_clock_wrong()
+    }
+
     /// Waits until this node has applied every change that was acknowledged before the call. Returns `false` if that
     /// cannot be confirmed. Cancel safe.
     fn barrier(&self) -> BoxFuture<'_, bool>;
@@ -44,6 +49,10 @@ impl RaftGroup for Consensus {
     fn is_clock_wrong(&self) -> bool {
         let offset = self.status().clock_offset_ms;
         offset.is_some_and(|offset| Duration::from_millis(offset.unsigned_abs()) > MAX_CLOCK_SKEW)
+    }
+
+    fn is_time_in_doubt(&self) -> bool {
+        self.is_clock_wrong() || self.time_in_doubt_after().is_some()
     }
 
     fn barrier(&self) -> BoxFuture<'_, bool> {

@@ -40,6 +40,9 @@ pub fn spawn_retention_job(host: &Host, group: Arc<dyn RaftGroup>, view: Publish
     let ticker = LeaderTicker::new(host, group.clone(), RUN_INTERVAL);
     host.tasks.spawn("retention", async move {
         while ticker.next().await {
+            if group.is_time_in_doubt() {
+                continue;
+            }
             let outcome = tokio::select! {
                 () = ticker.stopped() => return,
                 outcome = delete_unused(&*group, &view, retention) => outcome,

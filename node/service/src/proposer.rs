@@ -1,6 +1,6 @@
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{LogIndex, causes};
+use flotilla_base::{LogIndex, Timestamp, causes};
 use flotilla_consensus::{Consensus, ProposeError};
 use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_state::{IdempotencyKey, Op, Outcome, Promotion};
@@ -105,6 +105,11 @@ impl Proposer {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Returns the time by which ages count: the state time `time`, or an earlier one while the clock is in doubt.
+    pub(crate) fn certain_time(&self, time: Timestamp) -> Timestamp {
+        self.consensus.time_in_doubt_after().map_or(time, |certain| certain.min(time))
     }
 
     /// Writes an audit record for a promotion, in which an operator forces a surviving node to take over after a

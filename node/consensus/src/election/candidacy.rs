@@ -29,6 +29,7 @@ use tokio::{
 use crate::{
     Profile,
     election::last_contact::LastContact,
+    log_check::LogCheck,
     log_store::LogStore,
     network::protocol::{HasLeaderContact, PreVote},
     proposal::leader_client::LeaderClient,
@@ -45,6 +46,7 @@ pub(crate) struct Candidacy {
     leader_client: LeaderClient,
     leader_contact: LastContact,
     log: LogStore,
+    log_check: Arc<LogCheck>,
     /// Number of snapshots being received or installed. While this is above zero, this node starts no election.
     ///
     /// The leader sends no heartbeats while it sends a snapshot, so it looks dead. An election would raise the term.
@@ -58,8 +60,13 @@ pub(crate) struct Candidacy {
 pub(crate) struct ElectionPause<'a>(&'a Candidacy);
 
 impl Candidacy {
-    pub(crate) fn new(leader_client: LeaderClient, leader_contact: LastContact, log: LogStore) -> Arc<Self> {
-        Arc::new(Self { leader_client, leader_contact, log, snapshots: AtomicUsize::new(0) })
+    pub(crate) fn new(
+        leader_client: LeaderClient,
+        leader_contact: LastContact,
+        log: LogStore,
+        log_check: Arc<LogCheck>,
+    ) -> Arc<Self> {
+        Arc::new(Self { leader_client, leader_contact, log, log_check, snapshots: AtomicUsize::new(0) })
     }
 
     /// Suspends elections while a snapshot is received and installed.
@@ -118,7 +125,16 @@ impl Candidacy {
     fn may_start_election(&self) -> bool {
         let writer = &self.leader_client.writer;
         let is_receiving = self.snapshots.load(Ordering::Relaxed) > 0;
-        !is_receiving && !writer.promises.is_given() && self.leader_contact.elapsed() >= writer.quorum_timeout
+        !is_receiving
+            && !writer.promises.is_given()
+            && self.leader_contact.elapsed() >= writer.quorum_timeout
+            && self.may_support(self.log.last())
+    }
+
+    /// Returns whether a candidate whose log ends at `last` may lead, even if this node's disk was rolled back.
+    pub(crate) fn may_support(&self, last: Option<LogId>) -> bool {
+        self.log_check.has_asked(self.leader_client.writer.other_voters().into_iter())
+            && self.log_check.is_complete(last)
     }
 
     async fn wins_pre_vote(&self) -> bool {
@@ -130,7 +146,7 @@ impl Candidacy {
             return false;
         }
         let (mut requests, last) = (JoinSet::new(), self.log.last());
-        for node in all.into_iter().filter(|node| *node != own) {
+        for node in all.into_iter().filter(|node| *node != own && !self.log_check.is_in_dispute_with(*node)) {
             let peers = self.leader_client.peers.clone();
             requests.spawn(async move { (node, would_vote(&peers, node, last).await) });
         }

@@ -1,5 +1,5 @@
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -10,18 +10,30 @@ use tokio::time::Instant;
 /// Its main use is in fields named `leader_contact`. On a follower, they record when the leader was last heard. On the
 /// leader, they record when a majority last confirmed its leadership.
 #[derive(Clone)]
-pub(crate) struct LastContact(Arc<Mutex<Instant>>);
+pub(crate) struct LastContact {
+    created: Instant,
+    last: Arc<Mutex<Option<Instant>>>,
+}
 
 impl LastContact {
     pub(crate) fn now() -> Self {
-        Self(Arc::new(Mutex::new(Instant::now())))
+        Self { created: Instant::now(), last: Arc::default() }
     }
 
     pub(crate) fn record(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last() = Some(Instant::now());
     }
 
+    /// Returns the time since the last contact, or since the start if there was none.
     pub(crate) fn elapsed(&self) -> Duration {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
+        self.last().unwrap_or(self.created).elapsed()
+    }
+
+    pub(crate) fn has_happened(&self) -> bool {
+        self.last().is_some()
+    }
+
+    fn last(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,6 +15,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    log_check::LogReport,
     state_machine::hash_history::HashPoint,
     types::{LogId, Replies, SnapshotMeta, TypeConfig, Vote as RaftVote},
 };
@@ -96,6 +97,11 @@ protocol!(
     /// Asks whether the receiver would vote for a candidate whose log ends with this id, without starting an election
     /// (Raft's pre-vote). Only nodes that support cluster version 7 or later understand this message.
     PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
+);
+
+protocol!(
+    /// Exchanges the newest points of both nodes' histories. Release 0.2.0 does not understand this message.
+    CompareLogs = 0x0111, Raft, Duration::from_secs(2), LogReport => LogReport, after_seen false
 );
 
 protocol!(

@@ -29,6 +29,7 @@ use tokio::time::Instant;
 use crate::{
     Consensus,
     log_store::LogStore,
+    network::protocol::HasLeaderContact,
     types::{LogId, Vote},
 };
 
@@ -59,7 +60,7 @@ struct RaftPosition {
 /// A node reports the end of its log when it connects. If it was known to have more entries, its disk was rolled back.
 /// But a delayed report looks the same, because newer messages can overtake it on another connection.
 ///
-/// No real rollback is missed, because restarting from a rolled-back disk takes longer than this.
+/// A node that was rolled back by less keeps its id, and catches up.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// The recorded positions of one node.
@@ -210,7 +211,7 @@ impl RollbackChecker {
 }
 
 fn encode_own_position(log: &LogStore) -> Result<Bytes, CodecError> {
-    let position = RaftPosition { vote: log.vote()?, log: log.last() };
+    let position = RaftPosition { vote: log.vote(), log: log.last() };
     codec::encode(FORMAT, &position).map(Bytes::from)
 }
 
@@ -227,9 +228,27 @@ impl Consensus {
     /// id of its last log entry. Both must be at least as new as the ones that it confirmed earlier.
     ///
     /// # Errors
-    /// Fails with an explanation if the node's disk was rolled back or lost. The node must then not take part in Raft
-    /// under its current id.
+    /// Fails with an explanation if the node's disk was rolled back or lost. The node must then rejoin under a new id.
+    /// That needs a majority without it, so a node that knows of none lets it catch up under its current id instead.
     pub fn check_greeting(&self, from: NodeId, greeting: &[u8]) -> Result<(), String> {
-        self.rollback_checker.check(from, greeting)
+        let Err(reason) = self.rollback_checker.check(from, greeting) else { return Ok(()) };
+        let leader = self.raft.metrics().borrow().current_leader;
+        if self.leader_contact.has_happened() && self.hears_leader() && leader != Some(from) {
+            return Err(reason);
+        }
+        tracing::warn!(node = %from, reason, "a node's disk was rolled back; admitting it, because there is no leader");
+        self.rollback_checker.known().remove(&from);
+        Ok(())
+    }
+
+    /// Returns whether a process answers as `node`.
+    pub async fn is_answering(&self, node: NodeId) -> bool {
+        self.leader_client.peers.call::<HasLeaderContact>(node, &()).await.is_ok()
+    }
+
+    /// Returns whether this node has halted because the rest of the cluster has other committed entries. It must then
+    /// not rejoin, because it may have the only copy of acknowledged changes.
+    pub fn is_forked(&self) -> bool {
+        self.log_check.is_forked()
     }
 }

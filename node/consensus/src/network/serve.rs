@@ -13,9 +13,10 @@ use openraft::{
 
 use crate::{
     Consensus,
+    log_check::LogReport,
     network::protocol::{
-        Append, AskPromise, CaughtUp, FollowedLeader, HasLeaderContact, HashAt, Install, NeedsPromise, PreVote,
-        PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease,
+        Append, AskPromise, CaughtUp, CompareLogs, FollowedLeader, HasLeaderContact, HashAt, Install, NeedsPromise,
+        PreVote, PromiseRequest, PromiseResponse, Propose, ProposeResponse, ReadIndex, ReadIndexResponse, RenewLease,
         ReturnPromise, SnapshotHeader, StateDiffers, TakeOver, Vote,
     },
     promotion::promise::Promise,
@@ -40,6 +41,7 @@ impl Consensus {
             .mount::<StateDiffers>(self)
             .mount::<HasLeaderContact>(self)
             .mount::<PreVote>(self)
+            .mount::<CompareLogs>(self)
             .mount::<FollowedLeader>(self)
             .mount::<AskPromise>(self)
             .mount::<ReturnPromise>(self)
@@ -59,7 +61,15 @@ impl Consensus {
         Ok(())
     }
 
-    fn hears_leader(&self) -> bool {
+    /// Refuses a Raft request from a node whose log has other committed entries.
+    fn check_history(&self, from: Peer) -> Result<(), Fault> {
+        if self.log_check.is_forked() || self.log_check.is_in_dispute_with(from.node) {
+            return Err(other_log());
+        }
+        Ok(())
+    }
+
+    pub(crate) fn hears_leader(&self) -> bool {
         let writer = &self.leader_client.writer;
         writer.check_leadership(&self.raft.metrics().borrow()).is_ok()
             || self.leader_contact.elapsed() < writer.quorum_timeout
@@ -69,6 +79,10 @@ impl Consensus {
         let why = self.halt.reason().map_or_else(|| causes(error), str::to_owned);
         Fault::new(FaultKind::Failed, why)
     }
+}
+
+fn other_log() -> Fault {
+    Fault::new(FaultKind::Failed, "the sender's log lacks committed entries")
 }
 
 /// Prevents a node from acting for another one in Raft. Checks that the leader or candidate named in `vote` is `from`,
@@ -89,6 +103,13 @@ impl Serve<Append> for Consensus {
     ) -> Result<Answer<AppendEntriesResponse<NodeId>>, Fault> {
         check_vote_sender(from, &request.vote)?;
         self.check_promise()?;
+        self.check_history(from)?;
+        // openraft would take any entry at a committed index for the one that it has. A replaced leader may have other
+        // entries there, and must be told that it was replaced.
+        let is_replaced = self.raft.metrics().borrow().vote > request.vote;
+        if !is_replaced && self.state.history.contradicts_append(request.prev_log_id, &request.entries) {
+            return Err(other_log());
+        }
         self.rollback_checker.record_vote(from.node, request.vote);
         let response = self.raft.append_entries(request).await.map_err(|error| self.raft_fault(&error))?;
         // Check again, because during the append this node may have promised to let another node take over the cluster.
@@ -111,6 +132,10 @@ impl Serve<Vote> for Consensus {
     ) -> Result<Answer<VoteResponse<NodeId>>, Fault> {
         check_vote_sender(from, &request.vote)?;
         self.check_promise()?;
+        self.check_history(from)?;
+        if !self.log_check.is_complete(request.last_log_id) && request.last_log_id >= self.log.last() {
+            return Err(other_log());
+        }
         self.rollback_checker.record_vote(from.node, request.vote);
         self.raft.vote(request).await.map(Answer::head).map_err(|error| self.raft_fault(&error))
     }
@@ -127,6 +152,7 @@ impl Serve<Install> for Consensus {
     ) -> Result<Answer<RaftVote>, Fault> {
         check_vote_sender(from, &vote)?;
         self.check_promise()?;
+        self.check_history(from)?;
         let busy = |_| Fault::new(FaultKind::Busy, "another snapshot is being received");
         let _permit = self.snapshot_permits.try_acquire().map_err(busy)?;
         let own = self.raft.metrics().borrow().vote;
@@ -233,8 +259,19 @@ impl Serve<HasLeaderContact> for Consensus {
 }
 
 impl Serve<PreVote> for Consensus {
-    async fn serve(self: Arc<Self>, _: Peer, last: Option<LogId>, _: ByteStream) -> Result<Answer<bool>, Fault> {
-        Ok(Answer::head(!self.hears_leader() && last >= self.log.last()))
+    async fn serve(self: Arc<Self>, from: Peer, last: Option<LogId>, _: ByteStream) -> Result<Answer<bool>, Fault> {
+        self.check_history(from)?;
+        Ok(Answer::head(!self.hears_leader() && last >= self.log.last() && self.candidacy.may_support(last)))
+    }
+}
+
+impl Serve<CompareLogs> for Consensus {
+    async fn serve(self: Arc<Self>, from: Peer, report: LogReport, _: ByteStream) -> Result<Answer<LogReport>, Fault> {
+        // A node that has given way must not keep the others in a dispute.
+        if self.log_check.is_forked() {
+            return Err(other_log());
+        }
+        Ok(Answer::head(self.log_check.answer(from.node, &report)))
     }
 }
 

@@ -20,6 +20,8 @@ pub enum RestartReason {
     /// Another node took over the cluster in a disaster recovery, and this node is no longer a member. It can rejoin
     /// under a new id. `by` is the node that reported this.
     LeftBehind { by: NodeId },
+    /// A disk error has halted this node. The next start opens the log and the state anew.
+    DiskError,
 }
 
 /// The error that halts this node when another node has taken over the cluster without it, in a disaster recovery.

@@ -47,7 +47,7 @@ pub(crate) fn write_promotion_entries(
     promotion: Promotion,
 ) -> Result<(), StartError> {
     let last = log.last().max(applied);
-    let voted = log.vote().map_err(StartError::LogRecord)?.map_or(0, |vote| vote.leader_id.term);
+    let voted = log.vote().map_or(0, |vote| vote.leader_id.term);
     let term = last.map_or(0, |last| last.leader_id.term).max(voted).saturating_add(TERM_INCREMENT);
     let vote = Vote::new(term, id.node);
     let op = Op::Promote(Box::new(promotion));

@@ -233,15 +233,7 @@ impl LeaderWriter {
             return ReadIndexResponse::NoQuorum;
         }
         match self.raft.get_read_log_id().await {
-            // A read must also wait for the entries that were in the log at startup, because they may have been
-            // committed before the restart.
-            //
-            // That wait is unnecessary if a newer leader has discarded those entries. Taking the maximum of the log
-            // ids, not of the indexes, handles this case: a newer leader's id is always higher, even if its index is
-            // lower.
-            Ok((read, _)) => {
-                ReadIndexResponse::Index(LogIndex(read.max(self.last_log_at_start).map_or(0, |id| id.index)))
-            }
+            Ok((read, _)) => ReadIndexResponse::Index(LogIndex(read.map_or(0, |id| id.index))),
             Err(RaftError::APIError(CheckIsLeaderError::ForwardToLeader(forward))) => {
                 ReadIndexResponse::NotLeader(forward.leader_id.filter(|leader| *leader != self.node))
             }

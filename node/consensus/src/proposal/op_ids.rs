@@ -3,8 +3,13 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use flotilla_base::{BootId, NodeId, OpId};
-use flotilla_state::Command;
+use flotilla_base::{BootId, NodeId, OpId, Timestamp};
+use flotilla_registry::Refusal;
+use flotilla_state::{Command, Reply};
+
+/// The range of steps by which a refused boot id rises, in milliseconds. The longest is about two years.
+const MIN_BOOT_STEP: u64 = 1 << 8;
+const MAX_BOOT_STEP: u64 = 1 << 36;
 
 /// Assigns ids to this process's operations and tracks which are still unanswered.
 ///
@@ -12,19 +17,21 @@ use flotilla_state::Command;
 /// the lowest unanswered id, which lets the state forget all older results.
 pub(crate) struct OpIdAllocator {
     node: NodeId,
-    boot: BootId,
     state: Mutex<AllocatorState>,
 }
 
-#[derive(Default)]
 struct AllocatorState {
+    boot: BootId,
+    /// By how much `boot` rises at least if the state refuses it.
+    boot_step: u64,
     next: u64,
     unanswered: BTreeSet<u64>,
 }
 
 impl OpIdAllocator {
     pub(crate) fn new(node: NodeId, boot: BootId) -> Self {
-        Self { node, boot, state: Mutex::default() }
+        let state = AllocatorState { boot, boot_step: MIN_BOOT_STEP, next: 0, unanswered: BTreeSet::new() };
+        Self { node, state: state.into() }
     }
 
     /// Assigns the next id to the command. The caller must eventually call `finish` or use `finish_on_drop`.
@@ -34,7 +41,7 @@ impl OpIdAllocator {
         state.next += 1;
         state.unanswered.insert(seq);
         let acked_below = state.unanswered.first().copied().unwrap_or(seq);
-        Command { id: OpId { node: self.node, boot: self.boot, seq }, acked_below, ..command }
+        Command { id: OpId { node: self.node, boot: state.boot, seq }, acked_below, ..command }
     }
 
     /// Marks the commands as finished, because they were answered or their callers stopped waiting.
@@ -42,6 +49,22 @@ impl OpIdAllocator {
         let mut state = self.state();
         for command in commands {
             state.unanswered.remove(&command.id.seq);
+        }
+    }
+
+    /// Moves to a higher boot id if the state has refused the current one as stale. That happens after a copy of this
+    /// node's folder has run. The copy's clock may have been ahead, so the steps grow until an operation is accepted.
+    pub(crate) fn observe(&self, commands: &[Command], replies: &[Reply], now: Timestamp) {
+        let mut state = self.state();
+        if commands.first().is_none_or(|command| command.id.boot != state.boot) {
+            return;
+        }
+        if replies.iter().all(|reply| matches!(reply, Err(Refusal::StaleOperation))) {
+            tracing::warn!("another process has made changes under this node's id: a copy of its folder may have run");
+            state.boot = BootId(state.boot.0.max(now.0).saturating_add(state.boot_step));
+            state.boot_step = state.boot_step.saturating_mul(16).min(MAX_BOOT_STEP);
+        } else {
+            state.boot_step = MIN_BOOT_STEP;
         }
     }
 

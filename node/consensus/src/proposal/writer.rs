@@ -20,9 +20,10 @@ use crate::{
     clocks,
     clocks::ClockStatus,
     election::last_contact::LastContact,
+    lone_clock::{LoneClock, Reading},
     promotion::promise::PromiseStore,
     proposal::op_ids::OpIdAllocator,
-    types::{LogId, Proposal, Raft, Replies},
+    types::{Proposal, Raft, Replies},
 };
 
 /// The replicated state has its own clock, which log entries move forward. This is the largest step that a normal entry
@@ -30,6 +31,9 @@ use crate::{
 ///
 /// A larger step needs an `AdvanceTime` entry, and the clocks of a majority of the nodes must agree with the new time.
 const MAX_TIME_STEP: Duration = Duration::from_secs(60 * 60);
+
+/// The level from which the state lets its time be set back. The `state` crate uses the same value.
+const TIME_UNDO_LEVEL: u16 = 11;
 
 /// After this long without a leader, a node counts as isolated and may be serving outdated data.
 pub(crate) const ISOLATED_AFTER: Duration = Duration::from_secs(10);
@@ -50,11 +54,8 @@ pub(crate) struct LeaderWriter {
     /// The newest timestamp that this leader has put on a log entry. It keeps the next entry from getting an earlier
     /// one. The replicated state records a time too, but that lags behind until the entries are applied.
     pub last_timestamp: Mutex<Timestamp>,
-    /// The id of the last log entry when this process started. Reads must wait until that entry is applied.
-    ///
-    /// A restarted leader resumes leadership at once, before openraft knows which entries were already committed.
-    /// Without the wait, a read could miss a committed change.
-    pub last_log_at_start: Option<LogId>,
+    /// `None` if the clock is simulated.
+    pub lone_clock: Option<LoneClock>,
     /// Records whether this node has agreed to a takeover of the cluster in a disaster recovery. Once it has, it writes
     /// no more entries.
     pub promises: PromiseStore,
@@ -130,18 +131,46 @@ impl LeaderWriter {
         })
     }
 
+    /// Returns the voters other than this node.
+    pub(crate) fn other_voters(&self) -> Vec<NodeId> {
+        self.raft.metrics().borrow().membership_config.membership().voter_ids().filter(|id| *id != self.node).collect()
+    }
+
+    fn is_only_voter(&self) -> bool {
+        self.raft.metrics().borrow().membership_config.membership().voter_ids().eq([self.node])
+    }
+
+    /// Reads the clock, with the caution of [`LoneClock`] if no other voter checks it.
+    pub(crate) fn read_clock(&self) -> Reading {
+        let (view, now) = (self.view.load(), self.clock.now());
+        match &self.lone_clock {
+            Some(lone_clock) if view.is_founded() && self.is_only_voter() => {
+                let reading = lone_clock.read(now, view.meta.time);
+                Reading { undoes_step: reading.undoes_step && view.meta.cluster_version >= TIME_UNDO_LEVEL, ..reading }
+            }
+            _ => Reading { now, undoes_step: false, certain: None },
+        }
+    }
+
     /// Returns the timestamp for the next log entry, which is normally the current time. If this node's clock disagrees
-    /// with the other voters' clocks, it cannot be trusted, so the previous timestamp is repeated. Timestamps never
-    /// decrease.
+    /// with the other voters' clocks, it cannot be trusted, so the previous timestamp is repeated. Timestamps decrease
+    /// only when a step is undone.
     async fn next_timestamp(&self) -> Result<Timestamp, WriteError> {
-        let now = self.clock.now();
+        let Reading { now, undoes_step, .. } = self.read_clock();
+        if let Some(lone_clock) = &self.lone_clock {
+            lone_clock.save().await;
+        }
         let view = self.view.load();
         let state = view.meta.time.max(self.last_timestamp(|stamped| *stamped));
         if view.is_founded() {
             if !matches!(self.clock_status(now), ClockStatus::InSync(_)) {
                 return Ok(state);
             }
-            if now.since(state) > MAX_TIME_STEP && !self.advance_time(&view, state, now).await? {
+            if undoes_step && self.set_time(&view, state, now).await? {
+                self.last_timestamp(|stamped| *stamped = now);
+                return Ok(now);
+            }
+            if now.since(state) > MAX_TIME_STEP && !self.set_time(&view, state, now).await? {
                 return Ok(state);
             }
         }
@@ -156,11 +185,11 @@ impl LeaderWriter {
         clocks::check_clock(self.node, now, &voters, &self.health.load())
     }
 
-    /// Moves the replicated state's clock forward by a large step, from `from` to `to`.
+    /// Moves the replicated state's clock by a large step, from `from` to `to`.
     ///
     /// A majority of the nodes must confirm the step: their own clocks must have reached `to`, or nearly so. Returns
     /// `false` if too few nodes confirm it.
-    async fn advance_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
+    async fn set_time(&self, view: &View, from: Timestamp, to: Timestamp) -> Result<bool, WriteError> {
         let health = self.health.load();
         let takes_part = |node: &&ClusterNode| matches!(node.record.state, NodeState::Active | NodeState::Draining);
         let nodes: Vec<NodeId> = view.cluster.nodes.values().filter(takes_part).map(ClusterNode::id).collect();
@@ -172,7 +201,7 @@ impl LeaderWriter {
         if confirming.len() * 2 <= nodes.len() {
             return Ok(false);
         }
-        tracing::warn!(from = from.0, to = to.0, "advancing the state's time by a large step");
+        tracing::warn!(from = from.0, to = to.0, "moving the state's time by a large step");
         let op = Op::AdvanceTime { to, clocks: confirming };
         let command =
             Command { id: OpId::default(), acked_below: 0, by: PrincipalArn::system(), idempotency: None, op };

@@ -9,7 +9,8 @@ use tokio::{sync::watch, task::JoinSet};
 
 use crate::{
     halt::Halt,
-    network::protocol::{HashAt, StateDiffers},
+    log_store::LogStore,
+    network::protocol::{HashAt, ReadIndexResponse, StateDiffers},
     proposal::leader_client::LeaderClient,
     state_machine::hash_history::{HashHistory, HashPoint},
     ticker::Ticker,
@@ -28,6 +29,7 @@ pub(crate) struct Diverged(pub LogIndex);
 pub(crate) struct StateHashChecker {
     pub leader_client: LeaderClient,
     pub hashes: HashHistory,
+    pub log: LogStore,
     pub halt: Halt,
     pub stopping: watch::Receiver<bool>,
 }
@@ -70,7 +72,9 @@ impl StateHashChecker {
             return;
         }
         for (node, (index, _)) in differing {
-            let Some(hash) = self.hashes.at(index) else { continue };
+            // The leader has no hash for an entry that it lacks, and no state has the default one.
+            let is_beyond_log = Some(index.0) > self.log.last().map(|last| last.index);
+            let Some(hash) = self.hashes.at(index).or(is_beyond_log.then_some([0; 32])) else { continue };
             tracing::error!(%node, index = index.0, "the state of a node differs from the leader's");
             if let Err(error) = self.leader_client.peers.call::<StateDiffers>(node, &(index, hash)).await {
                 tracing::debug!(%node, %error, "failed to notify a node that its state differs");
@@ -85,13 +89,20 @@ impl StateHashChecker {
             let peers: Peers = self.leader_client.peers.clone();
             requests.spawn(async move { (node, peers.call::<HashAt>(node, &()).await) });
         }
-        let mut differing = Vec::new();
+        let (mut differing, mut ahead) = (Vec::new(), Vec::new());
         while let Some(answer) = requests.join_next().await {
-            if let Ok((node, Ok(remote))) = answer
-                && let Some(point) = self.hashes.first_mismatch(&remote.head)
-            {
-                differing.push((node, point));
+            let Ok((node, Ok(remote))) = answer else { continue };
+            let is_beyond_log = |(index, _): &&HashPoint| Some(index.0) > self.log.last().map(|last| last.index);
+            match self.hashes.first_mismatch(&remote.head) {
+                Some(point) => differing.push((node, point)),
+                None => ahead.extend(remote.head.first().filter(is_beyond_log).map(|point| (node, *point))),
             }
+        }
+        // A member may be ahead of a leader that was replaced, but never of one that a majority still confirms.
+        let writer = &self.leader_client.writer;
+        if !ahead.is_empty() && matches!(writer.confirm_read_index().await, ReadIndexResponse::Index(_)) {
+            let last = self.log.last().map(|last| last.index);
+            differing.extend(ahead.into_iter().filter(|(_, (index, _))| Some(index.0) > last));
         }
         differing
     }

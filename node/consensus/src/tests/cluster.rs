@@ -154,8 +154,12 @@ async fn a_quickly_restarted_leader_reads_everything_it_acknowledged() {
     // The delay ensures that the restarted leader has applied nothing when the read barrier starts.
     group.hub.set_delay(Duration::from_millis(10));
     let again = group.start(leader.node).await;
-    let read = again.read_barrier().await.unwrap();
-    assert_eq!((again.status().is_leader, again.status().term), (true, term), "it goes on in its term");
+    // The first barrier may time out during the election.
+    let read = match again.read_barrier().await {
+        Ok(read) => read,
+        Err(_) => again.read_barrier().await.unwrap(),
+    };
+    assert!(again.status().term > term, "a restarted leader must not continue its term");
     assert!(read >= acknowledged, "{read:?} of {acknowledged:?}");
     assert!(has_rule(&again, "r8"));
 }

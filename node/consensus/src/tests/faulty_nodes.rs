@@ -46,9 +46,10 @@ async fn recorded_log_positions_of_other_nodes_survive_a_restart() {
     create(&leader, "before").await.unwrap();
     group.wait_until_applied().await;
     tokio::time::sleep(Duration::from_secs(130)).await;
-    let other = group.nodes_except(leader.node)[0];
     group.kill(leader.node).await;
     let again = group.start(leader.node).await;
+    group.wait_until_applied().await;
+    let other = group.nodes_except(again.node).into_iter().find(|node| Some(*node) != again.status().leader).unwrap();
     let empty = super::fixtures::Machine::new(other).start().await.unwrap();
     assert!(again.check_greeting(other, &empty.greeting()).is_err(), "a new disk under an old id");
     assert!(again.check_greeting(other, &group.nodes[&other].greeting()).is_ok());

@@ -220,6 +220,8 @@ pub struct Machine {
     pub disk: MemoryDisk,
     pub stores: Stores,
     pub clock: Arc<AtomicU64>,
+    /// Whether moving the clock is a jump of the clock, and not the passing of time.
+    pub clock_may_jump: bool,
     pub config: ConsensusConfig,
 }
 
@@ -227,7 +229,7 @@ impl Machine {
     pub fn new(node: NodeId) -> Self {
         let config = ConsensusConfig { compact_after: ByteLen::mib(64), ..ConsensusConfig::default() };
         let clock = Arc::new(AtomicU64::new(NOON));
-        Self { node, disk: MemoryDisk::default(), stores: Stores::default(), clock, config }
+        Self { node, disk: MemoryDisk::default(), stores: Stores::default(), clock, clock_may_jump: false, config }
     }
 
     pub fn host(&self) -> Host {

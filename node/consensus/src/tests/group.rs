@@ -139,6 +139,7 @@ impl Group {
             connect: Box::new(connect),
             health,
             max_level: CLUSTER_VERSION,
+            clock_may_jump: machine.clock_may_jump,
         };
         machine.start_with(parts).await.unwrap()
     }

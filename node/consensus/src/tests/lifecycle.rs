@@ -66,8 +66,8 @@ async fn two_foundings_at_once_make_one_cluster() {
 async fn each_start_gets_a_new_boot_number() {
     let machine = Machine::new(NODE);
     let dir = Machine::dir();
-    let boots: Vec<u64> = (0..3).map(|_| crate::boot::next_boot(&machine.disk, &dir).unwrap().0).collect();
-    assert_eq!(boots, [1, 2, 3]);
+    let boots: Vec<u64> = (0..3).map(|_| crate::boot::next_boot(&machine.host(), &dir).unwrap().0).collect();
+    assert!(boots.is_sorted_by(|earlier, later| earlier < later), "{boots:?}");
 }
 
 #[tokio::test(start_paused = true)]

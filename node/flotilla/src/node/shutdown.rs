@@ -18,16 +18,15 @@ use crate::{
 /// How long shutdown waits to save what recent pulls have recorded: usage counters, and which repository has which
 /// blob. If these writes are lost, the next pull recreates them.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of each shutdown step when this node restarts to take over the cluster after a disaster.
+/// The timeout of each shutdown step when this node restarts for a promotion or after a disk error.
 ///
-/// It is short, because the cluster accepts no changes until the node is back. Slower downloads are cut off, and
+/// It is short, because the node accepts no changes until the node is back. Slower downloads are cut off, and
 /// clients resume them with a range request.
 const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) enum StopOutcome {
     Stopped,
-    /// Restart immediately, because this node is taking over the cluster after a disaster. The takeover is completed
-    /// during the next start. The listening sockets stay open for the new process.
+    /// Restart immediately, to complete a promotion or to recover from a disk error. The listening sockets stay open for the new process.
     Restart(Vec<TcpListener>),
     /// Rejoin under a new id, because the other nodes refuse the current one. Either this node's log lacks entries that
     /// it had acknowledged, or the node was declared lost.
@@ -57,12 +56,16 @@ pub(super) fn after_refusal(
     }
 }
 
-/// Decides what this node does after an operator has forced a node to take over the cluster. If this is that node, it
-/// restarts. Otherwise it joins the cluster again under a new id.
+/// Decides what this node does when consensus asks for a restart. A node that a promotion has left behind joins the
+/// cluster again under a new id.
 pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
     match restart_reason {
         RestartReason::Promoted => {
             tracing::warn!("restarting, to continue without the others");
+            StopOutcome::Restart(Vec::new())
+        }
+        RestartReason::DiskError => {
+            tracing::warn!("restarting, to open the log and the state again after a disk error");
             StopOutcome::Restart(Vec::new())
         }
         RestartReason::LeftBehind { by } => {
@@ -73,6 +76,10 @@ pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consens
 }
 
 fn rejoin(consensus: &Consensus, node: NodeId, is_lost: bool) -> StopOutcome {
+    // The next start fails, and tells the operator what to choose between.
+    if consensus.is_forked() {
+        return StopOutcome::Restart(Vec::new());
+    }
     let epoch = consensus.view().load().meta.cluster_epoch;
     StopOutcome::Rejoin { others: member::others(consensus, node), is_lost, epoch }
 }
@@ -97,8 +104,8 @@ pub(super) async fn shut_down(
     consensus: &Consensus,
     port: Option<&PeerPort>,
 ) -> bool {
-    let step_timeout =
-        if consensus.restart_reason() == Some(RestartReason::Promoted) { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
+    let is_urgent = matches!(consensus.restart_reason(), Some(RestartReason::Promoted | RestartReason::DiskError));
+    let step_timeout = if is_urgent { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
     // Ask all tasks to finish. This ends the blob downloads that no client is reading. Consensus keeps running for now,
     // because recent pulls may still have to be recorded in the replicated state.
     host.tasks.begin_drain();

@@ -38,7 +38,7 @@ impl RemovalBarrier for DeletionBarrier<'_> {
 impl Collection {
     pub(super) async fn sweep(&self) -> Result<(), RunError> {
         // Delete nothing while this node's clock is wrong. New files could look old enough to be deleted.
-        if self.group.is_clock_wrong() {
+        if self.group.is_time_in_doubt() {
             return Ok(());
         }
         self.transfer.remove_stale_partials(self.grace()).await;

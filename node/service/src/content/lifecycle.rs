@@ -276,11 +276,17 @@ impl Lifecycle {
     /// it.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
         let (view, name) = (self.view.load(), name.clone());
-        Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy)).await?)
+        let now = self.proposer.certain_time(view.meta.time);
+        Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy, now)).await?)
     }
 }
 
-fn evaluate(view: &View, name: &Name, policy: &LifecyclePolicy) -> Result<Vec<AffectedImage>, StoreError> {
+fn evaluate(
+    view: &View,
+    name: &Name,
+    policy: &LifecyclePolicy,
+    now: Timestamp,
+) -> Result<Vec<AffectedImage>, StoreError> {
     let tables = view.tables();
     let mut images = Vec::new();
     let mut after: Option<Digest> = None;
@@ -304,7 +310,7 @@ fn evaluate(view: &View, name: &Name, policy: &LifecyclePolicy) -> Result<Vec<Af
             });
         }
     }
-    let decisions = policy.evaluate(&images, view.meta.time);
+    let decisions = policy.evaluate(&images, now);
     let affected = images.into_iter().zip(decisions).filter_map(|(image, decision)| {
         let decision = decision?;
         let LifecycleImage { digest, tags, pushed_at, archived_at, .. } = image;
