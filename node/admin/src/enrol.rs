@@ -80,6 +80,14 @@ impl Enrol for Enrolment {
     }
 }
 
+/// Returns the id that the node with the key `spki` has now, unless that node was removed.
+pub fn node_with_key(view: &View, spki: &[u8; 32]) -> Option<NodeId> {
+    let with_key = view.cluster.nodes.values().filter(|node| node.member.as_ref().is_some_and(|it| it.spki == *spki));
+    let is_removed = |node: &ClusterNode| node.record.state == NodeState::Removed;
+    let newest = with_key.max_by_key(|node| (!node.record.state.is_gone(), node.record.joined_at, !is_removed(node)));
+    newest.filter(|node| !is_removed(node)).map(ClusterNode::id)
+}
+
 impl Enrolment {
     pub fn new(authorities: Authorities, registry: &mut Registry) -> Self {
         Self { authorities, cluster: None, metrics: Metrics::register(registry) }
@@ -223,6 +231,13 @@ impl Enrolment {
             return Err(Refusal::OtherKeyPair(old).into());
         }
         let view = self.view();
+        // A copy of the node's folder may have rejoined meanwhile, and its id is then the one to replace.
+        let old = node_with_key(&view, &proven).filter(|node| *node != params.node).unwrap_or(old);
+        // A node that rejoins has closed its port, so an answer comes from another process with the same key.
+        if self.authorities.consensus.is_answering(old).await {
+            tracing::warn!(node = %old, "a copy of a running node's folder asks to replace it; refusing while it runs");
+            return Err(ServiceError::Unavailable { retry_after: RETRY_AFTER });
+        }
         let existing = view.cluster.get(old).ok_or(Refusal::NoNode(old))?;
         let (authority, issued) = self.authorities.issue(params.node, &params.certificate_request)?;
         let record =

@@ -24,4 +24,6 @@ pub use cluster::{
     Overview, PromotionOptions, PromotionOutcome, RecoveryStatus, RecoveryUpdate, RegionStatus, ReplicaBacklog,
     RuleCache, ScrubProgress, SupportedLevel, UpstreamHealth,
 };
-pub use enrol::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, SeedStatus};
+pub use enrol::{
+    Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, SeedStatus, node_with_key,
+};

@@ -157,6 +157,32 @@ fn a_node_with_a_rolled_back_disk_rejoins_under_a_new_id() {
     pull(&cluster.client(2), APP, "latest", &image);
 }
 
+/// A copy of a node's folder rejoins under a new id while the original is off. The original must still get back in.
+#[test]
+fn a_copy_of_a_folder_that_has_rejoined_does_not_lock_out_the_original() {
+    let mut cluster = cluster_with_hub(&Upstream::start(), 3).config("[raft]\nlost_after_seconds = 10").start();
+    let first = node_id(&cluster, "n3");
+    cluster.kill(2);
+    let (folder, aside) = (cluster.node(2).folder().to_owned(), tempfile::tempdir().expect("a folder"));
+    copy(&folder, &aside.path().join("original"));
+    let has = |cluster: &cluster_tests::Cluster, state: &str, known: &[&str]| {
+        let listed = cluster.aws(0).flotilla("ListNodes", &json!({"includeGone": true}));
+        listed["nodes"].as_array().into_iter().flatten().any(|node| {
+            node["nodeName"] == "n3" && node["state"] == state && !known.iter().any(|id| node["nodeId"] == *id)
+        })
+    };
+    wait_for("the node to count as lost", WAIT_TIMEOUT, || has(&cluster, "LOST", &[]));
+    cluster.restart(2);
+    wait_for("the copy to rejoin", WAIT_TIMEOUT, || has(&cluster, "ACTIVE", &[&first]));
+    let second = node_id(&cluster, "n3");
+    cluster.kill(2);
+    fs::remove_dir_all(&folder).expect("the folder of the node");
+    copy(&aside.path().join("original"), &folder);
+    cluster.restart(2);
+    wait_for("the original to rejoin", WAIT_TIMEOUT, || has(&cluster, "ACTIVE", &[&first, &second]));
+    cluster.wait_until_healthy();
+}
+
 /// A node that the cluster has declared lost rejoins automatically under a new id, keeping its name and blobs.
 #[test]
 fn a_node_declared_lost_rejoins_automatically() {

@@ -340,6 +340,9 @@ async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
     let node = world.node(NodeId(9));
     assert_eq!((node.record.name.as_str(), node.record.zone.as_str()), ("n2", "b"));
     assert_eq!(node.member.unwrap().weight, 2);
+    let original = EnrolRequest::Return(Box::new(RejoinParams { node: NodeId(10), ..ask(&key) }));
+    assert_eq!(admitted(world.enrol(&original, proven).await).node, NodeId(10), "a copy must not lock the node out");
+    assert_eq!(world.node(NodeId(9)).record.state, NodeState::Removed);
     assert_eq!(identity(key, &answer).node, NodeId(9));
 }
 

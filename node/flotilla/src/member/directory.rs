@@ -1,5 +1,6 @@
 use std::sync::{Arc, OnceLock, Weak};
 
+use flotilla_admin::node_with_key;
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
 use flotilla_peer::{Departure, Directory, DirectoryEntry};
@@ -51,6 +52,8 @@ impl Directory for MemberDirectory {
         let member = known.member.as_ref()?;
         let gone = match known.record.state {
             NodeState::Lost => Some(Departure::Lost),
+            // A copy of the node's folder may have rejoined, which must not lock out the original.
+            NodeState::Removed if node_with_key(&view, &member.spki).is_some() => Some(Departure::Lost),
             NodeState::Removed => Some(Departure::Removed),
             NodeState::Joining | NodeState::Active | NodeState::Draining => None,
         };

@@ -35,7 +35,7 @@ pub(crate) struct MembershipUpkeep {
 
 impl MembershipUpkeep {
     /// Spawns a task that updates this node's record in the replicated state, if it is out of date. The update covers
-    /// the node's addresses, and the highest cluster version that it supports. The task retries until it succeeds.
+    /// the node's addresses, and the highest cluster version that it supports. The task runs until the node stops.
     pub(crate) fn announce(&self, addresses: Addresses) {
         let Self { host, node, consensus } = self;
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());
@@ -43,7 +43,14 @@ impl MembershipUpkeep {
         host.tasks.spawn("announce", async move {
             let work = async {
                 let mut pause = RETRY.first;
-                while !is_announced(&consensus.view().load(), node, &addresses, max_level) {
+                loop {
+                    // A copy of this node's folder may have announced other addresses. The leader then sends the log
+                    // there, so this node sees nothing but its own isolation.
+                    if is_announced(&consensus.view().load(), node, &addresses, max_level) && !consensus.is_isolated() {
+                        pause = RETRY.first;
+                        sleep(ISOLATION_CHECK_INTERVAL).await;
+                        continue;
+                    }
                     let op = Op::Announce {
                         node,
                         peer_addresses: addresses.peer.clone(),
@@ -51,7 +58,7 @@ impl MembershipUpkeep {
                         speaks: max_level,
                     };
                     match consensus.propose(&PrincipalArn::system(), None, op).await {
-                        Ok(_) => return,
+                        Ok(_) => sleep(ISOLATION_CHECK_INTERVAL).await,
                         Err(error) => tracing::debug!(%error, "failed to announce this node's addresses; retrying"),
                     }
                     sleep(pause).await;
