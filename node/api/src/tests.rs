@@ -16,6 +16,7 @@ mod deleted;
 mod errors;
 mod events;
 mod findings;
+mod foreign_layers;
 mod iam;
 mod image_names;
 mod kms;

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use flotilla_base::ByteLen;
 use serde::{Deserialize, Serialize};
 
@@ -44,9 +46,10 @@ pub struct Manifest {
     /// The `artifactType` member or, if an image manifest has none, the media type of its config.
     pub artifact_type: Option<MediaType>,
     pub subject: Option<Descriptor>,
-    /// The config and the layers, in the order of the manifest. Foreign layers, which clients download from their
-    /// `urls`, are left out.
+    /// The config and the layers that a repository must have, in the order of the manifest.
     pub blobs: Vec<Descriptor>,
+    /// The layers with `urls`, which a repository may or may not have. None of them is also in `blobs`.
+    pub foreign_layers: Vec<Descriptor>,
     /// The child manifests of an index or manifest list.
     pub children: Vec<Descriptor>,
 }
@@ -116,22 +119,46 @@ impl Manifest {
         match (raw.config, raw.layers, raw.manifests) {
             (None, None, Some(children)) => {
                 let children = children.into_iter().map(Descriptor::try_from).collect::<Result<_, _>>()?;
-                Ok(Self { media_type, artifact_type, subject, blobs: Vec::new(), children })
+                Ok(Self { media_type, artifact_type, subject, blobs: Vec::new(), foreign_layers: Vec::new(), children })
             }
             (Some(config), layers, None) => {
                 let config = Descriptor::try_from(config)?;
                 let of_config = Some(config.media_type.clone()).filter(|media_type| !media_type.0.is_empty());
-                let layers = layers.unwrap_or_default().into_iter().filter(|layer| !layer.is_foreign());
-                let blobs = [Ok(config)].into_iter().chain(layers.map(Descriptor::try_from));
-                let blobs = blobs.collect::<Result<_, _>>()?;
+                let (foreign, layers): (Vec<_>, Vec<_>) =
+                    layers.unwrap_or_default().into_iter().partition(RawDescriptor::is_foreign);
+                let blobs = [Ok(config)].into_iter().chain(layers.into_iter().map(Descriptor::try_from));
+                let blobs: Vec<_> = blobs.collect::<Result<_, _>>()?;
+                let foreign_layers = foreign_layers(foreign, &blobs);
                 let artifact_type = artifact_type.or(of_config);
-                Ok(Self { media_type, artifact_type, subject, blobs, children: Vec::new() })
+                Ok(Self { media_type, artifact_type, subject, blobs, foreign_layers, children: Vec::new() })
             }
             (None, Some(_), None) => Err(syntax_error("config is missing")),
             (None, None, None) => Err(syntax_error("neither layers nor manifests")),
             (_, _, Some(_)) => Err(InvalidManifest::Ambiguous),
         }
     }
+
+    /// Returns every blob that the manifest names, including its foreign layers.
+    pub fn named_blobs(&self) -> impl Iterator<Item = &Descriptor> {
+        self.blobs.iter().chain(&self.foreign_layers)
+    }
+}
+
+/// Converts the layers with `urls`, without those that `blobs` names too.
+///
+/// Stored manifests may have invalid descriptors here, so these are no error. A layer with an invalid digest is left
+/// out, because it cannot be uploaded.
+fn foreign_layers(layers: Vec<RawDescriptor>, blobs: &[Descriptor]) -> Vec<Descriptor> {
+    if layers.is_empty() {
+        return Vec::new();
+    }
+    let required: BTreeSet<Digest> = blobs.iter().map(|blob| blob.digest).collect();
+    let convert = |layer: RawDescriptor| {
+        let digest = layer.digest.parse().ok().filter(|digest| !required.contains(digest))?;
+        let media_type = parse_media_type(layer.media_type.unwrap_or_default()).unwrap_or(MediaType(String::new()));
+        Some(Descriptor { media_type, digest, size: ByteLen(layer.size) })
+    };
+    layers.into_iter().filter_map(convert).collect()
 }
 
 impl RawManifest {
@@ -168,7 +195,7 @@ impl RawManifest {
 }
 
 impl RawDescriptor {
-    /// Returns whether this is a foreign layer, which clients download from its `urls` rather than from a registry.
+    /// Returns whether this is a foreign layer, which clients can download from its `urls` instead.
     fn is_foreign(&self) -> bool {
         self.urls.as_ref().is_some_and(|urls| !urls.is_empty())
     }

@@ -109,6 +109,18 @@ fn only_layers_with_urls_are_left_out_of_the_blobs() {
     let held = descriptor(9, "application/vnd.oci.image.layer.nondistributable.v1.tar+gzip", 90);
     let manifest = parse(None, &with(image(), json!({ "layers": [foreign, empty_urls, held] }))).unwrap();
     assert_eq!(bytes_of(&manifest.blobs), [1, 8, 9]);
+    assert_eq!(bytes_of(&manifest.foreign_layers), [7]);
+}
+
+#[test]
+fn a_foreign_layer_is_left_out_if_it_is_also_required_or_has_no_valid_digest() {
+    let required = descriptor(7, "a/b", 70);
+    let mut repeated = required.clone();
+    repeated["urls"] = json!(["https://example.com/layer"]);
+    let invalid = json!({ "digest": "md5:00", "size": 1, "urls": ["https://example.com/layer"] });
+    let manifest = parse(None, &with(image(), json!({ "layers": [repeated, invalid, required] }))).unwrap();
+    assert_eq!(bytes_of(&manifest.blobs), [1, 7]);
+    assert_eq!(manifest.foreign_layers, []);
 }
 
 #[test]

@@ -228,6 +228,10 @@ impl Push {
         if self.view.load().tables().link(repository, digest)?.is_none() {
             return Err(ServiceError::NoBlob { repository: repository.clone(), digest: *digest });
         }
+        let view = self.view.load();
+        if !view.meta.counts_foreign_layers() && view.tables().foreign_layers(repository)?.contains(digest) {
+            return Err(PushError::BlobInUse.into());
+        }
         let op = Op::UnlinkBlobs { links: vec![(repository.clone(), *digest)], older_than: Duration::ZERO };
         match self.proposer.propose_without_key(permit, op).await? {
             Outcome::Blobs(unlinked) if unlinked.is_empty() => Err(PushError::BlobInUse.into()),

@@ -10,6 +10,7 @@ mod config;
 mod deduplication;
 mod deletion;
 mod events;
+mod foreign_layers;
 mod images;
 mod import;
 mod keys;

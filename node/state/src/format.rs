@@ -154,9 +154,13 @@ pub(crate) const USED_TOKENS: Table = Table(58);
 pub(crate) const USED_TOKEN_COUNTS: Table = Table(59);
 /// bucket's number → `Traffic`
 pub(crate) const TRAFFIC: Table = Table(60);
+/// name, layer's digest, image's digest → nothing. A row marks a foreign layer that the image's repository lacks.
+pub(crate) const ABSENT_LAYERS: Table = Table(61);
+/// name, image's digest, layer's digest → nothing. A row marks a foreign layer that is kept for a deleted image.
+pub(crate) const RETAINED_LAYERS: Table = Table(62);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 61] = [
+pub const TABLES: [Table; 63] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -218,6 +222,8 @@ pub const TABLES: [Table; 61] = [
     USED_TOKENS,
     USED_TOKEN_COUNTS,
     TRAFFIC,
+    ABSENT_LAYERS,
+    RETAINED_LAYERS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";

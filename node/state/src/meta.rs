@@ -116,6 +116,11 @@ impl Meta {
         self.cluster_version >= 10
     }
 
+    /// Whether an image counts as a reference to each of its foreign layers that its repository has.
+    pub fn counts_foreign_layers(&self) -> bool {
+        self.cluster_version >= 11
+    }
+
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always
     /// stay.
     pub(crate) fn drops_links(&self) -> bool {

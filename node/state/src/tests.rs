@@ -6,6 +6,7 @@ mod console;
 mod deduplication;
 mod documents;
 mod events;
+mod foreign_layers;
 mod formats;
 mod images;
 mod joining;

@@ -25,7 +25,7 @@ use crate::{
     support::{
         cluster::wait_until_recorded,
         common,
-        common::{DOCKER_HUB, MIB, create_rule, manifest_path, pull},
+        common::{DOCKER_HUB, MIB, blob_path, create_rule, manifest_path, pull},
         damage::blob_file_in,
         push,
     },
@@ -198,6 +198,8 @@ fn assert_has_content_of_0_2(node: &Flotilla) {
     for (repository, image) in [(APP, 1854), (ENCRYPTED, 1855)] {
         let image = with_uploaded_foreign_layer(image);
         pull(&client, repository, "uploaded", &image);
+        let deleted = client.request("DELETE", &blob_path(repository, &image.layers()[0]), &[], b"");
+        assert_eq!(deleted.status, 409, "the image in {repository} does not count as a reference to its layer");
     }
     pull(&client, APP, "absent", &with_absent_foreign_layer());
     let referrers = client.get(&format!("/v2/{APP}/referrers/{}", pushed().digest())).text();

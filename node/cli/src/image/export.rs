@@ -139,6 +139,7 @@ impl<'a> Export<'a> {
             descriptor.platform = child.platform.clone();
             top = self.registry.manifest_by_descriptor(&name.repository, child).await?;
         }
+        self.include_foreign_layers(&name.repository, &mut top).await;
         let full = name.full();
         let mut annotations = BTreeMap::from([(IMAGE_NAME.to_owned(), format!("{}/{full}", self.authority))]);
         if name.tag.is_some() || name.digest.is_none() {
@@ -171,11 +172,25 @@ impl<'a> Export<'a> {
                 && let Some(descriptor) = open.pop()
             {
                 if descriptor.digest().is_none_or(|digest| !self.written.contains(&digest)) {
-                    next = Some(self.registry.manifest_by_descriptor(repository, &descriptor).await?);
+                    let mut found = self.registry.manifest_by_descriptor(repository, &descriptor).await?;
+                    self.include_foreign_layers(repository, &mut found).await;
+                    next = Some(found);
                 }
             }
         }
         Ok(())
+    }
+
+    /// Adds the foreign layers that the repository serves to the manifest's blobs.
+    async fn include_foreign_layers(&mut self, repository: &str, found: &mut FetchedManifest) {
+        for layer in found.manifest.foreign_layers().collect::<BTreeSet<_>>() {
+            match self.registry.has_blob(repository, &layer).await {
+                Ok(true) => found.manifest.include(&layer),
+                Ok(false) => {}
+                // An unreachable upstream must not prevent the export of a stored image.
+                Err(error) => self.notes.push(format!("a layer with `urls` is left out: {}", error.chain())),
+            }
+        }
     }
 
     /// Returns the referrers of an image that are not in the archive yet.
@@ -187,7 +202,7 @@ impl<'a> Export<'a> {
             }
             // An unreachable upstream must not prevent the export of a stored image.
             Err(error) => {
-                if self.notes.is_empty() {
+                if !self.notes.iter().any(|note| note.starts_with("signatures")) {
                     self.notes.push(format!("signatures may be missing: {}", error.chain()));
                 }
                 Vec::new()

@@ -246,6 +246,11 @@ impl<'a> Import<'a> {
             for blob in manifest.blobs() {
                 self.blob(repository, &digest_of(blob)?).await?;
             }
+            for layer in manifest.foreign_layers() {
+                if self.layout.blob(&layer)?.is_some() {
+                    self.blob(repository, &layer).await?;
+                }
+            }
             if !open.is_empty() {
                 self.put(repository, digest.as_str(), &descriptor).await?;
             }

@@ -35,7 +35,7 @@ pub(super) struct Descriptor {
     pub(super) artifact_type: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) platform: Option<Platform>,
-    /// External locations of a foreign layer, which is not stored in the registry.
+    /// External locations of a foreign layer, which a registry may or may not have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) urls: Option<Vec<String>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -83,6 +83,10 @@ impl Descriptor {
         Digest::parse(&self.digest)
     }
 
+    fn is_foreign(&self) -> bool {
+        self.urls.as_ref().is_some_and(|urls| !urls.is_empty())
+    }
+
     pub(super) fn annotation(&self, name: &str) -> Option<&str> {
         self.annotations.as_ref()?.get(name).map(String::as_str)
     }
@@ -100,8 +104,18 @@ impl Manifest {
 
     /// Returns the config and the layers, except foreign layers.
     pub(super) fn blobs(&self) -> impl Iterator<Item = &Descriptor> {
-        let is_here = |blob: &&Descriptor| blob.urls.as_ref().is_none_or(Vec::is_empty);
-        self.config.iter().chain(self.layers.iter().flatten()).filter(is_here)
+        self.config.iter().chain(self.layers.iter().flatten().filter(|layer| !layer.is_foreign()))
+    }
+
+    /// Returns the digests of the foreign layers.
+    pub(super) fn foreign_layers(&self) -> impl Iterator<Item = Digest> {
+        self.layers.iter().flatten().filter(|layer| layer.is_foreign()).filter_map(Descriptor::digest)
+    }
+
+    /// Makes [`Self::blobs`] include a foreign layer, because its bytes are at hand.
+    pub(super) fn include(&mut self, digest: &Digest) {
+        let layers = self.layers.iter_mut().flatten();
+        layers.filter(|layer| layer.digest == digest.as_str()).for_each(|layer| layer.urls = None);
     }
 }
 

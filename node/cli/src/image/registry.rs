@@ -90,6 +90,14 @@ impl RegistryClient {
         Ok(reply.status() == StatusCode::OK)
     }
 
+    /// Returns whether the repository serves a blob.
+    pub(super) async fn has_blob(&self, repository: &str, digest: &Digest) -> Result<bool, CliError> {
+        let target = format!("/v2/{repository}/blobs/{digest}");
+        let reply = self.send_with_retries(Method::HEAD, &target, &[], Bytes::new()).await?;
+        let reply = expect(&format!("blob {digest} of {repository}"), &[StatusCode::OK, StatusCode::NOT_FOUND], reply)?;
+        Ok(reply.status() == StatusCode::OK)
+    }
+
     /// Lists the referrers of an image, such as signatures and attestations.
     pub(super) async fn referrers(&self, repository: &str, digest: &Digest) -> Result<Vec<Descriptor>, CliError> {
         let what = format!("referrers of {repository}@{digest}");

@@ -224,7 +224,8 @@ impl Contents {
         assert_eq!(manifest["mediaType"], head.headers["content-type"].to_str().unwrap());
         let list = |name: &str| manifest[name].as_array().cloned().unwrap_or_default();
         let of = |named: &Value| (repository.to_owned(), named["digest"].as_str().unwrap_or_default().to_owned());
-        let blobs = list("layers").into_iter().chain(manifest.get("config").cloned());
+        let blobs =
+            list("layers").into_iter().filter(|layer| layer["urls"].is_null()).chain(manifest.get("config").cloned());
         let is_complete = blobs.into_iter().all(|blob| self.blobs.contains_key(&of(&blob)))
             && list("manifests").iter().all(|child| self.manifests.contains_key(&of(child)));
         if !is_complete {
@@ -252,6 +253,27 @@ async fn images_survive_export_and_import_unchanged() {
     assert!(again.text.starts_with("team/app:v2  sha256:") && again.text.contains("0 blobs sent"), "{}", again.text);
     let entries: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
     assert_eq!(entries.len(), 1, "{entries:?}");
+}
+
+#[tokio::test]
+async fn a_foreign_layer_is_exported_and_imported_if_the_registry_has_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = folder.path().join("images.tar");
+    let (one, other) = (FakeRegistry::start().await, FakeRegistry::start().await);
+    let mut layers = [one.blob("team/app", b"uploaded".to_vec()), one.blob("elsewhere", b"absent".to_vec())];
+    layers.iter_mut().for_each(|layer| layer["urls"] = json!(["https://vendor.example.test/base"]));
+    let config = one.blob("team/app", b"{}".to_vec());
+    let image = json!({ "schemaVersion": 2, "mediaType": IMAGE_TYPE, "config": config, "layers": layers });
+    let child = one.manifest("team/app", Some("single"), &image);
+    let index = json!({ "schemaVersion": 2, "mediaType": INDEX_TYPE, "manifests": [child] });
+    one.manifest("team/app", Some("index"), &index);
+    for tag in ["single", "index"] {
+        let exported = one.export(&format!("team/app:{tag}"), None, &file).await.unwrap();
+        assert!(exported.notes.is_empty(), "{:?}", exported.notes);
+        other.import(&file, Some(tag)).await.unwrap();
+        let has = |bytes: &[u8]| other.held(|held| held.blobs.contains_key(&(tag.to_owned(), digest_of(bytes))));
+        assert_eq!((has(b"uploaded"), has(b"absent")), (true, false), "{tag}");
+    }
 }
 
 #[tokio::test]

@@ -7,11 +7,11 @@
 //! 2. The nodes delete their copies.
 //! 3. The leader deletes the record.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
-use flotilla_base::Timestamp;
-use flotilla_oci::Digest;
-use flotilla_state::{BlobRecord, Op};
+use flotilla_base::{Timestamp, store::StoreError};
+use flotilla_oci::{Digest, Name};
+use flotilla_state::{BlobRecord, Op, View};
 
 use super::{Collection, PAGE_PAUSE, PAGE_SIZE};
 use crate::run_error::RunError;
@@ -43,6 +43,22 @@ fn is_orphaned_push(blob: &BlobRecord) -> bool {
     !blob.homes.is_empty() && blob.cached_references == 0 && blob.pushed_references == 0
 }
 
+/// The foreign layers of the repository that was examined last. Below level 11 they look unreferenced.
+#[derive(Default)]
+struct UncountedLayers(Option<(Name, BTreeSet<Digest>)>);
+
+impl UncountedLayers {
+    fn contains(&mut self, view: &View, (repository, digest): &(Name, Digest)) -> Result<bool, StoreError> {
+        if view.meta.counts_foreign_layers() {
+            return Ok(false);
+        }
+        if self.0.as_ref().is_none_or(|(name, _)| name != repository) {
+            self.0 = Some((repository.clone(), view.tables().foreign_layers(repository)?));
+        }
+        Ok(self.0.as_ref().is_some_and(|(_, layers)| layers.contains(digest)))
+    }
+}
+
 impl Collection {
     /// Cleans up after unfinished pushes. A pushed blob is removed from its repository if it is older than the grace
     /// period and no manifest references it.
@@ -50,7 +66,7 @@ impl Collection {
     /// Blobs that were only pulled from an upstream are not affected.
     pub(super) async fn unlink_orphaned_blobs(&self) -> Result<(), RunError> {
         let older_than = self.grace();
-        let (mut after, mut ended) = (None, 0);
+        let (mut after, mut ended, mut uncounted) = (None, 0, UncountedLayers::default());
         loop {
             let view = self.view.load();
             if view.meta.cluster_version < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
@@ -61,6 +77,7 @@ impl Collection {
             for (link, record) in &page {
                 if view.meta.time.since(record.linked_at) >= older_than
                     && view.tables().blob(&link.1)?.as_ref().is_some_and(is_orphaned_push)
+                    && !uncounted.contains(&view, link)?
                 {
                     links.push(link.clone());
                 }

@@ -147,7 +147,7 @@ impl Replication {
             });
         }
         let mut blobs: BTreeMap<Digest, ByteLen> = BTreeMap::new();
-        for blob in &manifest.blobs {
+        for blob in tables.blobs_of(&image.repository, &manifest)? {
             let size = tables.blob(&blob.digest)?.and_then(|record| record.size);
             blobs.insert(blob.digest, size.unwrap_or(blob.size));
         }

@@ -223,9 +223,9 @@ impl Task<'_> {
         .await
     }
 
-    /// Refuses an image that is too large or not for Linux, before its layers are downloaded.
+    /// Refuses an image that is too large, is not for Linux or lacks a layer, before its layers are downloaded.
     async fn check_image(&self, repository: &Name) -> Result<(), ScanFailure> {
-        let size = self.manifest.blobs.iter().fold(0u64, |sum, blob| sum.saturating_add(blob.size.0));
+        let size = self.manifest.named_blobs().fold(0u64, |sum, blob| sum.saturating_add(blob.size.0));
         if size > self.parts.config.max_disk.0 {
             return Err(failure(&ScanError::Disk(self.parts.config.max_disk), false));
         }
@@ -233,10 +233,16 @@ impl Task<'_> {
         let mut bytes = Vec::new();
         self.read_blob(repository, config, Sink::Memory(&mut bytes)).await?;
         let config: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        match config["os"].as_str() {
-            Some("windows") => Err(ScanFailure::new("UnsupportedImageError: Windows images are not supported.", false)),
-            _ => Ok(()),
+        if config["os"] == "windows" {
+            return Err(ScanFailure::new("UnsupportedImageError: Windows images are not supported.", false));
         }
+        for Descriptor { digest, .. } in &self.manifest.foreign_layers {
+            if matches!(self.parts.view.load().tables().link(repository, digest), Ok(None)) {
+                let why = format!("The layer {digest} has `urls`, and is not in the repository. Upload it for a scan.");
+                return Err(ScanFailure::new(why, false));
+            }
+        }
+        Ok(())
     }
 
     /// Copies the image from one of `repositories` into the scanner's workspace, and returns its SBOM.
@@ -259,7 +265,7 @@ impl Task<'_> {
     }
 
     async fn copy_layers(&self, repository: &Name, workspace: &Workspace) -> Result<(), ScanFailure> {
-        let blobs: BTreeMap<_, _> = self.manifest.blobs.iter().map(|blob| (blob.digest, blob)).collect();
+        let blobs: BTreeMap<_, _> = self.manifest.named_blobs().map(|blob| (blob.digest, blob)).collect();
         let copy = |blob| self.read_blob(repository, blob, Sink::Workspace(workspace));
         let copies: Vec<_> = blobs.into_values().map(|blob| copy(blob).boxed()).collect();
         stream::iter(copies).buffer_unordered(PARALLEL_COPIES).try_collect().await

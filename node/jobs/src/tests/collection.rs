@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, MediaType, Name};
-use flotilla_state::{Op, Placement, PushBlob, PushImage};
+use flotilla_state::{CLUSTER_VERSION, Op, Placement, PushBlob, PushImage};
 use flotilla_storage::{BlobLookup, UploadError};
 use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
@@ -13,6 +13,7 @@ use flotilla_upstream::Priority;
 use super::{
     N1, N2, N3, TEST_TIMEOUT,
     fleet::{Fleet, LEN, content, digest_of},
+    world::World,
 };
 use crate::RepairConfig;
 
@@ -91,9 +92,15 @@ impl Fleet {
 
     /// Returns the operation that pushes an image whose config is the blob `config`.
     fn image_of(&self, name: &str, config: &Digest) -> Op {
+        self.image_with_layers(name, config, "")
+    }
+
+    /// Like [`Fleet::image_of`], with the descriptors of `layers` as JSON.
+    fn image_with_layers(&self, name: &str, config: &Digest, layers: &str) -> Op {
         let kind = MediaType::OCI_MANIFEST;
         let config = format!(r#"{{"mediaType":"a/b","digest":"{config}","size":{LEN}}}"#);
-        let bytes = Bytes::from(format!(r#"{{"schemaVersion":2,"mediaType":"{kind}","config":{config},"layers":[]}}"#));
+        let bytes =
+            Bytes::from(format!(r#"{{"schemaVersion":2,"mediaType":"{kind}","config":{config},"layers":[{layers}]}}"#));
         let (repository, incarnation) = self.repository(name);
         Op::PushImage(Box::new(PushImage {
             repository,
@@ -297,6 +304,24 @@ async fn blobs_of_interrupted_pushes_are_deleted_after_the_grace_period() {
     fleet.advance_clock(MINUTE);
     fleet.wait_until_collected(&left).await;
     assert!(fleet.is_stored(&named).await && fleet.is_known(&named), "an image names it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_uploaded_foreign_layer_is_not_collected_before_or_after_the_upgrade() {
+    for level in [10, CLUSTER_VERSION] {
+        let fleet = Fleet::in_world(World::at_level(level), RepairConfig::default()).await;
+        fleet.run(Op::CreateRepository { name: APP.parse().unwrap(), settings: Box::default() });
+        let [config, layer, unused] = [0, 1, 2].map(|seed| digest_of(&content(PUSHED + seed)));
+        for seed in 0..3 {
+            let digest = fleet.upload(N1, PUSHED + seed).await.unwrap();
+            assert!(fleet.record(N1, APP, &digest, None).await);
+        }
+        let foreign = format!(r#"{{"digest":"{layer}","size":{LEN},"urls":["https://vendor.example.test/base"]}}"#);
+        fleet.run(fleet.image_with_layers(APP, &config, &foreign));
+        fleet.wait_until_collected(&[unused]).await;
+        let link = fleet.view().tables().link(&APP.parse().unwrap(), &layer).unwrap();
+        assert!(link.is_some() && fleet.is_stored(&layer).await, "the layer was collected at level {level}");
+    }
 }
 
 /// A blob whose push was acknowledged stays stored, at whichever stage of the collection the push arrives.

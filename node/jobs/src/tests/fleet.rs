@@ -55,7 +55,11 @@ pub(super) struct Node {
 impl Fleet {
     /// Starts a fleet with one node.
     pub(super) async fn founded(config: RepairConfig) -> Self {
-        let (world, nodes, capacities) = (World::new(), BTreeMap::new(), BTreeMap::new());
+        Self::in_world(World::new(), config).await
+    }
+
+    pub(super) async fn in_world(world: Arc<World>, config: RepairConfig) -> Self {
+        let (nodes, capacities) = (BTreeMap::new(), BTreeMap::new());
         let (hub, replication) = (MemoryNetwork::default(), ReplicationConfig::default());
         let mut fleet = Self { world, nodes, hub, config, replication, capacities, seeds: 0 };
         fleet.start(N1, fleet.machine()).await;

@@ -61,9 +61,8 @@ impl Fleet {
         (self.push_image_of(&blobs, LEN), blobs)
     }
 
-    /// Pushes an image made of `blobs`, each `len` bytes long. Records the first node as storing them, whether or not
-    /// it does.
-    fn push_image_of(&self, blobs: &[Digest], len: u64) -> Digest {
+    /// Pushes `blobs`, each `len` bytes long. Records the first node as storing them, whether or not it does.
+    fn push_blobs(&self, blobs: &[Digest], len: u64) {
         let incarnation = self.view().tables().repository(&name()).unwrap().unwrap().incarnation;
         for digest in blobs {
             self.run(Op::PushBlob(Box::new(PushBlob {
@@ -76,6 +75,11 @@ impl Fleet {
                 from: None,
             })));
         }
+    }
+
+    /// Pushes an image made of `blobs`, as [`Fleet::push_blobs`] does.
+    fn push_image_of(&self, blobs: &[Digest], len: u64) -> Digest {
+        self.push_blobs(blobs, len);
         let of = |digest: &Digest| format!(r#"{{"mediaType":"a/b","digest":"{digest}","size":{len}}}"#);
         let (config, layer) = (of(&blobs[0]), of(&blobs[blobs.len() - 1]));
         let media_type = MediaType::OCI_MANIFEST;
@@ -328,4 +332,19 @@ async fn deleting_the_rule_removes_failed_replications() {
     fleet.wait_for_state(&image, ReplicationState::Failed(ReplicationFailure::StorageFull)).await;
     fleet.drop_rules();
     fleet.until(|view| view.tables().replication(&name(), &image, FAR_REGION).unwrap().is_none()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_foreign_layer_is_replicated_once_it_is_uploaded() {
+    let mut fleet = Fleet::of_two_regions(ByteLen::gib(1)).await;
+    let (_, blobs) = fleet.push().await;
+    let layer = fleet.store_blob(content(1_000)).await;
+    fleet.replicate_all();
+    let foreign = format!(r#"{{"digest":"{layer}","size":{LEN},"urls":["https://vendor.example.test/base"]}}"#);
+    let manifest = format!(r#"{{"config":{{"digest":"{}","size":{LEN}}},"layers":[{foreign}]}}"#, blobs[0]);
+    let image = fleet.push_manifest(MediaType::OCI_MANIFEST, manifest);
+    fleet.wait_for_state(&image, ReplicationState::Complete).await;
+    fleet.push_blobs(&[layer], LEN);
+    fleet.wait_for_state(&image, ReplicationState::Complete).await;
+    fleet.assert_held_by_owners(&[layer]).await;
 }

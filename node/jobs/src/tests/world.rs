@@ -47,6 +47,10 @@ pub(super) struct GroupMember {
 
 impl World {
     pub(crate) fn new() -> Arc<Self> {
+        Self::at_level(CLUSTER_VERSION)
+    }
+
+    pub(super) fn at_level(level: u16) -> Arc<Self> {
         let store = Arc::new(InMemoryStore::default());
         let (view, views) = Publisher::new(View::load(store.clone()).unwrap());
         let world = Self {
@@ -63,7 +67,7 @@ impl World {
                 cluster: ClusterId(7),
                 account_id: "000000000000".into(),
                 home_region: "r".into(),
-                node: record(N1, "r"),
+                node: NodeRecord { speaks: level, ..record(N1, "r") },
                 root_key: AccessKey {
                     id: "FLOTILLA0001".into(),
                     principal: PrincipalArn::root("000000000000"),

@@ -123,7 +123,7 @@ impl ImageChecker<'_> {
         let Some(manifest) = bytes.and_then(|bytes| Manifest::parse(None, &bytes).ok()) else {
             return Ok(ImageStatus::Incomplete("its manifest is missing".to_owned()));
         };
-        for blob in &manifest.blobs {
+        for blob in self.tables.blobs_of(repository, &manifest)? {
             let is_linked = self.tables.link(repository, &blob.digest)?.is_some();
             if is_linked && matches!(self.node.blobs.peek(&blob.digest).await?, BlobLookup::Complete(_)) {
                 continue;

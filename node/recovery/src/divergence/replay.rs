@@ -85,12 +85,16 @@ pub(super) async fn replay(
             return Err(DivergenceError::TagTaken { name: format!("{repository}:{tag}"), current });
         }
     }
-    let layers: BTreeSet<Digest> =
+    let mut layers: BTreeSet<Digest> =
         manifests.iter().flat_map(|manifest| &manifest.content.blobs).map(|blob| blob.digest).collect();
     let missing = missing_layers(node, &layers).await?;
     if let Some(first) = missing.first() {
         return Err(DivergenceError::NoLayers { count: missing.len(), first: *first });
     }
+    // A foreign layer that no node has may never have been uploaded, so the image is valid without it.
+    let foreign = manifests.iter().flat_map(|manifest| &manifest.content.foreign_layers).map(|layer| layer.digest);
+    let foreign: BTreeSet<Digest> = foreign.collect();
+    layers.extend(foreign.difference(&missing_layers(node, &foreign).await?));
     let mut progress = Progress::new();
     let adopted = adopt(node, &repository, &layers, &mut progress).await;
     progress.end();

@@ -127,7 +127,7 @@ fn collect(disk: &Arc<dyn Disk>, log: &Path, layers: &mut HashSet<Digest>) -> Re
     for read in FormerLog::open(disk.clone(), log, promotion.as_ref())? {
         let (_, batch) = read?;
         for manifest in batch.commands.iter().filter_map(|command| parts.process(&command.op)) {
-            layers.extend(manifest.content.blobs.iter().map(|blob| blob.digest));
+            layers.extend(manifest.content.named_blobs().map(|blob| blob.digest));
         }
     }
     Ok(())

@@ -10,6 +10,7 @@
 
 use std::{
     collections::{HashMap, hash_map::Entry},
+    iter::repeat,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -52,8 +53,8 @@ struct BlockedManifest {
 
 struct BlockedBlob {
     block: Arc<Block>,
-    /// The blocked manifests that reference the blob.
-    referenced_by: Vec<Digest>,
+    /// The blocked manifests that reference the blob, each with whether it is a foreign layer there.
+    referenced_by: Vec<(Digest, bool)>,
 }
 
 impl Blocks {
@@ -100,7 +101,11 @@ impl Blocks {
         let Some(BlockedBlob { block, referenced_by }) = blocked_set.blobs.get(digest) else { return Ok(()) };
         let tables = view.tables();
         let mut blocked_references = 0u64;
-        for manifest in referenced_by {
+        for (manifest, is_foreign) in referenced_by {
+            // An image in another repository may name a foreign layer without counting as a reference to it.
+            if *is_foreign && tables.image(repository, manifest)?.is_none() {
+                continue;
+            }
             if blocked_set.block_of(view, repository, manifest, false)?.is_none() {
                 continue;
             }
@@ -175,19 +180,20 @@ impl BlockedSet {
             let Some(record) = tables.manifest(&digest)? else { continue };
             let bytes = tables.manifest_bytes(&digest)?.unwrap_or_default();
             let Ok(manifest) = Manifest::parse(Some(&record.media_type.0), &bytes) else { continue };
-            for child in manifest.children {
+            for child in &manifest.children {
                 if let Entry::Vacant(entry) = manifests.entry(child.digest) {
                     entry.insert(BlockedManifest { block: block.clone(), via_index: true });
                     found.push((child.digest, block.clone()));
                 }
             }
-            for blob in manifest.blobs {
+            let foreign_layers = manifest.foreign_layers.iter().filter(|_| view.meta.counts_foreign_layers());
+            for (blob, is_foreign) in manifest.blobs.iter().zip(repeat(false)).chain(foreign_layers.zip(repeat(true))) {
                 let blocked = blobs.entry(blob.digest);
                 let blocked =
                     blocked.or_insert_with(|| BlockedBlob { block: block.clone(), referenced_by: Vec::new() });
                 // A manifest may list the same blob twice.
-                if blocked.referenced_by.last() != Some(&digest) {
-                    blocked.referenced_by.push(digest);
+                if blocked.referenced_by.last() != Some(&(digest, is_foreign)) {
+                    blocked.referenced_by.push((digest, is_foreign));
                 }
             }
         }

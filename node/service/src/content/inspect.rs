@@ -99,8 +99,9 @@ impl Inspector {
         let missing = || Refusal::NoImage { repository: repository.clone(), digest: Some(*digest), tag: None };
         let record = view.tables().image(repository, digest)?.ok_or_else(missing)?;
         let bytes = view.tables().manifest_bytes(digest)?.ok_or_else(missing)?;
-        let Manifest { mut blobs, children, .. } = Manifest::parse(Some(&record.media_type.0), &bytes)
+        let manifest = Manifest::parse(Some(&record.media_type.0), &bytes)
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
+        let (mut blobs, children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
         let mut image = InspectedImage {
             is_truncated: blobs.len().max(children.len()) > MAX_ENTRIES,
             refusal: self.refusal(&view, repository, digest).await?,

@@ -89,5 +89,7 @@ impl Images {
 
 fn blobs_of(tables: &Tables<'_>, image: &ImageRecord) -> Result<Vec<Descriptor>, StoreError> {
     let bytes = tables.manifest_bytes(&image.digest)?.unwrap_or_default();
-    Ok(Manifest::parse(Some(&image.media_type.0), &bytes).map(|manifest| manifest.blobs).unwrap_or_default())
+    Ok(Manifest::parse(Some(&image.media_type.0), &bytes)
+        .map(|manifest| manifest.named_blobs().cloned().collect())
+        .unwrap_or_default())
 }

@@ -29,7 +29,7 @@ impl Prefetch {
         let tables = view.tables();
         let Some(image) = tables.image(repository, digest)? else { return Ok(None) };
         let Some(manifest) = tables.parsed_manifest(&image)? else { return Ok(None) };
-        let (mut blobs, mut seen) = (manifest.blobs, BTreeSet::new());
+        let (mut blobs, mut seen) = (tables.blobs_of(repository, &manifest)?, BTreeSet::new());
         blobs.retain(|blob| seen.insert(blob.digest));
         let children: Vec<Digest> = manifest.children.iter().map(|child| child.digest).collect();
         let mut wanted_children = Vec::new();

@@ -188,15 +188,16 @@ impl Pull {
         let Ok(parsed) = Manifest::parse(Some(&manifest.media_type.0), &manifest.bytes) else {
             return Ok(Vec::new());
         };
-        let mut blobs = Vec::with_capacity(parsed.blobs.len() + parsed.children.len());
+        let layers = self.context.view.load().tables().blobs_of(&target.repository, &parsed)?;
+        let mut blobs = Vec::with_capacity(layers.len() + parsed.children.len());
         for child in parsed.children {
             let is_stored = self.context.view.load().tables().image(&target.repository, &child.digest)?.is_some();
             let state = if is_stored { BlobState::Stored } else { absent(target) };
             blobs.push(ExplainedBlob { digest: child.digest, size: child.size, state });
         }
-        let nowhere = self.context.transfer.stored_nowhere(parsed.blobs.iter().map(|blob| blob.digest).collect()).await;
+        let nowhere = self.context.transfer.stored_nowhere(layers.iter().map(|blob| blob.digest).collect()).await;
         let nowhere = nowhere.map_err(ServiceError::Transfer)?;
-        for blob in parsed.blobs {
+        for blob in layers {
             let state = match self.context.transfer.presence(&blob.digest).await.map_err(ServiceError::Transfer)? {
                 _ if !nowhere.contains(&blob.digest) => BlobState::Stored,
                 Presence::Complete => BlobState::Stored,

@@ -174,7 +174,7 @@ impl Push {
         incarnation: u64,
         manifest: &Manifest,
     ) -> Result<(), ServiceError> {
-        for blob in &manifest.blobs {
+        for blob in manifest.named_blobs() {
             let size = {
                 let view = self.view.load();
                 // Do not fail yet if the repository lacks this blob. The push is refused later, when the manifest is
@@ -223,7 +223,7 @@ impl Push {
             return Ok(());
         }
         let mut blobs = Vec::with_capacity(manifest.blobs.len());
-        for blob in &manifest.blobs {
+        for blob in manifest.named_blobs() {
             // Skip blobs that the repository does not have. The push will fail later, when the manifest is stored, with
             // one error that lists all missing blobs.
             blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));

@@ -66,6 +66,7 @@ impl Applier<'_, '_> {
             blob.size = Some(size);
             add_copies(&mut blob.placement, copies);
         })?;
+        self.complete_images(&name, &digest)?;
         Ok(Outcome::Linked { incarnation })
     }
 }

@@ -33,7 +33,7 @@ impl Applier<'_, '_> {
     ) -> Result<(), StoreError> {
         if let Some(stored) = self.tables().image(name, &digest)? {
             if (stored.provenance, provenance) == (Provenance::Cached, Provenance::Pushed) {
-                for blob in distinct(&manifest.blobs) {
+                for blob in self.counted_blobs(name, manifest)? {
                     self.change_blob(&blob, |blob| {
                         blob.cached_references = blob.cached_references.saturating_sub(1);
                         blob.pushed_references = blob.pushed_references.saturating_add(1);
@@ -46,16 +46,8 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         self.retain_manifest(&digest, manifest, bytes)?;
-        let key = self.key_of(name)?;
         for blob in distinct(&manifest.blobs) {
-            self.change_share(key, &blob, |share| share.references = share.references.saturating_add(1))?;
-            self.change_blob(&blob, |blob| {
-                let references = match provenance {
-                    Provenance::Cached => &mut blob.cached_references,
-                    Provenance::Pushed => &mut blob.pushed_references,
-                };
-                *references = references.saturating_add(1);
-            })?;
+            self.add_reference(name, &blob, provenance)?;
         }
         let mut size = manifest.blobs.iter().fold(0u64, |sum, blob| sum.saturating_add(blob.size.0));
         for child in distinct(&manifest.children) {
@@ -77,11 +69,29 @@ impl Applier<'_, '_> {
             provenance,
         };
         self.put(IMAGES, digest_key(name, &digest), &image)?;
+        self.add_foreign_layers(name, &image, manifest)?;
         if provenance == Provenance::Pushed {
             self.count_pushed(name, |pushed| pushed.saturating_add(1))?;
         }
         self.raise_list_sizes(name, digest, ByteLen(size))?;
         self.forget_deleted(name, &digest)
+    }
+
+    /// Counts one more image of the repository `name` as a reference to a blob.
+    pub(super) fn add_reference(
+        &mut self,
+        name: &Name,
+        blob: &Digest,
+        provenance: Provenance,
+    ) -> Result<(), StoreError> {
+        self.change_share(self.key_of(name)?, blob, |share| share.references = share.references.saturating_add(1))?;
+        self.change_blob(blob, |blob| {
+            let references = match provenance {
+                Provenance::Cached => &mut blob.cached_references,
+                Provenance::Pushed => &mut blob.pushed_references,
+            };
+            *references = references.saturating_add(1);
+        })
     }
 
     /// Removes an image and releases its references. The caller must remove its tags.
@@ -90,8 +100,9 @@ impl Applier<'_, '_> {
         let manifest = self.stored_manifest(&image)?;
         self.forget_replications(name, digest)?;
         self.forget_scan(name, digest)?;
+        self.forget_absent_layers(name, digest, &manifest)?;
         let key = self.key_of(name)?;
-        for blob in distinct(&manifest.blobs) {
+        for blob in self.counted_blobs(name, &manifest)? {
             self.change_share(key, &blob, |share| share.references = share.references.saturating_sub(1))?;
             self.change_blob(&blob, |blob| match image.provenance {
                 Provenance::Cached => blob.cached_references = blob.cached_references.saturating_sub(1),

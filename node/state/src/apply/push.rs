@@ -62,6 +62,7 @@ impl Applier<'_, '_> {
             add_copies(&mut blob.placement, copies);
         })?;
         self.count_link(&name, &digest, is_new.into())?;
+        self.complete_images(&name, &digest)?;
         // Tell the repair job about the blob even if its record is unchanged. The client may be pushing a blob whose
         // copies were all lost. The job can now recreate them from the new upload.
         self.overlay.note_blob(&digest);

@@ -86,6 +86,33 @@ impl Applier<'_, '_> {
         self.replicate_to(regions, name, digest, manifest)
     }
 
+    /// Queues an image that has gained a layer, for the regions that it was queued for before and that still want it.
+    pub(super) fn replicate_again(&mut self, name: &Name, image: &ImageRecord) -> Result<(), StoreError> {
+        for (region, before) in self.queued_regions(name, &image.digest)? {
+            let manifest = self.stored_manifest(image)?;
+            self.enqueue(&region, name, image, &manifest, None)?;
+            // A running copy does not include the layer. Its report is ignored only if `wanted_at` has changed.
+            let Some(record) = self.tables().replication(name, &image.digest, &region.name)? else { continue };
+            let wanted_at = record.wanted_at.max(before.wanted_at.plus(Duration::from_millis(1)));
+            self.put_replication(name, &image.digest, &region.name, Some(&ReplicationRecord { wanted_at, ..record }))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the regions that want the repository's images and have a record of this one.
+    fn queued_regions(
+        &self,
+        name: &Name,
+        digest: &Digest,
+    ) -> Result<Vec<(TargetRegion, ReplicationRecord)>, StoreError> {
+        let mut records: BTreeMap<_, _> = self.tables().replications(name, digest)?.into_iter().collect();
+        if records.is_empty() {
+            return Ok(Vec::new());
+        }
+        let regions = self.target_regions(name)?.into_iter();
+        Ok(regions.filter_map(|region| records.remove(&region.name).map(|record| (region, record))).collect())
+    }
+
     fn replicate_to(
         &mut self,
         regions: Vec<TargetRegion>,
@@ -170,7 +197,7 @@ impl Applier<'_, '_> {
         let now = self.meta.time;
         let is_cached = image.provenance == Provenance::Cached;
         if region.has_nodes && !is_cached {
-            self.add_home_region(manifest, &region.name)?;
+            self.add_home_region(name, manifest, &region.name)?;
         }
         if region.has_nodes {
             self.add_scan_home(&image.digest, &region.name)?;
@@ -189,8 +216,8 @@ impl Applier<'_, '_> {
 
     /// Records that `region` must keep all blobs of the manifest. This stays in effect even if the replication rule is
     /// removed.
-    fn add_home_region(&mut self, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
-        for blob in distinct(&manifest.blobs) {
+    fn add_home_region(&mut self, name: &Name, manifest: &Manifest, region: &str) -> Result<(), StoreError> {
+        for blob in self.counted_blobs(name, manifest)? {
             self.change_blob(&blob, |blob| blob.add_home(region))?;
         }
         Ok(())
@@ -317,7 +344,7 @@ impl Applier<'_, '_> {
         match self.tables().image(name, digest)? {
             Some(image) if image.provenance == Provenance::Pushed => {
                 let manifest = self.stored_manifest(&image)?;
-                self.add_home_region(&manifest, region)
+                self.add_home_region(name, &manifest, region)
             }
             _ => Ok(()),
         }

@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 
 use flotilla_base::{Timestamp, store::StoreError};
-use flotilla_oci::{Digest, Manifest, Name, Tag};
+use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal,
     document::{DocumentId, DocumentType, Replication},
@@ -41,9 +41,11 @@ impl Applier<'_, '_> {
         if !replication.is_some_and(|replication| replication.keeps_deleted(name)) {
             return Ok(());
         }
-        for blob in distinct(&self.stored_manifest(&image)?.blobs) {
+        let manifest = self.stored_manifest(&image)?;
+        for blob in distinct(&manifest.blobs) {
             self.count_link(name, &blob, 1)?;
         }
+        self.retain_foreign_layers(name, digest, &manifest)?;
         let (deleted_count, deleted_at) =
             (self.tables().deleted_image_count(digest)?.saturating_add(1), self.meta.time);
         self.put(DELETED_MANIFESTS, digest.key(), &deleted_count)?;
@@ -60,6 +62,7 @@ impl Applier<'_, '_> {
         for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
             self.count_link(name, &blob, -1)?;
         }
+        self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;
         self.remove(DELETED_BY_TIME, deletion_key(deleted.deleted_at, name, digest))?;
         match self.tables().deleted_image_count(digest)?.saturating_sub(1) {
@@ -142,8 +145,10 @@ impl Applier<'_, '_> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         let manifest = self.stored_manifest(&deleted.image)?;
         let bytes = self.tables().manifest_bytes(digest)?.unwrap_or_default();
+        let mut blobs = distinct(&manifest.blobs);
+        blobs.extend(self.retained_layers(name, digest)?);
         self.record_image(name, *digest, &manifest, &bytes, Provenance::Pushed)?;
-        self.relink_blobs(name, &manifest)?;
+        self.relink_blobs(name, blobs)?;
         self.replicate(name, digest, &manifest)?;
         let mut named = Vec::new();
         for tag in wanted.map_or(deleted.tags, |tag| vec![tag.clone()]) {
@@ -173,8 +178,8 @@ impl Applier<'_, '_> {
 
     /// Adds a restored image's blobs to the repository again, so that they can be pulled. Deleting the image may have
     /// removed them from the repository.
-    fn relink_blobs(&mut self, name: &Name, manifest: &Manifest) -> Result<(), StoreError> {
-        for blob in distinct(&manifest.blobs) {
+    fn relink_blobs(&mut self, name: &Name, blobs: BTreeSet<Digest>) -> Result<(), StoreError> {
+        for blob in blobs {
             // Skip a blob whose size is unknown. No repository has ever had such a blob, so there is nothing to
             // restore.
             let size = self.tables().blob(&blob)?.and_then(|blob| blob.size);
@@ -183,6 +188,7 @@ impl Applier<'_, '_> {
             {
                 self.put(LINKS, digest_key(name, &blob), &LinkRecord { size, linked_at: self.meta.time })?;
                 self.count_link(name, &blob, 1)?;
+                self.complete_images(name, &blob)?;
             }
         }
         Ok(())

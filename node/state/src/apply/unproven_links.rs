@@ -40,7 +40,10 @@ impl Applier<'_, '_> {
         if repository.cached_by.is_none() && self.tables().covering_rule(name)?.is_none() {
             return Ok(());
         }
-        let named = self.tables().referenced_blobs(name)?;
+        let mut named = self.tables().referenced_blobs(name)?;
+        if self.meta.counts_foreign_layers() {
+            named.extend(self.tables().foreign_layers(name)?);
+        }
         self.each_row(LINKS, name, |applier, key, rest| {
             let digest = read_digest(LINKS, rest)?;
             if named.contains(&digest) || !applier.tables().may_be_unproven(name, &digest)? {

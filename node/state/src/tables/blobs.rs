@@ -1,7 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::{PAGE_ROWS, StoreError};
-use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_oci::{Descriptor, Digest, Manifest, Name};
 use flotilla_registry::image::ImageRecord;
 
 use super::Tables;
@@ -69,7 +69,31 @@ impl Tables<'_> {
         Ok(bytes.and_then(|bytes| Manifest::parse(Some(&image.media_type.0), &bytes).ok()))
     }
 
-    /// Collects the blobs that the repository's images refer to. This reads every manifest of the repository.
+    /// Returns the blobs of an image in `repository`: its config, the foreign layers that the repository has, and its
+    /// other layers. Use this wherever a stored image is copied, checked or described.
+    pub fn blobs_of(&self, repository: &Name, manifest: &Manifest) -> Result<Vec<Descriptor>, StoreError> {
+        let mut required = manifest.blobs.iter().cloned();
+        let mut blobs = Vec::from_iter(required.next());
+        for layer in &manifest.foreign_layers {
+            if self.link(repository, &layer.digest)?.is_some() {
+                blobs.push(layer.clone());
+            }
+        }
+        blobs.extend(required);
+        Ok(blobs)
+    }
+
+    /// Collects the foreign layers that the repository's images name. This reads every manifest of the repository.
+    pub fn foreign_layers(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
+        let mut named = BTreeSet::new();
+        self.each_manifest(repository, |_, manifest| {
+            named.extend(manifest.foreign_layers.iter().map(|layer| layer.digest));
+            Ok(())
+        })?;
+        Ok(named)
+    }
+
+    /// Collects the blobs that the repository's images require. This reads every manifest of the repository.
     pub fn referenced_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
         let mut named = BTreeSet::new();
         self.each_manifest(repository, |_, manifest| {
@@ -105,7 +129,7 @@ impl Tables<'_> {
         let repositories: BTreeSet<Name> = found.values().flat_map(BTreeMap::keys).cloned().collect();
         for repository in &repositories {
             self.each_manifest(repository, |image, manifest| {
-                for blob in manifest.blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
+                for blob in manifest.named_blobs().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
                     let names = found.get_mut(&blob).and_then(|repositories| repositories.get_mut(repository));
                     if let Some(names) = names.filter(|names| names.len() < limit) {
                         names.push(match self.tags_of(repository, &image.digest)?.first() {

@@ -210,13 +210,13 @@ fn state(n: usize) -> NodeState {
     [NodeState::Joining, NodeState::Active, NodeState::Draining, NodeState::Removed, NodeState::Lost][n]
 }
 
-/// Returns images that share blobs, an index of them, a nested index, and a signature.
+/// Returns images that share blobs, an index of them, a nested index, a signature, and images with foreign layers.
 pub(super) fn images() -> Vec<Image> {
     let (a, b, c) = (image(&[1, 2], None), image(&[2, 3, 3], None), image(&[], None));
     let list = index(&[&a, &b, &b]);
     let lists = index(&[&list, &c]);
     let signature = image(&[4], Some(&a));
-    vec![a, b, c, list, lists, signature]
+    vec![a, b, c, list, lists, signature, foreign_image(&[5]), foreign_image(&[1, 5])]
 }
 
 fn settings(n: usize) -> RepositorySettings {

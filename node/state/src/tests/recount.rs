@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use flotilla_base::store::Table;
-use flotilla_oci::Digest;
+use flotilla_oci::{Descriptor, Digest, Manifest, Name};
 use flotilla_registry::{
     image::{ImageRecord, Provenance},
     kms::KeyId,
@@ -31,8 +31,12 @@ pub(crate) fn check(replica: &Replica) {
         for image in &images {
             *manifests.entry(image.digest).or_default() += 1;
             let bytes = tables.manifest_bytes(&image.digest).unwrap().expect("an image has bytes");
-            let manifest = flotilla_oci::Manifest::parse(None, &bytes).unwrap();
-            for blob in manifest.blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
+            let manifest = Manifest::parse(None, &bytes).unwrap();
+            let referenced = referenced(replica, name, &manifest);
+            for layer in manifest.foreign_layers.iter().filter(|layer| !referenced.contains(&layer.digest)) {
+                expected.entry(ABSENT_LAYERS).or_default().insert(digest_pair_key(name, &layer.digest, &image.digest));
+            }
+            for blob in referenced {
                 let counted = blobs.entry(blob).or_default();
                 match image.provenance {
                     Provenance::Cached => counted.0 += 1,
@@ -64,7 +68,7 @@ pub(crate) fn check(replica: &Replica) {
         blobs.entry(digest).or_default().2 += 1;
     }
 
-    for table in [TAGS_BY_DIGEST, CHILDREN, REFERRERS] {
+    for table in [TAGS_BY_DIGEST, CHILDREN, REFERRERS, ABSENT_LAYERS] {
         let keys: BTreeSet<Vec<u8>> = replica.rows(table).into_iter().map(|(key, _)| key.to_vec()).collect();
         assert_eq!(keys, expected.remove(&table).unwrap_or_default(), "{table:?}");
     }
@@ -99,6 +103,7 @@ pub(crate) fn check(replica: &Replica) {
         PUSHED_IMAGES,
         REPLICATIONS,
         DELETED_IMAGES,
+        RETAINED_LAYERS,
     ];
     for table in tables_of_names {
         for (key, _) in replica.rows(table) {
@@ -130,6 +135,21 @@ pub(crate) fn check(replica: &Replica) {
     assert_eq!(tables.hash().unwrap(), rehash(replica));
 }
 
+/// Returns the blobs that an image requires, and the foreign layers that its repository has.
+fn referenced(replica: &Replica, name: &Name, manifest: &Manifest) -> BTreeSet<Digest> {
+    let is_linked = |layer: &&Descriptor| replica.tables().link(name, &layer.digest).unwrap().is_some();
+    manifest.blobs.iter().chain(manifest.foreign_layers.iter().filter(is_linked)).map(|blob| blob.digest).collect()
+}
+
+/// Returns the blobs that are kept for a deleted image.
+fn retained(replica: &Replica, name: &Name, image: &Digest, manifest: &Manifest) -> BTreeSet<Digest> {
+    let is_kept = |layer: &&Descriptor| {
+        let key = digest_pair_key(name, image, &layer.digest);
+        replica.rows(RETAINED_LAYERS).iter().any(|(stored, _)| *stored == key)
+    };
+    manifest.blobs.iter().chain(manifest.foreign_layers.iter().filter(is_kept)).map(|blob| blob.digest).collect()
+}
+
 /// Checks the tables of deleted but restorable images, and returns their digests. Each such image counts as one link of
 /// its blobs in `blobs`.
 fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> BTreeSet<Digest> {
@@ -142,8 +162,8 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
         by_time.insert(deletion_key(record.deleted_at, &name, &digest));
         *manifests.entry(digest).or_default() += 1;
         let bytes = tables.manifest_bytes(&digest).unwrap().expect("it can be restored");
-        let manifest = flotilla_oci::Manifest::parse(None, &bytes).unwrap();
-        for blob in manifest.blobs.iter().map(|blob| blob.digest).collect::<BTreeSet<_>>() {
+        let manifest = Manifest::parse(None, &bytes).unwrap();
+        for blob in retained(replica, &name, &digest, &manifest) {
             blobs.entry(blob).or_default().2 += 1;
         }
     }
@@ -197,8 +217,11 @@ fn check_key_shares(replica: &Replica) {
             let key = tables.repository(&name).unwrap().unwrap().settings.encryption.key();
             let mut blobs = BTreeSet::from([digest]);
             if table != LINKS {
-                let manifest = flotilla_oci::Manifest::parse(None, &tables.manifest_bytes(&digest).unwrap().unwrap());
-                blobs = manifest.unwrap().blobs.iter().map(|blob| blob.digest).collect();
+                let manifest = Manifest::parse(None, &tables.manifest_bytes(&digest).unwrap().unwrap());
+                blobs = match table {
+                    IMAGES => referenced(replica, &name, &manifest.unwrap()),
+                    _ => retained(replica, &name, &digest, &manifest.unwrap()),
+                };
             }
             blobs.into_iter().for_each(|blob| add(key, blob, table != IMAGES));
         }
@@ -263,7 +286,7 @@ fn check_cluster(replica: &Replica) {
 }
 
 /// Returns the expected size of an image: its config plus its layers, or for an index its largest stored child.
-fn size(images: &[ImageRecord], manifest: &flotilla_oci::Manifest) -> u64 {
+fn size(images: &[ImageRecord], manifest: &Manifest) -> u64 {
     let children = manifest.children.iter().map(|child| child.digest);
     let present = children.filter_map(|child| images.iter().find(|image| image.digest == child));
     let largest = present.map(|image| image.size.0).max().unwrap_or_default();

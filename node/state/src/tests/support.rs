@@ -266,6 +266,12 @@ pub(crate) fn image(layers: &[u8], subject: Option<&Image>) -> Image {
     ))
 }
 
+/// Returns an image like [`image`], whose first layer has `urls`.
+pub(crate) fn foreign_image(layers: &[u8]) -> Image {
+    let text = String::from_utf8(image(layers, None).bytes.to_vec()).unwrap();
+    Image::of(text.replacen(r#""layers":[{"#, r#""layers":[{"urls":["https://vendor.example.test/base"],"#, 1))
+}
+
 pub(crate) fn index(children: &[&Image]) -> Image {
     let children: Vec<String> =
         children.iter().map(|c| descriptor(&c.manifest().media_type.0, &c.digest, c.bytes.len() as u64)).collect();

@@ -53,9 +53,13 @@ impl Applier<'_, '_> {
         }
         check_level(to, self.supported_level)?;
         let had_strict_proofs = self.meta.has_strict_proofs();
+        let counted_foreign_layers = self.meta.counts_foreign_layers();
         self.meta.cluster_version = self.meta.cluster_version.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
+        }
+        if !counted_foreign_layers && self.meta.counts_foreign_layers() {
+            self.migrate_to_level_11()?;
         }
         Ok(Outcome::Done)
     }
