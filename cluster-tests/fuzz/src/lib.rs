@@ -94,6 +94,7 @@ pub fn lifecycle(bytes: &[u8]) -> bool {
         archived_at: None,
         activated_at: None,
         subject: None,
+        is_replaced_signature: false,
         lists: Vec::new(),
     };
     let images = [

@@ -6,8 +6,10 @@ use flotilla_aws::{
     flotilla::{PutQuota, PutQuotaInput, RunLifecycle, RunLifecycleInput},
 };
 use flotilla_oci::MediaType;
+use serde_json::json;
 
 use super::{
+    push::{manifest, sha256},
     upstream::digest_of,
     world::{ACCOUNT, AwsFailure, World},
 };
@@ -208,4 +210,32 @@ async fn an_archived_image_is_hidden_until_it_is_restored() {
     for tag in ["list", "v1"] {
         world.call::<UpdateImageStorageClass>(&update(tagged(tag), "ARCHIVE")).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn leftover_signatures_do_not_push_a_release_out() {
+    let world = World::for_pushes().await;
+    world.push_blob("own/app", b"{}").await;
+    let deleted = sha256(b"a deleted image");
+    let signature = |layer_type: &str| {
+        let layers = json!([{ "mediaType": layer_type, "digest": sha256(b"{}"), "size": 2 }]);
+        manifest(&[b"{}"], json!({ "layers": layers }))
+    };
+    let signature_tag = format!("{}.sig", deleted.replace(':', "-"));
+    let referrer = manifest(&[b"{}"], json!({ "subject": { "digest": deleted, "size": 1 } }));
+    for (reference, image) in [
+        ("v1".to_owned(), manifest(&[b"{}"], json!({}))),
+        (sha256(&referrer), referrer),
+        (signature_tag.clone(), signature("application/vnd.dev.cosign.simplesigning.v1+json")),
+        (signature_tag, signature("a/b")),
+    ] {
+        assert_eq!(world.push_manifest("own/app", &reference, &image).await.status, 201);
+    }
+    let selection = json!({ "tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": 1 });
+    let policy = json!({ "rules": [{ "rulePriority": 1, "selection": selection, "action": { "type": "expire" } }] });
+    let policy = PutLifecyclePolicyInput { repository_name: "own/app".into(), ..put(&policy.to_string()) };
+    world.call::<PutLifecyclePolicy>(&policy).await.unwrap();
+    let ran = world.call::<RunLifecycle>(&RunLifecycleInput { repository_name: "own/app".into() }).await.unwrap();
+    assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.status, 200);
+    assert!(ran.expired >= 2, "only {} of the leftovers expired", ran.expired);
 }

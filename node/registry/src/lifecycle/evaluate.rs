@@ -13,6 +13,9 @@
 //!
 //! A cache imports a part later than its parent, so the part would look too new. It therefore takes its parent's age.
 //! Parts are not counted when a rule limits the number of images.
+//!
+//! Any other artifact is *detached*: its image is gone, or the rule does not select that image. It expires like an
+//! image, but is counted only against other detached artifacts, so that it never takes an image's place.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -20,6 +23,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Tag};
 
 use super::{LifecycleAction, LifecyclePolicy, LifecycleRule, TagSelection, Threshold};
+use crate::image::named_by_tag;
 
 /// The properties of an image that a lifecycle policy uses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +38,8 @@ pub struct LifecycleImage {
     pub activated_at: Option<Timestamp>,
     /// The image that this one is attached to, for example as its signature. That image need not be in the repository.
     pub subject: Option<Digest>,
+    /// Whether this is one of cosign's signatures that has lost its tag, as happens when an image is signed again.
+    pub is_replaced_signature: bool,
     /// The repository's manifest lists that refer to the image.
     pub lists: Vec<Digest>,
 }
@@ -71,6 +77,7 @@ impl LifecyclePolicy {
         let (mut decisions, mut kept_by) = (vec![None; images.len()], vec![None; images.len()]);
         let mut claimed = vec![false; images.len()];
         let inherited_recency = relations.parent_recency(images);
+        let is_artifact: Vec<bool> = (0..images.len()).map(|at| relations.is_artifact(images, at)).collect();
         for rule in &self.rules {
             let is_selected = |at: usize| relations.subject_of[at].is_none() && rule.selects(&images[at]);
             let selected: Vec<usize> = (0..images.len()).filter(|at| is_selected(*at)).collect();
@@ -81,15 +88,21 @@ impl LifecyclePolicy {
             // - A child or artifact of an image that this rule selects.
             // - An untagged child of an index, even if the rule does not select that index.
             let is_part = |at: usize| below_selected[at] || relations.is_untagged_child(images, at);
-            let mut counted: Vec<Recency> =
-                selected.iter().filter(|at| !is_part(**at)).map(|at| images[*at].recency()).collect();
-            counted.sort_unstable();
+            let ranked = |are_artifacts: bool| {
+                let whole = selected.iter().filter(|at| !is_part(**at) && is_artifact[**at] == are_artifacts);
+                let mut ranked: Vec<Recency> = whole.map(|at| images[*at].recency()).collect();
+                ranked.sort_unstable();
+                ranked
+            };
+            let (counted, detached) = (ranked(false), ranked(true));
             for at in selected {
                 if std::mem::replace(&mut claimed[at], true) {
                     continue;
                 }
                 let recency = if is_part(at) { inherited_recency[at] } else { images[at].recency() };
-                let rank = counted.len() - counted.partition_point(|other| *other <= recency);
+                let newer = |among: &[Recency]| among.len() - among.partition_point(|other| *other <= recency);
+                let is_detached = detached.binary_search(&recency).is_ok();
+                let rank = newer(&counted) + if is_detached { newer(&detached) } else { 0 };
                 if rule.threshold.is_exceeded(&images[at], recency.0, rank, now) {
                     decisions[at] = Some(LifecycleDecision { priority: rule.priority, action: rule.action });
                     kept_by[at] = relations.tagged_for[at].filter(|_| below_selected[at]);
@@ -108,6 +121,7 @@ struct Relations {
     /// For each image, the image that its `subject` field names, such as the image that a signature signs. `None` if
     /// there is no such image in the repository.
     subject_of: Vec<Option<usize>>,
+    /// For each image, the indexes that list it, sorted.
     lists_of: Vec<Vec<usize>>,
     /// For each image, the other image that its tag names. For example, the tag `sha256-<hex>.sig` names the image with
     /// that digest. `None` if the repository has no such image.
@@ -123,8 +137,9 @@ impl Relations {
             images.iter().enumerate().map(|(at, image)| (&image.digest, at)).collect();
         let index_of = |digest: &Digest| indexes.get(digest).copied();
         let subject_of: Vec<_> = images.iter().map(|image| image.subject.as_ref().and_then(index_of)).collect();
-        let lists_of: Vec<Vec<_>> =
+        let mut lists_of: Vec<Vec<_>> =
             images.iter().map(|image| image.lists.iter().filter_map(index_of).collect()).collect();
+        lists_of.iter_mut().for_each(|lists| lists.sort_unstable());
         let tagged_for: Vec<_> = (images.iter())
             .map(|image| image.named_in_tags().filter(|named| *named != image.digest).as_ref().and_then(index_of))
             .collect();
@@ -139,6 +154,23 @@ impl Relations {
 
     fn is_untagged_child(&self, images: &[LifecycleImage], at: usize) -> bool {
         images[at].tags.is_empty() && !self.lists_of[at].is_empty()
+    }
+
+    /// Returns whether the image only describes another image, which need not be in the repository.
+    ///
+    /// That includes an untagged index of referrers. A client that keeps such an index under the tag `sha256-<hex>`
+    /// leaves the old one behind whenever it adds a referrer.
+    fn is_artifact(&self, images: &[LifecycleImage], at: usize) -> bool {
+        let image = &images[at];
+        if image.subject.is_some() || image.is_replaced_signature {
+            return true;
+        }
+        if !image.tags.is_empty() {
+            return image.tags.iter().all(|tag| named_by_tag(tag).is_some_and(|named| named != image.digest));
+        }
+        let mut children =
+            self.dependents[at].iter().filter(|other| self.lists_of[**other].binary_search(&at).is_ok()).peekable();
+        children.peek().is_some() && children.all(|child| images[*child].subject.is_some())
     }
 
     /// Calls `enter` for every image that depends on an image in `from`, directly or indirectly. An image's dependents
@@ -221,14 +253,10 @@ impl LifecycleImage {
         (self.pushed_at.max(self.activated_at.unwrap_or_default()), self.digest)
     }
 
-    /// Returns the digest of the image that this artifact belongs to, judging by the artifact's tags. A tag names an
-    /// image if it has the form `sha256-<hex>` or, from cosign, `sha256-<hex>.<kind>`. Returns `None` unless all tags
-    /// name the same image.
+    /// Returns the digest of the image that this artifact belongs to, judging by the artifact's tags. Returns `None`
+    /// unless all tags name the same image.
     fn named_in_tags(&self) -> Option<Digest> {
-        let mut named = self.tags.iter().map(|tag| {
-            let hex = tag.as_str().strip_prefix("sha256-")?.split('.').next()?;
-            format!("sha256:{hex}").parse::<Digest>().ok()
-        });
+        let mut named = self.tags.iter().map(named_by_tag);
         let first = named.next()??;
         named.all(|other| other == Some(first)).then_some(first)
     }

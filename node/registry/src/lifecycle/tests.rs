@@ -28,6 +28,7 @@ fn image(number: usize, age_days: u32, tags: &[&str]) -> LifecycleImage {
         archived_at: None,
         activated_at: None,
         subject: None,
+        is_replaced_signature: false,
         lists: Vec::new(),
     }
 }
@@ -155,11 +156,48 @@ fn children_of_a_tagged_index_do_not_displace_untagged_images() {
     assert_eq!(expired(&keep(r#""tagStatus":"untagged""#, 1), &images), [0]);
 }
 
+fn tagged_for(number: usize, age_days: u32, subject: usize, suffix: &str) -> LifecycleImage {
+    image(number, age_days, &[&format!("{}{suffix}", digest(subject).to_string().replace(':', "-"))])
+}
+
+fn referrer(number: usize, age_days: u32, subject: usize) -> LifecycleImage {
+    LifecycleImage { subject: Some(digest(subject)), ..image(number, age_days, &[]) }
+}
+
+#[test]
+fn no_artifact_takes_the_place_of_an_image() {
+    const DELETED: usize = 99;
+    let listed = |artifact| LifecycleImage { lists: vec![digest(1)], ..artifact };
+    let two_tags = [tagged_for(1, 1, DELETED, ".sbom").tags, tagged_for(1, 1, 98, ".sbom").tags].concat();
+    let archived = LifecycleImage { archived_at: Some(days_ago(1)), ..image(2, 1, &["old"]) };
+    for artifacts in [
+        vec![referrer(1, 1, DELETED)],
+        vec![referrer(1, 2, DELETED), referrer(2, 1, 1), tagged_for(3, 1, 2, ".sig")],
+        vec![tagged_for(1, 1, DELETED, ".sig")],
+        vec![tagged_for(1, 1, DELETED, ".att")],
+        vec![LifecycleImage { tags: two_tags, ..image(1, 1, &[]) }],
+        vec![tagged_for(1, 1, DELETED, ""), listed(referrer(2, 1, DELETED))],
+        vec![image(1, 1, &[]), listed(referrer(2, 1, 0))],
+        vec![LifecycleImage { is_replaced_signature: true, ..image(1, 1, &[]) }],
+        vec![tagged_for(1, 1, 2, ".sig"), archived],
+    ] {
+        let images = [vec![image(0, 9, &["v1"])], artifacts].concat();
+        for tags in [ANY, r#""tagStatus":"tagged","tagPatternList":["*"]"#] {
+            assert_eq!(expired(&keep(tags, 1), &images), [0; 0], "{tags}: {images:?}");
+        }
+    }
+}
+
+#[test]
+fn artifacts_of_deleted_images_expire_behind_newer_images_and_artifacts() {
+    let images = [referrer(0, 9, 99), referrer(1, 1, 0), tagged_for(2, 8, 98, ".sig"), image(3, 7, &["v1"])];
+    assert_eq!(expired(&keep(ANY, 1), &images), [0, 1, 2]);
+    assert_eq!(expired(&keep(ANY, 2), &images), [0, 1]);
+    assert_eq!(expired(&keep(ANY, 1), &images[..3]), [0, 1], "a repository of signatures must not grow for ever");
+}
+
 #[test]
 fn signatures_under_a_tag_are_ranked_with_their_image() {
-    let tagged_for = |number, age_days, subject: usize, suffix: &str| {
-        image(number, age_days, &[&format!("{}{suffix}", digest(subject).to_string().replace(':', "-"))])
-    };
     let images = [
         image(0, 20, &["release"]),
         tagged_for(1, 1, 0, ".sig"),
@@ -265,13 +303,20 @@ fn oracle(policy: &LifecyclePolicy, images: &[LifecycleImage]) -> Vec<Option<Lif
         |image: &LifecycleImage| image.tags.is_empty() && images.iter().any(|list| image.lists.contains(&list.digest));
     let is_top_level =
         |image: &&LifecycleImage| is_free(image) && (!is_untagged_child(image) || image.activated_at.is_some());
+    let is_artifact = |image: &LifecycleImage| {
+        let children: Vec<_> = images.iter().filter(|other| other.lists.contains(&image.digest)).collect();
+        let lists_referrers = !children.is_empty() && children.iter().all(|child| child.subject.is_some());
+        image.subject.is_some() || image.tags.is_empty() && lists_referrers
+    };
     let own = |image: &LifecycleImage| {
         let rule = policy.rules.iter().find(|rule| rule.selects(image))?;
         let is_selected = |image: &&LifecycleImage| is_free(image) && rule.selects(image);
         let is_part = |image: &LifecycleImage| is_untagged_child(image) || ancestors(image).iter().any(is_selected);
         let top_level = ancestors(image).into_iter().chain([image]).filter(is_top_level).map(newness);
         let ranked_at = top_level.max().filter(|_| is_part(image)).unwrap_or(newness(image));
-        let newer = images.iter().filter(is_selected).filter(|other| !is_part(other) && newness(other) > ranked_at);
+        let whole = || images.iter().filter(is_selected).filter(|other| !is_part(other));
+        let is_detached = whole().any(|other| is_artifact(other) && newness(other) == ranked_at);
+        let newer = whole().filter(|other| newness(other) > ranked_at && (is_detached || !is_artifact(other)));
         let age = |at: Timestamp| Duration::from_millis(NOW.0 - at.0);
         let exceeds = match rule.threshold {
             Threshold::CountMoreThan(count) => newer.count() >= count as usize,
@@ -323,8 +368,9 @@ fn some_images() -> impl Strategy<Value = Vec<LifecycleImage>> {
             pulled_at: pulled.map(days_ago),
             archived_at: archived.map(days_ago),
             activated_at: activated.map(days_ago),
-            // Digests cannot form cycles: a subject precedes its referrers, and an index follows its children.
-            subject: subject.filter(|subject| *subject < at).map(digest),
+            // Digests cannot form cycles: a subject precedes its referrers, and an index follows its children. The
+            // subject 99 was deleted.
+            subject: subject.filter(|subject| *subject <= at).map(|of| digest(if of == at { 99 } else { of })),
             lists: lists.into_iter().filter(|list| *list > at).map(digest).collect(),
             ..image(at, age, &tags)
         });

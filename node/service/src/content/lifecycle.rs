@@ -10,6 +10,7 @@ use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     Quota, Refusal, Repository,
     document::{DocumentId, LifecyclePreview},
+    image::is_cosign_artifact,
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
 };
 use flotilla_runtime::{Host, Published};
@@ -298,15 +299,20 @@ fn evaluate(
             let digest = record.digest;
             let ArchiveRecord { archived, archived_at, activated_at } =
                 tables.archive(name, &digest)?.unwrap_or_default();
+            let (tags, lists) = (tables.tags_of(name, &digest)?, tables.parent_lists(name, &digest)?);
+            let is_replaced_signature = tags.is_empty()
+                && lists.is_empty()
+                && tables.parsed_manifest(&record)?.as_ref().is_some_and(is_cosign_artifact);
             images.push(LifecycleImage {
                 digest,
-                tags: tables.tags_of(name, &digest)?,
+                tags,
                 pushed_at: record.pushed_at,
                 pulled_at: record.last_pulled_at,
                 archived_at: archived_at.filter(|_| archived),
                 activated_at,
                 subject: record.subject,
-                lists: tables.parent_lists(name, &digest)?,
+                is_replaced_signature,
+                lists,
             });
         }
     }
