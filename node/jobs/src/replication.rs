@@ -153,7 +153,7 @@ impl Replication {
                 }
                 QueueAction::QueueChildren(listed) => {
                     if let Err(error) = self.group.propose(Op::ReplicateListed(Box::new(listed))).await {
-                        tracing::debug!(%error, "failed to queue the children of an index for replication");
+                        tracing::debug!(%error, "failed to queue the parts of an image for replication");
                         work.schedule.rescan_in(RESCAN_AFTER_FAILURE, Instant::now());
                     }
                 }

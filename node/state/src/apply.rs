@@ -14,6 +14,7 @@ mod foreign_layers;
 mod images;
 mod import;
 mod keys;
+mod level_11;
 mod lifecycle;
 mod membership;
 mod push;

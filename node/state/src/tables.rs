@@ -1,3 +1,4 @@
+mod attachments;
 mod blobs;
 mod cluster;
 mod deleted;

@@ -40,7 +40,7 @@ pub(super) enum QueueAction {
     Wait(Duration),
     Report(ReplicationReport),
     Replicate(ReplicationTask),
-    /// These children of an index have to be queued too.
+    /// These children or attachments of an image have to be queued too.
     QueueChildren(ListedImages),
 }
 
@@ -114,6 +114,15 @@ impl Replication {
         };
         if !is_wanted(&view, &region, image, &record)? {
             return Ok(report_action(ReplicationOutcome::Unwanted));
+        }
+        // A backfill queues every image of the repository itself, and has to count the attachments among them.
+        if record.backfill.is_none() {
+            let mut images = tables.unqueued_attachments(&image.repository, &image.digest, &region)?;
+            if !images.is_empty() {
+                images.truncate(MAX_REPLICATIONS);
+                let (list, incarnation) = (image.clone(), repository.incarnation);
+                return Ok(QueueAction::QueueChildren(ListedImages { region, list, incarnation, images }));
+            }
         }
         let is_index = stored.media_type.is_index();
         if is_index {

@@ -109,17 +109,30 @@ impl Fleet {
     }
 
     fn push_manifest(&self, media_type: &str, manifest: String) -> Digest {
+        self.push_tagged(None, media_type, manifest)
+    }
+
+    fn push_tagged(&self, tag: Option<&str>, media_type: &str, manifest: String) -> Digest {
         let digest = digest_of(manifest.as_bytes());
         self.run(Op::PushImage(Box::new(PushImage {
             repository: name(),
             incarnation: self.view().tables().repository(&name()).unwrap().unwrap().incarnation,
-            tag: None,
+            tag: tag.map(|tag| tag.parse().unwrap()),
             digest,
             media_type: MediaType(media_type.to_owned()),
             len: ByteLen(manifest.len() as u64),
             bytes: Some(manifest.into()),
         })));
         digest
+    }
+
+    /// Pushes an artifact with a blob of its own. Returns the digests of both.
+    async fn push_artifact(&mut self, tag: Option<&str>, subject: Option<Digest>) -> (Digest, Digest) {
+        let blob = self.add_cached_blobs(N1, 1).await[0];
+        self.push_blobs(&[blob], LEN);
+        let subject = subject.map(|digest| format!(r#","subject":{{"digest":"{digest}","size":1}}"#));
+        let manifest = format!(r#"{{"config":{{"digest":"{blob}","size":{LEN}}}{}}}"#, subject.unwrap_or_default());
+        (self.push_tagged(tag, MediaType::OCI_MANIFEST, manifest), blob)
     }
 
     /// Waits until the image's replication has the given state.
@@ -347,4 +360,28 @@ async fn a_foreign_layer_is_replicated_once_it_is_uploaded() {
     fleet.push_blobs(&[layer], LEN);
     fleet.wait_for_state(&image, ReplicationState::Complete).await;
     fleet.assert_held_by_owners(&[layer]).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn signatures_older_than_the_rule_are_replicated_with_their_image() {
+    for is_backfill in [false, true] {
+        let mut fleet = Fleet::of_two_regions(ByteLen::gib(1)).await;
+        let (child, _) = fleet.push().await;
+        let index = format!(r#"{{"manifests":[{{"digest":"{child}","size":1}}]}}"#);
+        let list = fleet.push_manifest(MediaType::OCI_INDEX, index.clone());
+        let (referrer, of_child) = fleet.push_artifact(None, Some(child)).await;
+        let (_, of_referrer) = fleet.push_artifact(None, Some(referrer)).await;
+        let (_, by_tag) = fleet.push_artifact(Some(&format!("sha256-{}.sig", list.hex())), None).await;
+        fleet.replicate_all();
+        if is_backfill {
+            fleet.run(Op::StartBackfill { region: FAR_REGION.into() });
+        } else {
+            fleet.push_tagged(Some("prod"), MediaType::OCI_INDEX, index);
+        }
+        let state = |view: &View| view.tables().replication_state(&name(), &list, FAR_REGION).unwrap();
+        fleet.until(|view| state(view) == Some(ReplicationState::Complete)).await;
+        fleet.assert_held_by_owners(&[of_child, of_referrer, by_tag]).await;
+        let backfills = fleet.view().tables().backfills().unwrap();
+        assert!(backfills.iter().all(|backfill| backfill.completed == 5), "{backfills:?}");
+    }
 }

@@ -61,14 +61,15 @@ impl Replications {
         Self { host: parts.host.clone(), view: parts.view.clone(), proposer }
     }
 
-    /// Returns the image's replication state for each destination of the current rules.
+    /// Returns the image's replication state for each destination of the current rules. It is complete only if the
+    /// image's attachments, such as signatures, are complete too.
     ///
     /// A region is left out if the image was never queued for it. That happens when the image was pushed before the
     /// region's rule was created.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn of_image(
+    pub async fn of_image(
         &self,
         _: Permit<'_>,
         repository: &Name,
@@ -83,9 +84,12 @@ impl Replications {
         let mut found: BTreeMap<Destination, ReplicationState> =
             foreign.map(|destination| (destination.clone(), failed(ReplicationFailure::OtherRegistry))).collect();
         for region in view.wanted_regions(Some(repository)) {
-            let Some(record) = view.tables().replication(repository, digest, &region)? else { continue };
-            let is_lost = record.is_waiting() && !has_nodes(&view, &region);
-            let state = if is_lost { failed(ReplicationFailure::NoNodes) } else { record.state };
+            // An image may have thousands of attachments.
+            let (of, name, digest, to) = (view.clone(), repository.clone(), *digest, region.clone());
+            let state = self.host.blocking.run(move || of.tables().replication_state(&name, &digest, &to)).await?;
+            let Some(state) = state else { continue };
+            let is_lost = state != ReplicationState::Complete && !has_nodes(&view, &region);
+            let state = if is_lost { failed(ReplicationFailure::NoNodes) } else { state };
             found.insert(Destination { region, account_id: account_id.clone() }, state);
         }
         Ok(found.into_iter().map(|(destination, state)| ImageReplication { destination, state }).collect())

@@ -8,14 +8,12 @@
 
 use std::collections::BTreeSet;
 
-use flotilla_base::store::{PAGE_ROWS, StoreError, Table};
+use flotilla_base::store::{StoreError, Table};
 use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::image::ImageRecord;
 
 use super::{Applier, images::distinct};
-use crate::format::{
-    ABSENT_LAYERS, DELETED_IMAGES, IMAGES, RETAINED_LAYERS, digest_pair_key, digest_prefix, empty_row, read_digest,
-};
+use crate::format::{ABSENT_LAYERS, RETAINED_LAYERS, digest_pair_key, digest_prefix, empty_row, read_digest};
 
 impl Applier<'_, '_> {
     /// Returns the blobs to which an image of the repository `name` counts as a reference.
@@ -99,37 +97,6 @@ impl Applier<'_, '_> {
             self.count_link(name, &layer, -1)?;
         }
         Ok(())
-    }
-
-    /// Brings the images that were recorded below level 11 up to that level's rules. Reads every manifest once.
-    pub(super) fn migrate_to_level_11(&mut self) -> Result<(), StoreError> {
-        let mut after: Option<Name> = None;
-        loop {
-            let page = self.tables().repositories(after.as_ref(), PAGE_ROWS)?;
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
-            for repository in &page {
-                self.count_foreign_layers(&repository.name)?;
-            }
-        }
-    }
-
-    fn count_foreign_layers(&mut self, name: &Name) -> Result<(), StoreError> {
-        self.each_row(IMAGES, name, |applier, _, rest| {
-            let Some(image) = applier.tables().image(name, &read_digest(IMAGES, rest)?)? else { return Ok(()) };
-            let manifest = applier.stored_manifest(&image)?;
-            applier.add_foreign_layers(name, &image, &manifest)?;
-            if applier.tables().blobs_of(name, &manifest)?.len() > manifest.blobs.len() {
-                applier.replicate_again(name, &image)?;
-            }
-            Ok(())
-        })?;
-        self.each_row(DELETED_IMAGES, name, |applier, _, rest| {
-            let digest = read_digest(DELETED_IMAGES, rest)?;
-            let Some(deleted) = applier.tables().deleted_image(name, &digest)? else { return Ok(()) };
-            let manifest = applier.stored_manifest(&deleted.image)?;
-            applier.retain_foreign_layers(name, &digest, &manifest)
-        })
     }
 
     /// Returns the second digest of each key in `table` that begins with `name` and `first`.

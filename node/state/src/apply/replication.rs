@@ -99,6 +99,18 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
+    /// Queues an image's attachments for the regions that the image was queued for. The nodes there queue the rest.
+    pub(super) fn replicate_attachments(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
+        for attachment in self.tables().attachments(name, digest)? {
+            for (region, _) in self.queued_regions(name, digest)? {
+                if self.tables().is_unqueued(name, &attachment, &region.name)? {
+                    self.enqueue_if_new(&region, name, &attachment, None)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the regions that want the repository's images and have a record of this one.
     fn queued_regions(
         &self,
@@ -139,7 +151,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Adds more child images of a manifest list to a region's replication queue. Does nothing if the list itself is no
+    /// Adds children or attachments of an image to a region's replication queue. Does nothing if the image itself is no
     /// longer in that queue.
     pub(super) fn replicate_listed(&mut self, listed: ListedImages) -> Result<Outcome, OpError> {
         let ListedImages { region, list, incarnation, images } = listed;

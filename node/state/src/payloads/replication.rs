@@ -73,7 +73,8 @@ pub enum ReplicationOutcome {
 /// Adds the remaining child images of a manifest list to a region's replication queue.
 ///
 /// When a manifest list is queued, only a limited number of its children are queued with it. This operation queues the
-/// rest, even children that are older than the replication rule.
+/// rest, even children that are older than the replication rule. It also queues the attachments of any image, such as
+/// its signatures.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListedImages {
     pub region: String,

@@ -77,7 +77,7 @@ fn destination(to: &Destination) -> ReplicationDestination {
 
 async fn describe_image(call: Call<'_>, input: ImageInput) -> Result<DescribeImageReplicationStatusOutput, Failure> {
     let image = call.image(input).await?;
-    let found = call.services().replications.of_image(call.permit, &image.repository, &image.digest)?;
+    let found = call.services().replications.of_image(call.permit, &image.repository, &image.digest).await?;
     Ok(DescribeImageReplicationStatusOutput {
         repository_name: image.repository.to_string(),
         image_id: image.id,

@@ -1,0 +1,99 @@
+//! Finds an image's *attachments*, such as its signatures. An attachment names the image as its `subject`, or in a tag
+//! such as `sha256-<hex>.sig`.
+
+use std::collections::BTreeSet;
+
+use flotilla_base::store::StoreError;
+use flotilla_oci::{Digest, Name};
+use flotilla_registry::image::named_by_tag;
+
+use super::Tables;
+use crate::{
+    ReplicationState,
+    format::{REFERRERS, TAGS, digest_prefix, read_digest, read_tag, repository_prefix},
+};
+
+impl Tables<'_> {
+    /// Returns the attachments of one image.
+    pub(crate) fn attachments(&self, repository: &Name, image: &Digest) -> Result<BTreeSet<Digest>, StoreError> {
+        let mut found = BTreeSet::new();
+        self.walk(REFERRERS, &digest_prefix(repository, image), |key| {
+            found.insert(read_digest(REFERRERS, key)?);
+            Ok(())
+        })?;
+        let start = image.to_string().replace(':', "-").into_bytes();
+        self.walk(TAGS, &[repository_prefix(repository).as_slice(), &start].concat(), |rest| {
+            let tag = read_tag(TAGS, &[&start, rest].concat())?;
+            if named_by_tag(&tag) == Some(*image) {
+                found.extend(self.tag(repository, &tag)?.map(|record| record.digest));
+            }
+            Ok(())
+        })?;
+        Ok(found)
+    }
+
+    /// Returns the images that belong to `image`, directly or not, each with whether it is an attachment. The others
+    /// are children of an index. Images that the repository lacks are left out.
+    fn dependents(&self, repository: &Name, image: &Digest) -> Result<Vec<(Digest, bool)>, StoreError> {
+        let (mut open, mut seen, mut found) = (vec![(*image, false)], BTreeSet::from([*image]), Vec::new());
+        while let Some((digest, is_attachment)) = open.pop() {
+            let Some(record) = self.image(repository, &digest)? else { continue };
+            if digest != *image {
+                found.push((digest, is_attachment));
+            }
+            let mut below = Vec::from_iter(self.attachments(repository, &digest)?.into_iter().map(|it| (it, true)));
+            if record.media_type.is_index() {
+                let children = self.parsed_manifest(&record)?.into_iter().flat_map(|index| index.children);
+                below.extend(children.map(|child| (child.digest, is_attachment)));
+            }
+            open.extend(below.into_iter().filter(|(digest, _)| seen.insert(*digest)));
+        }
+        Ok(found)
+    }
+
+    /// Returns the attachments of an image, of its children and of its attachments that are not queued for `region`.
+    /// Archived ones are left out.
+    pub fn unqueued_attachments(
+        &self,
+        repository: &Name,
+        image: &Digest,
+        region: &str,
+    ) -> Result<Vec<Digest>, StoreError> {
+        let mut unqueued = Vec::new();
+        for (digest, is_attachment) in self.dependents(repository, image)? {
+            if is_attachment && self.is_unqueued(repository, &digest, region)? {
+                unqueued.push(digest);
+            }
+        }
+        Ok(unqueued)
+    }
+
+    /// Returns the worst replication state among an image, its children and their attachments. An attachment that is
+    /// not queued yet counts as waiting. Returns `None` if the image itself was never queued for `region`.
+    pub fn replication_state(
+        &self,
+        repository: &Name,
+        image: &Digest,
+        region: &str,
+    ) -> Result<Option<ReplicationState>, StoreError> {
+        let Some(mut state) = self.replication(repository, image, region)?.map(|own| own.state) else {
+            return Ok(None);
+        };
+        for (digest, is_attachment) in self.dependents(repository, image)? {
+            state = match (state, self.replication(repository, &digest, region)?.map(|record| record.state)) {
+                (ReplicationState::Failed(_), _) => break,
+                (_, Some(other)) if other != ReplicationState::Complete => other,
+                (_, None) if is_attachment && self.is_unqueued(repository, &digest, region)? => {
+                    ReplicationState::Waiting
+                }
+                _ => state,
+            };
+        }
+        Ok(Some(state))
+    }
+
+    pub(crate) fn is_unqueued(&self, repository: &Name, image: &Digest, region: &str) -> Result<bool, StoreError> {
+        Ok(self.replication(repository, image, region)?.is_none()
+            && !self.archive(repository, image)?.is_some_and(|record| record.archived))
+    }
+}
