@@ -48,7 +48,7 @@ pub use content::{
     images::{ImageFilter, ImageManifest, ImageView, Images, RestoredImage},
     inspect::{InspectedChild, InspectedImage, Inspector},
     layers::StoredLayer,
-    lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, StoredLifecyclePolicy},
+    lifecycle::{AffectedImage, Lifecycle, LifecycleCounts, PreviewResult, StoredLifecyclePolicy},
     referrers::{Referrer, ReferrerFilter},
     replication::{BackfillResult, ImageReplication, RegionBacklog, Replications},
     repositories::{Largest, NewRepository, Repositories},

@@ -31,6 +31,9 @@ use crate::{
 /// page follows.
 const MAX_LISTED_ROWS: usize = PAGE_ROWS + 1;
 
+/// Rows in the first read from the store for a listing. Later reads grow with the number of rows found.
+const FIRST_PAGE_ROWS: usize = 4;
+
 /// Rows read per page when scanning the rows of one image or tag.
 const WALK_ROWS: usize = 64;
 
@@ -292,9 +295,10 @@ impl<'a> Tables<'a> {
         };
         let limit = limit.min(MAX_LISTED_ROWS);
         let mut rows = Vec::new();
-        // The store returns short pages when rows are large, so keep reading.
+        // The store reads a full page even past the end of the prefix, and most prefixes have only a few rows. So start
+        // with a small page. The store also returns short pages when rows are large.
         while rows.len() < limit {
-            let page = self.0.page(table, &from, limit - rows.len())?;
+            let page = self.0.page(table, &from, (limit - rows.len()).min(FIRST_PAGE_ROWS + 4 * rows.len()))?;
             let Some((last, _)) = page.last() else { break };
             from = successor(last);
             let ends = !last.starts_with(prefix);
@@ -316,8 +320,6 @@ impl<'a> Tables<'a> {
     ) -> Result<(), StoreError> {
         let mut after: Option<Bytes> = None;
         loop {
-            // Use small pages, because the store always reads a full page, even past the end of the prefix. Most
-            // prefixes have only a few rows, so a large page would be wasted work.
             let page = self.scan_prefix(table, prefix, after.as_deref(), WALK_ROWS)?;
             for (key, _) in &page {
                 each(key)?;

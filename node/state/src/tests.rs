@@ -26,6 +26,7 @@ mod retagging;
 mod rings;
 mod scans;
 mod secrets;
+mod size;
 mod support;
 mod time;
 mod undelete;

@@ -1,5 +1,7 @@
 //! Tests of lifecycle policies and archived images through the API.
 
+use std::{collections::BTreeSet, sync::atomic::Ordering};
+
 use flotilla_aws::{
     Operation,
     ecr::*,
@@ -238,4 +240,24 @@ async fn leftover_signatures_do_not_push_a_release_out() {
     let ran = world.call::<RunLifecycle>(&RunLifecycleInput { repository_name: "own/app".into() }).await.unwrap();
     assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.status, 200);
     assert!(ran.expired >= 2, "only {} of the leftovers expired", ran.expired);
+}
+
+#[tokio::test]
+async fn all_pages_of_a_preview_come_from_one_evaluation() {
+    let world = with_images().await;
+    let evaluations = || world.services.lifecycle.evaluations.load(Ordering::Relaxed);
+    for (kept, round) in [(1, 1), (3, 2)] {
+        let (repository_name, lifecycle_policy_text) = (REPOSITORY.to_owned(), Some(keep(kept)));
+        let start = StartLifecyclePolicyPreviewInput { repository_name, lifecycle_policy_text, ..Default::default() };
+        world.call::<StartLifecyclePolicyPreview>(&start).await.unwrap();
+        let mut input = GetLifecyclePolicyPreviewInput { repository_name: REPOSITORY.into(), ..Default::default() };
+        input.max_results = Some(1);
+        let mut digests = BTreeSet::new();
+        while digests.is_empty() || input.next_token.is_some() {
+            let page = world.call::<GetLifecyclePolicyPreview>(&input).await.unwrap();
+            assert!(digests.insert(page.preview_results[0].image_digest.clone()), "an image is listed twice");
+            input.next_token = page.next_token;
+        }
+        assert_eq!((digests.len(), evaluations()), (5 - kept as usize, round));
+    }
 }

@@ -3,7 +3,7 @@
 //! Any node can evaluate a policy, because that needs only the replicated state. An image may change after the
 //! evaluation, so the state machine checks it again before acting on it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Name, Tag};
@@ -13,7 +13,7 @@ use flotilla_registry::{
     image::is_cosign_artifact,
     lifecycle::{LifecycleAction, LifecycleDecision, LifecycleImage, LifecyclePolicy},
 };
-use flotilla_runtime::{Host, Published};
+use flotilla_runtime::{Host, Published, TtlCache};
 use flotilla_state::{
     ArchiveRecord, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Outcome, View, policy_hash, tags_hash,
 };
@@ -28,12 +28,28 @@ const IDLE_RUN_RECORD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum number of passes per run. An image can be removed only after the index that references it, so each level of
 /// nested indexes needs its own pass. Deeper levels are left for the next run.
 const MAX_PASSES: usize = 8;
+/// Maximum number of evaluated previews that a node keeps for their later pages.
+const KEPT_PREVIEWS: usize = 16;
+const PREVIEW_TTL: Duration = Duration::from_secs(60);
 
 pub struct Lifecycle {
     host: Host,
     view: Published<View>,
     configuration: Configuration,
     proposer: Proposer,
+    /// The evaluated previews, by repository and revision of the preview's document.
+    previews: TtlCache<(Name, u64), Arc<PreviewResult>>,
+    #[cfg(any(test, feature = "test-support"))]
+    pub evaluations: std::sync::atomic::AtomicU64,
+}
+
+/// What a previewed policy would do.
+#[derive(Debug)]
+pub struct PreviewResult {
+    pub text: String,
+    /// The affected images, in digest order.
+    pub images: Vec<AffectedImage>,
+    pub counts: LifecycleCounts,
 }
 
 /// A repository's lifecycle policy and the time of its last run.
@@ -62,7 +78,15 @@ pub struct LifecycleCounts {
 
 impl Lifecycle {
     pub(crate) fn new(parts: &Parts, configuration: Configuration, proposer: Proposer) -> Self {
-        Self { host: parts.host.clone(), view: parts.view.clone(), configuration, proposer }
+        Self {
+            host: parts.host.clone(),
+            view: parts.view.clone(),
+            configuration,
+            proposer,
+            previews: TtlCache::new(KEPT_PREVIEWS),
+            #[cfg(any(test, feature = "test-support"))]
+            evaluations: 0.into(),
+        }
     }
 
     /// Parses and validates a lifecycle policy.
@@ -132,7 +156,9 @@ impl Lifecycle {
         Ok(text)
     }
 
-    /// Returns the policy that [`Lifecycle::preview`] stored, and the images that it would affect now, in digest order.
+    /// Returns the policy that [`Lifecycle::preview`] stored, and the images that it would affect.
+    ///
+    /// An evaluation reads the whole repository. So if `is_later_page` is set, the result may be up to a minute old.
     ///
     /// # Errors
     /// - `Refused(NoRepository)` if the repository does not exist.
@@ -141,15 +167,24 @@ impl Lifecycle {
         &self,
         permit: Permit<'_>,
         name: &Name,
-    ) -> Result<(String, Vec<AffectedImage>), ServiceError> {
+        is_later_page: bool,
+    ) -> Result<Arc<PreviewResult>, ServiceError> {
         let repository = repositories::find(&self.view, &self.proposer, name).await?;
-        let preview: LifecyclePreview = self.configuration.find(permit, name.as_str()).await?;
+        let (record, preview) = self.configuration.find_record::<LifecyclePreview>(permit, name.as_str()).await?;
         if preview.incarnation != repository.incarnation {
             return Err(Refusal::NoDocument(DocumentId::of::<LifecyclePreview>(name.as_str())).into());
         }
-        let text = preview.text;
-        let affected = self.evaluate(name, self.check(&text)?).await?;
-        Ok((text, affected))
+        let key = (name.clone(), record.revision);
+        if let Some(result) = self.previews.get(&key).filter(|_| is_later_page) {
+            return Ok(result);
+        }
+        let images = self.evaluate(name, self.check(&preview.text)?).await?;
+        let count = |action| images.iter().filter(|image| image.decision.action == action).count() as u64;
+        let counts =
+            LifecycleCounts { expired: count(LifecycleAction::Expire), archived: count(LifecycleAction::Archive) };
+        let result = Arc::new(PreviewResult { text: preview.text, images, counts });
+        self.previews.put(key, result.clone(), PREVIEW_TTL);
+        Ok(result)
     }
 
     /// Runs the lifecycle policy of one repository immediately.
@@ -276,6 +311,8 @@ impl Lifecycle {
     /// early. The state's clock follows the leader's, but makes a large jump only if a majority of the nodes confirms
     /// it.
     async fn evaluate(&self, name: &Name, policy: LifecyclePolicy) -> Result<Vec<AffectedImage>, ServiceError> {
+        #[cfg(any(test, feature = "test-support"))]
+        self.evaluations.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let (view, name) = (self.view.load(), name.clone());
         let now = self.proposer.certain_time(view.meta.time);
         Ok(self.host.blocking.run(move || evaluate(&view, &name, &policy, now)).await?)

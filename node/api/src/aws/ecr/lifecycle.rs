@@ -1,11 +1,9 @@
-use std::collections::BTreeMap;
-
 use flotilla_aws::{
     ecr::*,
     flotilla::{RunLifecycle, RunLifecycleInput, RunLifecycleOutput},
 };
 use flotilla_registry::lifecycle::LifecycleAction;
-use flotilla_service::{AffectedImage, StoredLifecyclePolicy};
+use flotilla_service::{AffectedImage, LifecycleCounts, StoredLifecyclePolicy};
 
 use super::images::image_id;
 use crate::aws::{Call, Failure, calls, page::Page};
@@ -78,49 +76,49 @@ async fn get_preview(
 ) -> Result<GetLifecyclePolicyPreviewOutput, Failure> {
     let (registry_id, name) = call.target(input.registry_id.as_deref(), &input.repository_name)?;
     let page = Page::read::<GetLifecyclePolicyPreview>(call, input.next_token.as_deref(), input.max_results)?;
-    let (lifecycle_policy_text, mut affected) = call.services().lifecycle.preview_result(call.permit, &name).await?;
-    let summary = summary(&affected);
-    if let Some(ids) = input.image_ids {
-        let ids = ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id));
-        let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
-        affected.retain(|image| {
+    let preview = call.services().lifecycle.preview_result(call.permit, &name, page.after.is_some()).await?;
+    let ids = input.image_ids.map(|ids| {
+        ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id)).collect::<Result<Vec<_>, Failure>>()
+    });
+    let ids = ids.transpose()?;
+    let tag_status = input.filter.and_then(|filter| filter.tag_status);
+    let is_named = |image: &&AffectedImage| {
+        ids.as_ref().is_none_or(|ids| {
             ids.iter().any(|id| {
                 id.digest.is_none_or(|digest| digest == image.digest)
                     && id.tag.as_ref().is_none_or(|tag| image.tags.contains(tag))
             })
-        });
-    } else {
-        affected.retain(|image| page.after.as_ref().is_none_or(|after| image.digest.to_string() > *after));
-    }
-    match input.filter.and_then(|filter| filter.tag_status).as_deref() {
-        Some("TAGGED") => affected.retain(|image| !image.tags.is_empty()),
-        Some("UNTAGGED") => affected.retain(|image| image.tags.is_empty()),
-        _ => {}
-    }
+        })
+    };
+    let has_status = |image: &&AffectedImage| match tag_status.as_deref() {
+        Some("TAGGED") => !image.tags.is_empty(),
+        Some("UNTAGGED") => image.tags.is_empty(),
+        _ => true,
+    };
+    let is_earlier =
+        |image: &AffectedImage| page.after.as_ref().is_some_and(|after| image.digest.to_string() <= *after);
+    let rest = preview.images.iter().skip(preview.images.partition_point(is_earlier));
+    let mut affected: Vec<_> = rest.filter(is_named).filter(has_status).take(page.fetch_count()).cloned().collect();
     let next_token =
         page.truncate::<GetLifecyclePolicyPreview, _>(call, &mut affected, |image| image.digest.to_string())?;
     Ok(GetLifecyclePolicyPreviewOutput {
         registry_id,
         repository_name: input.repository_name,
-        lifecycle_policy_text,
+        lifecycle_policy_text: preview.text.clone(),
         status: "COMPLETE".to_owned(),
         preview_results: affected.into_iter().map(result).collect(),
-        summary,
+        summary: summary(preview.counts),
         next_token,
     })
 }
 
-fn summary(affected: &[AffectedImage]) -> LifecyclePolicyPreviewSummary {
-    let mut counts = BTreeMap::new();
-    for image in affected {
-        *counts.entry(image.decision.action).or_insert(0) += 1;
-    }
-    let transitioning = counts.get(&LifecycleAction::Archive).map(|count| TransitioningImageTotalCount {
+fn summary(counts: LifecycleCounts) -> LifecyclePolicyPreviewSummary {
+    let transitioning = (counts.archived > 0).then(|| TransitioningImageTotalCount {
         target_storage_class: "ARCHIVE".to_owned(),
-        image_total_count: *count,
+        image_total_count: counts.archived,
     });
     LifecyclePolicyPreviewSummary {
-        expiring_image_total_count: counts.get(&LifecycleAction::Expire).copied().unwrap_or_default(),
+        expiring_image_total_count: counts.expired,
         transitioning_image_total_counts: transitioning.map(|count| vec![count]),
     }
 }
