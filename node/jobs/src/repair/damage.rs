@@ -97,6 +97,10 @@ impl DamageLog {
         self.state().open.contains_key(digest)
     }
 
+    pub(crate) fn open_digests(&self) -> Vec<Digest> {
+        self.state().open.keys().copied().collect()
+    }
+
     pub(crate) fn mark_stuck(&self, digest: &Digest) {
         if let Some(open) = self.state().open.get_mut(digest) {
             open.is_stuck = true;

@@ -10,6 +10,7 @@ use std::{
 use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
 use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
+use flotilla_registry::event::CopyState;
 use flotilla_runtime::{Throttle, read_file, write_file};
 use serde::{Deserialize, Serialize};
 use tokio::{
@@ -141,6 +142,12 @@ impl Scrub {
             pass.skipped += 1;
         }
         self.replicas.collect_damage();
+        // A pull or a push may have replaced a copy whose next repair attempt is minutes away.
+        for digest in self.replicas.damage.open_digests() {
+            if self.replicas.transfer.holds(&digest).await.unwrap_or(false) {
+                self.replicas.damage.record_outcome(digest, CopyState::Repaired);
+            }
+        }
         self.update(&pass, |state| {
             let verified_at = if pass.skipped == 0 { Some(pass.began_at) } else { state.verified_at };
             *state = State { running: None, last: Some(pass), verified_at };

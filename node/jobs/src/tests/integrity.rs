@@ -174,3 +174,22 @@ async fn blobs_that_all_nodes_misread_for_a_while_come_back_by_themselves() {
         until("no node reports a loss", async || all_report(0)).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_scrub_reports_no_loss_of_a_blob_that_was_stored_again() {
+    let mut fleet = Fleet::with_nodes(&[]).await;
+    let digest = fleet.add_durable_blobs(N1, 1).await[0];
+    let node = fleet.node(N1);
+    let bytes = flotilla_runtime::read_file(&*node.host.disk, &sealed_path(&digest), LEN).unwrap().unwrap();
+    fleet.flip_byte(N1, &digest);
+    let scrub = fleet.scrub(N1).await;
+    sleep(Duration::from_secs(300)).await;
+    assert_eq!(scrub.report().unrecoverable, 1);
+
+    let mut writer = node.blobs.begin(&digest, ByteLen(LEN)).await.unwrap();
+    writer.write(bytes.into()).await.unwrap();
+    writer.publish().await.unwrap();
+    scrub.start_scrub();
+    until("the scrub ends", async || scrub.report().scrub.is_none()).await;
+    assert_eq!(scrub.report().unrecoverable, 0);
+}
