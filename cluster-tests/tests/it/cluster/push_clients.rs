@@ -154,6 +154,17 @@ fn containerd(fixture: &PushFixture, other: &Client) {
     let pushed = fixture.reference(1, "containerd");
     containerd.run(&["images", "push", "--plain-http", "--user", &fixture.login(), &pushed, &source]);
     pull(other, "own/containerd", "v1", &image);
+
+    // containerd asks for the tag with HEAD, both before it pulls and before it pushes.
+    let blocked = format!("own/containerd@{}", image.digest());
+    fixture.cluster.node(0).run(&["image", "block", &blocked, "--reason", "compromised"]);
+    let mut fetch = containerd.command(&["content", "fetch", "--plain-http", "--user", &fixture.login(), &pushed]);
+    assert!(!fetch.output().unwrap().status.success(), "containerd pulled a blocked image that it already had");
+    let fixed = Image::oci(759, &[100]);
+    fixture.source_registry.put("own/containerd", "v1", &fixed);
+    containerd.run(&["content", "fetch", "--plain-http", &source]);
+    containerd.run(&["images", "push", "--plain-http", "--user", &fixture.login(), &pushed, &source]);
+    pull(other, "own/containerd", "v1", &fixed);
 }
 
 /// Copies multi-platform images and a signature with skopeo, and checks that they arrive byte for byte.
