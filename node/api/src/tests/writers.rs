@@ -169,6 +169,9 @@ async fn an_evicted_layer_is_uploaded_again_during_an_outage() {
     assert_eq!(world.push("HEAD", &format!("/v2/quay/app/blobs/{digest}"), &[], b"").await.status, 404);
     let mount = format!("/v2/quay/app/blobs/uploads/?mount={digest}&from=quay/app");
     assert_eq!(world.push("POST", &mount, &[], b"").await.status, 202);
+    let check = json!({ "repositoryName": "quay/app", "layerDigests": [digest] });
+    let checked = world.json(Ecr, "BatchCheckLayerAvailability", check).await;
+    assert_eq!(checked["layers"][0]["layerAvailability"], "UNAVAILABLE");
     world.push_blob("quay/app", b"base").await;
     assert_eq!(world.push_manifest("quay/app", "own", &manifest(&[b"base"], json!({}))).await.status, 201);
 }

@@ -11,7 +11,7 @@ use flotilla_registry::cache_rule::Target;
 use tokio::time::timeout;
 
 use super::{Freshness, Pull, ServedManifest, alias::is_outage, failure::Failure};
-use crate::{Permit, ServiceError};
+use crate::{Permit, ServiceError, settings::rules::content::allows_push};
 
 /// How long the lookup of a push waits for the upstream.
 const UPSTREAM_WAIT: Duration = Duration::from_secs(4);
@@ -120,6 +120,16 @@ impl Pull {
             false => self.has_copy(digest).await,
         };
         Ok(is_stored.then_some(len))
+    }
+
+    /// Returns whether a linked blob is lost, or evicted from a repository that accepts pushes.
+    pub(crate) async fn needs_upload(&self, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
+        let target = self.target(repository);
+        let accepts_pushes = target.rule().map_or(Ok(true), |rule| allows_push(&self.context.view.load(), rule))?;
+        match accepts_pushes {
+            true => Ok(self.stored_len(&target, digest).await?.is_none()),
+            false => self.is_unrecoverable(&target, digest).await,
+        }
     }
 
     async fn has_copy(&self, digest: &Digest) -> bool {
