@@ -94,6 +94,8 @@ impl LeaderClient {
             };
             match sent {
                 SendOutcome::Committed(index, replies) => {
+                    // Do this before the wait, which fails if the leader sends the log to a copy of this node.
+                    self.writer.op_ids.observe(commands, &replies.0, self.writer.clock.now());
                     let mut view = self.view.clone();
                     let applied = timeout_at(deadline, view.wait_until(|view| view.applied >= index)).await;
                     return match applied {

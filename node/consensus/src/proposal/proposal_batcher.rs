@@ -158,9 +158,6 @@ impl ProposalBatcher {
         self.in_flight.spawn(async move {
             let answer = leader_client.propose(&commands, len_bytes, deadline).await;
             op_ids.finish(&commands);
-            if let Ok(Replies(replies)) = &answer {
-                op_ids.observe(&commands, replies, leader_client.writer.clock.now());
-            }
             respond(replies, answer);
         });
     }
