@@ -26,7 +26,8 @@ const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) enum StopOutcome {
     Stopped,
-    /// Restart immediately, to complete a promotion or to recover from a disk error. The listening sockets stay open for the new process.
+    /// Restart immediately, to complete a promotion or to recover from a disk error. The listening sockets stay open
+    /// for the new process.
     Restart(Vec<TcpListener>),
     /// Rejoin under a new id, because the other nodes refuse the current one. Either this node's log lacks entries that
     /// it had acknowledged, or the node was declared lost.

@@ -1,7 +1,7 @@
 //! Maintains the time in the replicated state, which is taken from the leader's timestamps on log entries.
 //!
-//! This time makes a large jump forwards only if the clocks of a majority of nodes agree, and goes backwards only to undo
-//! such a jump. See invariant 19 in `docs/invariants.md`.
+//! This time makes a large jump forwards only if the clocks of a majority of nodes agree, and goes backwards only to
+//! undo such a jump. See invariant 19 in `docs/invariants.md`.
 
 use std::{collections::BTreeSet, time::Duration};
 
