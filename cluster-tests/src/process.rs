@@ -330,6 +330,10 @@ impl Flotilla {
         wait_for_some("the server to end", STOP_DEADLINE, || self.child.try_wait().expect("a child of ours"))
     }
 
+    pub fn has_exited(&mut self) -> bool {
+        !matches!(self.child.try_wait(), Ok(None))
+    }
+
     /// Stops a multi-node `dev` and waits until it and its child nodes have exited. After a `SIGKILL`, the children
     /// would keep writing until they noticed that their parent is gone.
     fn stop_dev_nodes(&mut self) {

@@ -8,6 +8,7 @@ mod console;
 mod deploy;
 mod durability;
 mod encryption;
+mod model;
 mod node;
 mod project;
 mod pull;

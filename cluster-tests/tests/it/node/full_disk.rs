@@ -37,7 +37,11 @@ impl Tmpfs {
     pub(crate) fn shrink_to_leave(&self, spare_bytes: u64) {
         let used = run(Command::new("df").args(["--output=used", "-B1"]).arg(self.path()));
         let used: u64 = used.lines().nth(1).unwrap().trim().parse().unwrap();
-        run(Command::new("mount").args(["-o", &format!("remount,size={}", used + spare_bytes)]).arg(self.path()));
+        self.resize(&(used + spare_bytes).to_string());
+    }
+
+    pub(crate) fn resize(&self, size: &str) {
+        run(Command::new("mount").args(["-o", &format!("remount,size={size}")]).arg(self.path()));
     }
 }
 

@@ -1,0 +1,90 @@
+//! Drives a real cluster and a [reference model](reference) with the same random operations and faults, and compares
+//! them after every step and after a final restore.
+//!
+//! A new feature joins with a variant of [`plan::Operation`], its rule in [`reference`], its requests in
+//! [`operations`], and whatever it promises in [`compare`].
+
+mod catalogue;
+mod client;
+mod compare;
+mod faults;
+mod operations;
+mod plan;
+mod reference;
+mod run;
+mod site;
+
+use std::{collections::BTreeMap, env, io::Write};
+
+use plan::Plan;
+use run::Outcome;
+use site::Tools;
+
+/// The number of steps of a seed in CI.
+const QUICK_STEPS: usize = 24;
+/// The number of steps of a seed in [`many_seeds`], unless `STEPS` says otherwise.
+const LONG_STEPS: usize = 60;
+
+#[test]
+fn one_node_behaves_like_the_model() {
+    assert_passes(0);
+}
+
+#[test]
+fn three_nodes_behave_like_the_model() {
+    assert_passes(1);
+}
+
+#[test]
+fn two_regions_behave_like_the_model() {
+    assert_passes(2);
+}
+
+fn assert_passes(seed: u64) {
+    let Some(tools) = Tools::find() else { return };
+    let outcome = run::run(&tools, &Plan::new(seed, QUICK_STEPS));
+    assert!(outcome.failure.is_none(), "{outcome}");
+}
+
+/// Runs the seeds in `SEEDS`, and prints how often each kind of step ran. With `SHRINK=N`, a failed seed runs up to N
+/// more times, to find a shorter list of steps that fails too.
+#[test]
+#[ignore = "runs for as long as SEEDS says; see docs/development.md"]
+fn many_seeds() {
+    let Some(tools) = Tools::find() else { return };
+    let number = |name, default| env::var(name).map_or(default, |text| text.parse().expect("a number"));
+    let seeds = env::var("SEEDS").unwrap_or_else(|_| "0..3".to_owned());
+    let (first, end) = seeds.split_once("..").expect("SEEDS=FIRST..END");
+    let (mut counts, mut failed) = (BTreeMap::<String, usize>::new(), Vec::new());
+    for seed in first.parse().unwrap()..end.parse().unwrap() {
+        let mut outcome = run::run(&tools, &Plan::new(seed, number("STEPS", LONG_STEPS)));
+        outcome.done.steps.iter().for_each(|step| *counts.entry(step.kind()).or_default() += 1);
+        if outcome.failure.is_some() {
+            failed.push(seed);
+            outcome = shrink(&tools, outcome, number("SHRINK", 0));
+        }
+        // A long run shows its progress, so this bypasses the test harness's capture.
+        writeln!(std::io::stderr(), "{outcome}").unwrap();
+    }
+    writeln!(std::io::stderr(), "steps: {counts:?}").unwrap();
+    assert!(failed.is_empty(), "these seeds failed: {failed:?}");
+}
+
+/// Leaves out ever smaller runs of steps, and keeps each shorter plan that still fails.
+fn shrink(tools: &Tools, mut shortest: Outcome, mut runs: usize) -> Outcome {
+    let (mut length, mut start) = (shortest.done.steps.len() / 2, 0);
+    while runs > 0 && length > 0 {
+        let mut plan = shortest.done.clone();
+        if start >= plan.steps.len() {
+            (length, start) = (length / 2, 0);
+            continue;
+        }
+        plan.steps.drain(start..plan.steps.len().min(start + length));
+        runs -= 1;
+        match run::run(tools, &plan) {
+            outcome if outcome.failure.is_some() => shortest = outcome,
+            _ => start += length,
+        }
+    }
+    shortest
+}

@@ -1,0 +1,149 @@
+//! Compares the real cluster with the model. An error is a difference that may still pass, because nodes apply changes
+//! and convert files a moment later.
+
+use std::{
+    collections::BTreeSet,
+    path::PathBuf,
+    process::Command,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use cluster_tests::{Content, Image};
+use serde_json::json;
+
+use super::{
+    catalogue::{ItemId, REPOSITORIES, RepositoryId},
+    client::{Attempt, Node, done_if, download, ensure, send},
+    faults::blob_files,
+    plan::FAR_NODE,
+    reference::{KeyState, Model, Verdict},
+    site::Site,
+};
+use crate::support::common::{blob_path, manifest_path};
+
+/// Compares all that a user sees through one node: the keys, the lists of images, and every pull.
+pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
+    for (key, expected) in site.keys.iter().zip(model.state.keys) {
+        let found = key_state(node, key)?;
+        ensure(found == expected, || format!("{key} is {found:?}, not {expected:?}"))?;
+    }
+    (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
+    model.state.held().try_for_each(|(repository, item)| pull(node, model, repository, item))
+}
+
+pub fn key_state(node: &Node, key: &str) -> Attempt<KeyState> {
+    let described = node.kms("DescribeKey", &json!({"KeyId": key}));
+    assert!(!described.as_ref().is_err_and(|error| error.contains("NotFound")), "{key} is gone: {described:?}");
+    Ok(match described?["KeyMetadata"]["KeyState"].as_str().unwrap() {
+        "Enabled" => KeyState::Enabled,
+        "Disabled" => KeyState::Disabled,
+        "PendingDeletion" => KeyState::PendingDeletion,
+        other => panic!("{key} is {other}"),
+    })
+}
+
+fn listing(node: &Node, model: &Model<'_>, repository: RepositoryId) -> Attempt {
+    let (name, contents) = (REPOSITORIES[repository].name, &model.state.repositories[repository]);
+    let described = node.ecr("DescribeImages", &json!({"repositoryName": name}));
+    // The first import creates the private repository.
+    if described.is_err() && REPOSITORIES[repository].is_private && contents.images.is_empty() {
+        return done_if("RepositoryNotFound", described);
+    }
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs_f64();
+    let mut found = BTreeSet::new();
+    for details in described?["imageDetails"].as_array().unwrap() {
+        assert!(
+            details["imagePushedAt"].as_f64().unwrap() < now + 3600.0,
+            "an image is dated in the future: {details}"
+        );
+        let item = model.catalogue.items.iter().position(|item| details["imageDigest"] == item.image.digest());
+        let item = item.unwrap_or_else(|| panic!("{name} has an image that no step has pushed: {details}"));
+        let tags = details["imageTags"].as_array().into_iter().flatten().map(|tag| tag.as_str().unwrap().to_owned());
+        if !contents.leftovers.contains(&item) {
+            found.insert((item, tags.collect::<BTreeSet<_>>()));
+        }
+    }
+    let expected: BTreeSet<_> = contents.images.iter().map(|item| (*item, tags(model, repository, *item))).collect();
+    ensure(found == expected, || format!("{name} has the items {found:?}, not {expected:?}"))
+}
+
+fn tags(model: &Model<'_>, repository: RepositoryId, item: ItemId) -> BTreeSet<String> {
+    let tags = model.state.repositories[repository].tags.iter();
+    tags.filter(|(_, tagged)| **tagged == item).map(|(tag, _)| tag.clone()).collect()
+}
+
+/// Pulls one image under all its names, as root and anonymously.
+pub fn pull(node: &Node, model: &Model<'_>, repository: RepositoryId, item: ItemId) -> Attempt {
+    let (name, image, root) = (REPOSITORIES[repository].name, &model.catalogue.items[item].image, node.root());
+    let (verdict, by_digest) = (model.verdict(repository, item), manifest_path(name, image.digest()));
+    let status = if verdict == Verdict::Served { 200 } else { 403 };
+    for tag in tags(model, repository, item) {
+        let answer = send(&root, "GET", &manifest_path(name, &tag), &[status])?;
+        ensure(status != 200 || answer.body == image.manifest.bytes(), || format!("{name}:{tag} is another image"))?;
+    }
+    let blobs = image.blobs.iter().map(|blob| (blob_path(name, blob), blob));
+    let parts: Vec<_> = [(by_digest.clone(), &image.manifest)].into_iter().chain(blobs).collect();
+    match verdict {
+        Verdict::Served => parts.iter().try_for_each(|(path, content)| download(&root, path, content))?,
+        Verdict::ManifestRefused => _ = send(&root, "GET", &by_digest, &[403])?,
+        Verdict::Closed => parts.iter().try_for_each(|(path, _)| send(&root, "GET", path, &[403]).map(drop))?,
+    }
+    if REPOSITORIES[repository].is_private {
+        parts.iter().try_for_each(|(path, _)| send(&node.anonymous(), "GET", path, &[401, 403]).map(drop))
+    } else {
+        send(&node.anonymous(), "GET", &by_digest, if status == 200 { &[200] } else { &[401, 403] }).map(drop)
+    }
+}
+
+/// Compares what the disks hold: enough copies of pushed blobs, the replicas, and no plain text of encrypted blobs.
+pub fn disks(site: &Site<'_>, model: &Model<'_>) -> Attempt {
+    let (files, items) = (Files::of(site), &model.catalogue.items);
+    let pushed = model.state.held().map(|(_, item)| &items[item]).filter(|item| !item.is_upstream());
+    for blob in pushed.flat_map(|item| &item.image.blobs) {
+        let holders = files.holders(blob);
+        let is_enough = holders.len() >= site.machines.len().min(2);
+        ensure(is_enough, || format!("only the nodes {holders:?} have the pushed blob {}", blob.digest()))?;
+    }
+    for item in model.replicated() {
+        let is_there = items[item].image.blobs.iter().all(|blob| files.holders(blob).contains(&FAR_NODE));
+        ensure(is_there, || format!("the other region lacks blobs of the replicated item {item}"))?;
+    }
+    encryption(model, &site.machines.iter().map(|machine| machine.data()).collect::<Vec<_>>())
+}
+
+/// Checks that no file below `folders` has the plain text of a layer that must be encrypted.
+pub fn encryption(model: &Model<'_>, folders: &[PathBuf]) -> Attempt {
+    let markers = model.encrypted_blobs().into_iter().filter_map(|digest| model.catalogue.markers.get(digest));
+    let patterns: Vec<_> = markers.map(|marker| format!("-e{marker}")).collect();
+    if patterns.is_empty() {
+        return Ok(());
+    }
+    let found = Command::new("grep").env("LC_ALL", "C").arg("-rlsF").args(patterns).args(folders).output().unwrap();
+    ensure(found.stdout.is_empty(), || {
+        format!("these files must be encrypted: {}", String::from_utf8_lossy(&found.stdout))
+    })
+}
+
+/// Checks that an exported archive has the manifests and blobs of `images`.
+pub fn archive<'a>(bytes: &[u8], images: impl Iterator<Item = &'a Image>) -> Attempt {
+    let mut archive = tar::Archive::new(bytes);
+    let paths: Vec<_> = archive.entries().unwrap().map(|entry| entry.unwrap().path().unwrap().into_owned()).collect();
+    images.flat_map(|image| image.blobs.iter().chain([&image.manifest])).try_for_each(|part| {
+        let is_there = paths.iter().any(|path| path.ends_with(&part.digest()["sha256:".len()..]));
+        ensure(is_there, || format!("the archive lacks {}", part.digest()))
+    })
+}
+
+/// The names of each node's complete blobs.
+pub struct Files(Vec<BTreeSet<String>>);
+
+impl Files {
+    pub fn of(site: &Site<'_>) -> Self {
+        let digest = |file: &PathBuf| file.file_stem().unwrap().to_string_lossy().replace('-', ":");
+        Self(site.machines.iter().map(|machine| blob_files(&machine.data()).iter().map(digest).collect()).collect())
+    }
+
+    pub fn holders(&self, blob: &Content) -> Vec<usize> {
+        (0..self.0.len()).filter(|node| self.0[*node].contains(blob.digest())).collect()
+    }
+}

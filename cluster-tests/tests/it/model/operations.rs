@@ -1,0 +1,238 @@
+//! Performs operations on the real cluster, as users and operators would. Each can be repeated after a failure.
+
+use std::{collections::BTreeSet, fs};
+
+use cluster_tests::{
+    Content, Image,
+    scanning::Advisories,
+    upstream::{Cut, Fault, On, Times},
+};
+use serde_json::json;
+
+use super::{
+    catalogue::{ItemId, KEYS, REPOSITORIES, RepositoryId},
+    client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
+    compare,
+    plan::{Hiccup, Operation},
+    reference::{KeyState, Model},
+    site::{FAR_REGION, LOGIN, PRIVATE_HOST, Site, eventually},
+};
+use crate::support::{
+    common::{DOCKER_HUB, manifest_path},
+    push,
+};
+
+/// A repository that the model does not describe. It takes the writes that make a node notice a fault.
+const SCRATCH: &str = "scratch";
+
+/// Creates the keys, rules and repositories, and fills the upstreams.
+pub fn prepare(site: &mut Site<'_>, model: &Model<'_>) {
+    let node = site.node(0);
+    site.keys = (0..KEYS).map(|_| node.aws.create_key()).collect();
+    node.aws.ecr("PutAccountSetting", &json!({"name": "BLOB_MOUNTING", "value": "ENABLED"}));
+    let login = json!({"username": LOGIN[0], "accessToken": LOGIN[1]}).to_string();
+    let secret =
+        node.aws.secrets("CreateSecret", &json!({"Name": "ecr-pullthroughcache/private", "SecretString": login}));
+    for rule in [
+        json!({"ecrRepositoryPrefix": "docker-hub", "upstreamRegistryUrl": DOCKER_HUB}),
+        json!({"ecrRepositoryPrefix": "private", "upstreamRegistryUrl": PRIVATE_HOST, "credentialArn": secret["ARN"]}),
+    ] {
+        node.aws.ecr("CreatePullThroughCacheRule", &rule);
+    }
+    eventually(|| node.run("rule set docker-hub --allow-push"));
+    for (id, repository) in REPOSITORIES.iter().enumerate() {
+        if !repository.is_private {
+            eventually(|| create_repository(site, &node, id));
+        }
+        let Some(name) = repository.upstream_name else { continue };
+        for (id, item) in model.catalogue.items.iter().enumerate().filter(|(_, item)| item.is_upstream()) {
+            let tag = model.catalogue.fixed_tag(id).unwrap();
+            site.upstreams[usize::from(repository.is_private)].put(name, &tag, &item.image);
+        }
+    }
+    node.aws.ecr("CreateRepository", &json!({"repositoryName": SCRATCH}));
+    if site.scans {
+        let database = "flotilla-scanning/trivy-db";
+        node.aws.ecr("CreateRepository", &json!({"repositoryName": database}));
+        push::image(&node.root(), database, "2", &Advisories::common().artifact(1));
+    }
+}
+
+/// Makes the node write to its blob store and its log.
+pub fn write_scratch(node: &Node, seed: u64) -> Attempt {
+    let image = Image::oci(seed, &[1000]);
+    image.blobs.iter().try_for_each(|blob| upload(&node.root(), SCRATCH, blob, None))?;
+    put_manifest(&node.root(), SCRATCH, "latest", &image)
+}
+
+/// Returns whether the model can predict the operation. It cannot order two images with the same push time, which
+/// happens while state time stands still.
+pub fn is_predictable(node: &Node, operation: &Operation) -> Attempt<bool> {
+    let Operation::Lifecycle { repository, .. } = operation else { return Ok(true) };
+    let described = node.ecr("DescribeImages", &json!({"repositoryName": REPOSITORIES[*repository].name}))?;
+    let images = described["imageDetails"].as_array().unwrap();
+    Ok(images.iter().map(|image| image["imagePushedAt"].to_string()).collect::<BTreeSet<_>>().len() == images.len())
+}
+
+/// Makes the upstream fail the next request of an import.
+pub fn arm_hiccup(site: &Site<'_>, operation: &Operation) {
+    let Operation::Import { repository, hiccup: Some(hiccup), .. } = operation else { return };
+    let (on, fault) = match hiccup {
+        Hiccup::TooManyRequests => (On::any(), Fault::status(429)),
+        Hiccup::Unavailable => (On::any(), Fault::status(503)),
+        Hiccup::HangUp => (On::any(), Fault::HangUp),
+        Hiccup::WrongBytes => (On::blobs().by("GET"), Fault::WrongBytes),
+        Hiccup::CutBody => (On::blobs().by("GET"), Fault::CutBody { after_bytes: 50, how: Cut::Reset }),
+    };
+    site.upstreams[usize::from(REPOSITORIES[*repository].is_private)].fault(on, Times::Once, fault);
+}
+
+/// Tries the operation once through `node`. `model` describes the cluster before it.
+pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &Operation) -> Attempt {
+    use Operation as O;
+    let name = |repository: RepositoryId| REPOSITORIES[repository].name;
+    let image = |item: ItemId| &model.catalogue.items[item].image;
+    let run = |line: String| node.run(&line).map(drop);
+    match *operation {
+        O::Push { repository, item, ref tag, mount_from } => {
+            let pushed = push(node, model, repository, item, tag.as_deref(), mount_from);
+            match model.accepts_push(repository, item) {
+                true => pushed,
+                false => done_if("status 403", pushed.map(|()| panic!("a push that must be refused succeeded"))),
+            }
+        }
+        O::Import { repository, item, .. } if model.state.repositories[repository].images.contains(&item) => Ok(()),
+        O::Import { repository, item, .. } => {
+            let tag = model.catalogue.fixed_tag(item).unwrap();
+            download(&node.root(), &manifest_path(name(repository), &tag), &image(item).manifest)
+        }
+        O::Tag { repository, item, ref tag } => {
+            put_manifest(&node.pusher(name(repository), None)?, name(repository), tag, image(item))
+        }
+        O::DeleteTag { repository, ref tag } => {
+            send(&node.root(), "DELETE", &manifest_path(name(repository), tag), &[202, 404]).map(drop)
+        }
+        O::DeleteImage { repository, item } => {
+            let ids = json!([{"imageDigest": image(item).digest()}]);
+            node.ecr("BatchDeleteImage", &json!({"repositoryName": name(repository), "imageIds": ids})).map(drop)
+        }
+        O::Recreate { repository } => {
+            let input = json!({"repositoryName": name(repository), "force": true});
+            done_if("RepositoryNotFound", node.ecr("DeleteRepository", &input))?;
+            create_repository(site, node, repository)
+        }
+        O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
+        O::Collect => collect(site, node),
+        O::Evict => run("cache evict --to 0%".to_owned()),
+        O::Gate { repository, is_on: false } => run(format!("repository gate {} --off", name(repository))),
+        O::Gate { repository, is_on: true } => {
+            for item in model.to_scan(repository) {
+                let scanned = node.run(&format!("image scan {}@{} --wait", name(repository), image(item).digest()))?;
+                ensure(scanned.contains("CVE-2023-4911"), || format!("the scan found no vulnerability: {scanned}"))?;
+            }
+            run(format!("repository gate {} --severity high", name(repository)))
+        }
+        O::Block { item, is_on: true } => run(format!("image block {SCRATCH}@{} --reason test", image(item).digest())),
+        O::Block { item, is_on: false } => {
+            done_if("ResourceNotFound", run(format!("image unblock {SCRATCH}@{}", image(item).digest())))
+        }
+        O::SetKey { key, state } => set_key(node, &site.keys[key], state),
+        O::RotateKey { key } => node.kms("RotateKeyOnDemand", &json!({"KeyId": site.keys[key]})).map(drop),
+        O::RotateClusterKey => run("key rotate --cluster".to_owned()),
+        O::SetAes256 { is_on } => {
+            let value = if is_on { "ENABLED" } else { "DISABLED" };
+            node.ecr("PutAccountSetting", &json!({"name": "AES256_ENCRYPTION", "value": value})).map(drop)
+        }
+        O::Replicate => {
+            let covered = REPOSITORIES.iter().filter(|repository| repository.is_replicated);
+            let filters: Vec<_> = covered.map(|it| json!({"filter": it.name, "filterType": "PREFIX_MATCH"})).collect();
+            let destinations = json!([{"region": FAR_REGION, "registryId": "000000000000"}]);
+            let rules = json!([{"destinations": destinations, "repositoryFilters": filters}]);
+            node.ecr("PutReplicationConfiguration", &json!({"replicationConfiguration": {"rules": rules}})).map(drop)
+        }
+        O::Export { repository, item, to, ref tag } => {
+            let file = site.path("export.tar");
+            run(format!("image export {}@{} -o {}", name(repository), image(item).digest(), file.display()))?;
+            compare::archive(&fs::read(&file).unwrap(), model.exported(repository, item).into_iter().map(image))?;
+            run(format!("image import {} --to {}:{tag}", file.display(), name(to)))
+        }
+        O::Backup { keep } => {
+            let folder = site.back_up(node, keep)?;
+            // Earlier backups keep their plain files.
+            if keep == 1 { compare::encryption(model, &[folder]) } else { Ok(()) }
+        }
+        O::Restore => {
+            site.restore(model.layout.nodes());
+            Ok(())
+        }
+        O::Drain { node } => {
+            site.node((node + 1) % 3).run(&format!("node drain {} --wait", site.machines[node].name))?;
+            site.replace(node);
+            Ok(())
+        }
+    }
+}
+
+fn create_repository(site: &Site<'_>, node: &Node, repository: RepositoryId) -> Attempt {
+    let mut input = json!({"repositoryName": REPOSITORIES[repository].name});
+    if let Some(key) = REPOSITORIES[repository].key {
+        input["encryptionConfiguration"] = json!({"encryptionType": "KMS", "kmsKey": site.keys[key]});
+    }
+    done_if("RepositoryAlreadyExists", node.ecr("CreateRepository", &input))
+}
+
+fn push(
+    node: &Node,
+    model: &Model<'_>,
+    repository: RepositoryId,
+    item: ItemId,
+    tag: Option<&str>,
+    mount_from: Option<RepositoryId>,
+) -> Attempt {
+    let (name, items) = (REPOSITORIES[repository].name, &model.catalogue.items);
+    let client = node.pusher(name, mount_from.map(|source| REPOSITORIES[source].name))?;
+    for part in model.catalogue.with_children(item) {
+        let image = &items[part].image;
+        for blob in &image.blobs {
+            let has_blob = |held: &ItemId| items[*held].has_blob(blob.digest());
+            let source = mount_from.filter(|source| model.state.repositories[*source].images.iter().any(has_blob));
+            upload(&client, name, blob, source.map(|source| REPOSITORIES[source].name))?;
+        }
+        put_manifest(&client, name, tag.filter(|_| part == item).unwrap_or(image.digest()), image)?;
+    }
+    Ok(())
+}
+
+fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
+    let selection = json!({"tagStatus": "any", "countType": "imageCountMoreThan", "countNumber": keep});
+    let policy = json!({"rules": [{"rulePriority": 1, "selection": selection, "action": {"type": "expire"}}]});
+    node.ecr("PutLifecyclePolicy", &json!({"repositoryName": repository, "lifecyclePolicyText": policy.to_string()}))?;
+    node.run(&format!("lifecycle run {repository}"))?;
+    // The hourly run must not apply the policy later.
+    node.ecr("DeleteLifecyclePolicy", &json!({"repositoryName": repository})).map(drop)
+}
+
+/// Uploads a blob that no image names, and waits until no disk has it.
+fn collect(site: &Site<'_>, node: &Node) -> Attempt {
+    // A blob that an earlier collection has removed could be taken for a void one.
+    let unused = Content::from_bytes(format!("{:?}", std::time::Instant::now()));
+    upload(&node.root(), SCRATCH, &unused, None)?;
+    eventually(|| {
+        let holders = compare::Files::of(site).holders(&unused);
+        ensure(holders.is_empty(), || format!("the nodes {holders:?} have not collected {}", unused.digest()))
+    });
+    Ok(())
+}
+
+fn set_key(node: &Node, key: &str, wanted: KeyState) -> Attempt {
+    let input = json!({"KeyId": key});
+    if compare::key_state(node, key)? == KeyState::PendingDeletion {
+        node.kms("CancelKeyDeletion", &input)?;
+    }
+    match wanted {
+        KeyState::Enabled => node.kms("EnableKey", &input),
+        KeyState::Disabled => node.kms("DisableKey", &input),
+        KeyState::PendingDeletion => node.kms("ScheduleKeyDeletion", &json!({"KeyId": key, "PendingWindowInDays": 30})),
+    }
+    .map(drop)
+}

@@ -1,0 +1,338 @@
+//! The reference model: what a user may expect after a list of steps. It knows nothing of nodes, logs or files.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    catalogue::{Catalogue, ItemId, KEYS, Kind, REPOSITORIES, RepositoryId},
+    plan::{Fault, Layout, Operation, Step},
+};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum KeyState {
+    #[default]
+    Enabled,
+    Disabled,
+    PendingDeletion,
+}
+
+#[derive(Clone, Default)]
+pub struct Contents {
+    /// The images, oldest first.
+    pub images: Vec<ItemId>,
+    pub tags: BTreeMap<String, ItemId>,
+    /// Signatures and artifacts that may or may not exist, such as those of a deleted image. They must do no harm.
+    pub leftovers: BTreeSet<ItemId>,
+    pub has_gate: bool,
+    scanned: BTreeSet<ItemId>,
+    /// The images that the replication rule has covered.
+    replicated: BTreeSet<ItemId>,
+    /// Deleted or refused images whose blobs the repository may keep until the next collection.
+    uncollected: BTreeSet<ItemId>,
+    /// Deleted images that can be restored for days, and so keep their blobs.
+    restorable: BTreeSet<ItemId>,
+}
+
+/// Everything that a backup holds.
+#[derive(Clone, Default)]
+pub struct State {
+    pub repositories: [Contents; REPOSITORIES.len()],
+    pub keys: [KeyState; KEYS],
+    pub blocked: BTreeSet<ItemId>,
+    pub is_aes256_on: bool,
+    has_replication_rule: bool,
+}
+
+/// What a caller gets who pulls an image that exists.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Served,
+    /// A gate or a block refuses the manifest.
+    ManifestRefused,
+    /// The repository's key refuses the manifest and the blobs.
+    Closed,
+}
+
+pub struct Model<'a> {
+    pub catalogue: &'a Catalogue,
+    pub layout: Layout,
+    pub state: State,
+    pub fault: Option<Fault>,
+    newest_backup: Option<State>,
+    /// The state to which the cluster returns when the fault ends, if that makes all later changes void.
+    before_void_changes: Option<State>,
+}
+
+impl State {
+    pub fn held(&self) -> impl Iterator<Item = (RepositoryId, ItemId)> {
+        let repositories = self.repositories.iter().enumerate();
+        repositories.flat_map(|(id, contents)| contents.images.iter().map(move |item| (id, *item)))
+    }
+
+    fn holds(&self, repository: RepositoryId, item: ItemId) -> bool {
+        self.repositories[repository].images.contains(&item)
+    }
+
+    fn is_open(&self, repository: RepositoryId) -> bool {
+        REPOSITORIES[repository].key.is_none_or(|key| self.keys[key] == KeyState::Enabled)
+    }
+}
+
+impl<'a> Model<'a> {
+    pub fn new(catalogue: &'a Catalogue, layout: Layout) -> Self {
+        Self { catalogue, layout, state: State::default(), fault: None, newest_backup: None, before_void_changes: None }
+    }
+
+    pub fn verdict(&self, repository: RepositoryId, item: ItemId) -> Verdict {
+        let contents = &self.state.repositories[repository];
+        if !self.state.is_open(repository) {
+            Verdict::Closed
+        } else if self.state.blocked.contains(&item) || contents.has_gate && contents.scanned.contains(&item) {
+            Verdict::ManifestRefused
+        } else {
+            Verdict::Served
+        }
+    }
+
+    /// Returns whether a push of the item must succeed. Otherwise it must be refused. A gate refuses no push.
+    pub fn accepts_push(&self, repository: RepositoryId, item: ItemId) -> bool {
+        self.state.is_open(repository) && !self.state.blocked.contains(&item)
+    }
+
+    /// Returns the digests of the blobs that no disk and no new backup may have in plain text.
+    pub fn encrypted_blobs(&self) -> BTreeSet<&str> {
+        let blobs = |item: &ItemId| self.catalogue.items[*item].image.blobs.iter().map(|blob| blob.digest());
+        let mut encrypted: BTreeSet<_> = self.state.held().flat_map(|(_, item)| blobs(&item)).collect();
+        for (contents, repository) in self.state.repositories.iter().zip(&REPOSITORIES) {
+            if repository.key.is_none() && !self.state.is_aes256_on {
+                let kept = [&contents.leftovers, &contents.uncollected, &contents.restorable].into_iter().flatten();
+                for plain in contents.images.iter().chain(kept).flat_map(blobs) {
+                    encrypted.remove(plain);
+                }
+            }
+        }
+        encrypted
+    }
+
+    /// Returns the images that the other region must have: those that the rule covered, and their signatures.
+    pub fn replicated(&self) -> Vec<ItemId> {
+        let with_signatures = |contents: &Contents| {
+            let covered = contents.replicated.iter().copied().collect();
+            self.catalogue.with_attached(covered, |item| contents.images.contains(&item))
+        };
+        self.state.repositories.iter().flat_map(with_signatures).collect()
+    }
+
+    /// Returns the images that an export of `item` must contain.
+    pub fn exported(&self, repository: RepositoryId, item: ItemId) -> Vec<ItemId> {
+        self.catalogue.with_attached(self.catalogue.with_children(item), |attached| {
+            matches!(self.catalogue.items[attached].kind, Kind::Artifact(_)) && self.state.holds(repository, attached)
+        })
+    }
+
+    /// Returns the images that setting the repository's gate scans.
+    pub fn to_scan(&self, repository: RepositoryId) -> Vec<ItemId> {
+        let is_wanted =
+            |item: &ItemId| self.catalogue.items[*item].is_vulnerable() && !self.state.blocked.contains(item);
+        self.state.repositories[repository].images.iter().copied().filter(is_wanted).collect()
+    }
+
+    /// Returns whether the model can say what the step does.
+    pub fn allows(&self, step: &Step) -> bool {
+        let needs_other_nodes = |fault| {
+            matches!(fault, Fault::DeadDisk(_) | Fault::DamagedBlobs(_) | Fault::ClonedVolume(_) | Fault::Promotion(_))
+        };
+        match step {
+            Step::Do(operation) => self.fault_allows(operation) && self.state_allows(operation),
+            Step::Break(fault) => {
+                self.fault.is_none() && (self.layout != Layout::OneNode || !needs_other_nodes(*fault))
+            }
+            Step::Mend => self.fault.is_some(),
+        }
+    }
+
+    fn fault_allows(&self, operation: &Operation) -> bool {
+        use Operation as O;
+        let Some(fault) = self.fault else { return true };
+        match operation {
+            O::Restore | O::Drain { .. } | O::Evict | O::Gate { is_on: true, .. } => false,
+            // These wait for all nodes.
+            O::Collect | O::RotateClusterKey => matches!(fault, Fault::RollBack(_) | Fault::Outage(_)),
+            // The lost side may collect the only copies of an image whose deletion is void.
+            O::DeleteTag { .. } | O::DeleteImage { .. } | O::Recreate { .. } | O::Lifecycle { .. } => {
+                !matches!(fault, Fault::Promotion(_))
+            }
+            // A cached image that was refused until now may have been evicted.
+            O::Import { .. } | O::Block { is_on: false, .. } | O::Gate { .. } => !matches!(fault, Fault::Outage(_)),
+            _ => true,
+        }
+    }
+
+    fn state_allows(&self, operation: &Operation) -> bool {
+        use Operation as O;
+        let (state, items) = (&self.state, &self.catalogue.items);
+        let is_taggable = |item: ItemId| items[item].subject().is_none() && !items[item].is_upstream();
+        let accepts_all = |repository, item| {
+            !REPOSITORIES[repository as usize].is_private
+                && self.catalogue.with_children(item).into_iter().all(|part| self.accepts_push(repository, part))
+        };
+        match *operation {
+            O::Push { repository, item, ref tag, .. } => {
+                let is_named_well = match items[item].subject() {
+                    Some(subject) => state.holds(repository, subject) && *tag == self.catalogue.fixed_tag(item),
+                    None => is_taggable(item),
+                };
+                // A refused index would leave some of its children behind.
+                let is_whole = items[item].children().is_empty() || accepts_all(repository, item);
+                is_named_well && is_whole && !REPOSITORIES[repository].is_private
+            }
+            O::Import { item, .. } => !state.blocked.contains(&item),
+            O::Tag { repository, item, .. } => {
+                state.holds(repository, item) && is_taggable(item) && accepts_all(repository, item)
+            }
+            O::DeleteTag { repository, ref tag } => state.repositories[repository].tags.contains_key(tag),
+            O::DeleteImage { repository, item } => state.holds(repository, item) && !self.is_child(repository, item),
+            O::Recreate { repository } => state.is_open(repository) && REPOSITORIES[repository].upstream_name.is_none(),
+            O::Lifecycle { repository, .. } => !state.repositories[repository].images.is_empty(),
+            O::Gate { repository, is_on } => {
+                let has_gate = state.repositories[repository].has_gate;
+                if is_on { state.is_open(repository) && !self.to_scan(repository).is_empty() } else { has_gate }
+            }
+            O::Block { item, is_on } => {
+                let is_image = items[item].subject().is_none() && items[item].children().is_empty();
+                is_image && is_on != state.blocked.contains(&item)
+            }
+            O::RotateKey { key } => state.keys[key] == KeyState::Enabled,
+            O::Replicate => self.layout == Layout::TwoRegions && !state.has_replication_rule,
+            O::Export { repository, item, to, .. } => {
+                let is_served = |part| self.verdict(repository, part) == Verdict::Served;
+                let is_readable =
+                    state.holds(repository, item) && self.exported(repository, item).into_iter().all(is_served);
+                is_readable && is_taggable(item) && accepts_all(to, item)
+            }
+            O::Restore => self.newest_backup.is_some(),
+            O::Drain { .. } => self.layout != Layout::OneNode,
+            O::Collect | O::Evict | O::SetKey { .. } | O::RotateClusterKey | O::SetAes256 { .. } | O::Backup { .. } => {
+                true
+            }
+        }
+    }
+
+    pub fn apply(&mut self, step: &Step) {
+        match step {
+            Step::Do(operation) => self.perform(operation),
+            Step::Break(fault) => {
+                // Other nodes make up for a rolled-back volume, but a single node really returns to its snapshot.
+                let is_alone = self.layout == Layout::OneNode;
+                let voids = matches!(fault, Fault::Promotion(_)) || is_alone && matches!(fault, Fault::RollBack(_));
+                self.before_void_changes = voids.then(|| self.state.clone());
+                self.fault = Some(*fault);
+            }
+            Step::Mend => {
+                self.fault = None;
+                if let Some(earlier) = self.before_void_changes.take() {
+                    self.state = earlier;
+                }
+            }
+        }
+    }
+
+    fn perform(&mut self, operation: &Operation) {
+        use Operation as O;
+        match *operation {
+            O::Push { repository, item, .. } if !self.accepts_push(repository, item) => {
+                self.state.repositories[repository].uncollected.insert(item);
+            }
+            O::Push { repository, item, ref tag, .. } => self.add(repository, item, tag.clone()),
+            O::Import { repository, item, .. } => self.add(repository, item, self.catalogue.fixed_tag(item)),
+            O::Tag { repository, item, ref tag } => self.add(repository, item, Some(tag.clone())),
+            O::DeleteTag { repository, ref tag } => {
+                let tags = &mut self.state.repositories[repository].tags;
+                let item = tags.remove(tag).unwrap();
+                if !tags.values().any(|tagged| *tagged == item) && !self.is_child(repository, item) {
+                    self.delete(repository, item);
+                }
+            }
+            O::DeleteImage { repository, item } => self.delete(repository, item),
+            O::Recreate { repository } => {
+                let old = std::mem::take(&mut self.state.repositories[repository]);
+                let all = old.images.into_iter().chain(old.leftovers).chain(old.uncollected).chain(old.restorable);
+                self.state.repositories[repository].uncollected = all.collect();
+            }
+            O::Lifecycle { repository, keep } => self.keep_newest(repository, keep),
+            O::Collect => self.state.repositories.iter_mut().for_each(|contents| contents.uncollected.clear()),
+            O::Gate { repository, is_on } => {
+                let scanned = if is_on { self.to_scan(repository) } else { Vec::new() };
+                self.state.repositories[repository].scanned.extend(scanned);
+                self.state.repositories[repository].has_gate = is_on;
+            }
+            O::Block { item, is_on: true } => _ = self.state.blocked.insert(item),
+            O::Block { item, is_on: false } => _ = self.state.blocked.remove(&item),
+            O::SetKey { key, state } => self.state.keys[key] = state,
+            O::SetAes256 { is_on } => self.state.is_aes256_on = is_on,
+            O::Replicate => self.state.has_replication_rule = true,
+            O::Export { repository, item, to, ref tag } => {
+                let parts = self.catalogue.with_children(item);
+                let source = &self.state.repositories[repository];
+                let possible = self.catalogue.with_attached(parts.clone(), |attached| {
+                    source.images.contains(&attached) || source.leftovers.contains(&attached)
+                });
+                self.add(to, item, Some(tag.clone()));
+                self.exported(repository, item)[parts.len()..].iter().for_each(|part| self.add(to, *part, None));
+                let target = &mut self.state.repositories[to];
+                target.leftovers.extend(possible.into_iter().filter(|part| !target.images.contains(part)));
+            }
+            O::Backup { .. } => self.newest_backup = Some(self.state.clone()),
+            O::Restore => {
+                self.state = self.newest_backup.clone().unwrap();
+                // A restore cancels the deletion of keys, and leaves replication to a backfill.
+                self.state.keys =
+                    self.state.keys.map(|key| if key == KeyState::Enabled { key } else { KeyState::Disabled });
+                self.state.repositories.iter_mut().for_each(|contents| contents.replicated.clear());
+            }
+            O::Evict | O::RotateKey { .. } | O::RotateClusterKey | O::Drain { .. } => {}
+        }
+    }
+
+    fn add(&mut self, repository: RepositoryId, item: ItemId, tag: Option<String>) {
+        let is_covered = self.state.has_replication_rule && REPOSITORIES[repository].is_replicated;
+        let contents = &mut self.state.repositories[repository];
+        let is_new = !contents.images.contains(&item) && !contents.leftovers.contains(&item);
+        let is_newly_tagged = tag.is_some_and(|tag| contents.tags.insert(tag, item) != Some(item));
+        for part in self.catalogue.with_children(item) {
+            contents.leftovers.remove(&part);
+            if !contents.images.contains(&part) {
+                contents.images.push(part);
+            }
+            if is_covered && (is_new || is_newly_tagged) && self.catalogue.items[part].subject().is_none() {
+                contents.replicated.insert(part);
+            }
+        }
+    }
+
+    /// Deletes an image. Whatever is attached to it becomes a leftover.
+    fn delete(&mut self, repository: RepositoryId, item: ItemId) {
+        let is_covered = self.state.has_replication_rule && REPOSITORIES[repository].is_replicated;
+        let contents = &mut self.state.repositories[repository];
+        let gone = self.catalogue.with_attached(vec![item], |attached| contents.images.contains(&attached));
+        contents.images.retain(|held| !gone.contains(held));
+        contents.tags.retain(|_, tagged| !gone.contains(tagged));
+        contents.scanned.remove(&item);
+        contents.replicated.remove(&item);
+        contents.leftovers.extend(&gone[1..]);
+        if is_covered { &mut contents.restorable } else { &mut contents.uncollected }.insert(item);
+    }
+
+    /// Keeps the newest images with their children and signatures, which are not counted.
+    fn keep_newest(&mut self, repository: RepositoryId, keep: usize) {
+        let mut images = self.state.repositories[repository].images.clone();
+        images.retain(|item| self.catalogue.items[*item].subject().is_none());
+        let counted = images.iter().rev().filter(|item| !self.is_child(repository, **item));
+        let kept: Vec<_> = counted.take(keep).flat_map(|item| self.catalogue.with_children(*item)).collect();
+        images.into_iter().filter(|item| !kept.contains(item)).for_each(|item| self.delete(repository, item));
+    }
+
+    fn is_child(&self, repository: RepositoryId, item: ItemId) -> bool {
+        let images = &self.state.repositories[repository].images;
+        images.iter().any(|index| self.catalogue.items[*index].children().contains(&item))
+    }
+}

@@ -1,0 +1,287 @@
+//! The real side of a run: machines with disks of their own, the upstreams, and the operator's work on nodes.
+
+use std::{
+    fs,
+    net::SocketAddr,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+use cluster_tests::{
+    Flotilla, Upstream,
+    aws::Aws,
+    clients::{Tool, Trivy, find, is_root, required},
+    ports, process,
+    upstream::Auth,
+};
+use serde_json::json;
+use tempfile::TempDir;
+
+use super::{
+    client::{Attempt, Node, done_if, ensure, send},
+    plan::{FAR_NODE, Fault, Operation, Plan, Step},
+};
+use crate::{
+    node::full_disk::Tmpfs,
+    support::common::{DOCKER_HUB, WAIT_TIMEOUT},
+};
+
+pub const FAR_REGION: &str = "eu-west-1";
+pub const PRIVATE_HOST: &str = "ghcr.io";
+/// The user and password of the private upstream.
+pub const LOGIN: [&str; 2] = ["robot", "a-password-of-the-upstream"];
+pub const DISK_SIZE: &str = "12g";
+/// How long a request to a healthy node may take.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// The programs that cause faults, and the scanner.
+pub struct Tools {
+    pub strace: Tool,
+    faketime: PathBuf,
+    trivy: Trivy,
+}
+
+impl Tools {
+    pub fn find() -> Option<Self> {
+        required(is_root().then_some(()), "the right to mount a tmpfs")?;
+        let folders = fs::read_dir("/usr/lib").into_iter().flatten().flatten();
+        let faketime =
+            folders.map(|folder| folder.path().join("faketime/libfaketimeMT.so.1")).find(|file| file.exists());
+        Some(Self {
+            strace: required(find("strace"), "strace")?,
+            faketime: required(faketime, "libfaketime")?,
+            trivy: required(Trivy::find(), "trivy")?,
+        })
+    }
+}
+
+pub struct Machine {
+    /// `None` while the node is meant to be off. It is dropped before the disk is unmounted.
+    pub process: Option<Flotilla>,
+    pub disk: Tmpfs,
+    pub name: String,
+    http: SocketAddr,
+    peer: SocketAddr,
+}
+
+impl Machine {
+    pub fn data(&self) -> PathBuf {
+        self.disk.path().join("data")
+    }
+
+    fn empty(&mut self) {
+        self.process = None;
+        let _ = fs::remove_dir_all(self.data());
+    }
+}
+
+pub struct Site<'a> {
+    pub tools: &'a Tools,
+    pub machines: Vec<Machine>,
+    /// The public upstream and the private one.
+    pub upstreams: [Upstream; 2],
+    /// The ARNs of the KMS keys.
+    pub keys: Vec<String>,
+    /// The number of restores so far. Each cluster has a backup folder of its own.
+    restores: usize,
+    newest_backup: PathBuf,
+    root: Option<Aws>,
+    pub scans: bool,
+    fakes_clocks: bool,
+    pub folder: TempDir,
+}
+
+/// Repeats `attempt` until it succeeds.
+///
+/// # Panics
+/// If it still fails after [`WAIT_TIMEOUT`]. The message has the last error.
+#[track_caller]
+pub fn eventually<T>(mut attempt: impl FnMut() -> Attempt<T>) -> T {
+    let begun = Instant::now();
+    loop {
+        match attempt() {
+            Ok(value) => return value,
+            Err(error) => assert!(begun.elapsed() < WAIT_TIMEOUT, "still after {WAIT_TIMEOUT:?}: {error}"),
+        }
+        std::thread::sleep((begun.elapsed() / 4).clamp(Duration::from_millis(20), Duration::from_secs(1)));
+    }
+}
+
+impl<'a> Site<'a> {
+    /// Starts an empty cluster in the plan's layout.
+    pub fn start(tools: &'a Tools, plan: &Plan) -> Self {
+        let machine = |index: usize| Machine {
+            process: None,
+            disk: Tmpfs::mount(DISK_SIZE).unwrap(),
+            name: format!("n{}", index + 1),
+            http: ports::free(),
+            peer: ports::free(),
+        };
+        let [user, password] = LOGIN.map(str::to_owned);
+        let mut site = Self {
+            tools,
+            machines: (0..plan.layout.nodes()).map(machine).collect(),
+            upstreams: [Upstream::start(), Upstream::with_auth(Auth::Basic { user, password })],
+            keys: Vec::new(),
+            restores: 0,
+            newest_backup: PathBuf::new(),
+            root: None,
+            scans: plan.steps.iter().any(|step| matches!(step, Step::Do(Operation::Gate { .. }))),
+            fakes_clocks: plan.steps.iter().any(|step| matches!(step, Step::Break(Fault::ClockJump { .. }))),
+            folder: TempDir::new().unwrap(),
+        };
+        site.write_private("passphrase", "correct horse battery staple");
+        (0..site.machines.len()).for_each(|node| site.set_clock(node, 0));
+        let founder = site.process(0).arg_once("--init").start();
+        fs::copy(founder.credentials(), site.path("credentials")).unwrap();
+        site.root = Some(Aws::root(&founder));
+        site.machines[0].process = Some(founder);
+        (1..site.machines.len()).for_each(|node| site.join(node, 0));
+        site.settle();
+        site
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    pub fn node(&self, node: usize) -> Node {
+        let client = cluster_tests::Client::new(&format!("http://{}", self.machines[node].http));
+        let aws = Aws { client, ..self.root.clone().unwrap() };
+        Node { aws, credentials: self.path("credentials"), patience: PATIENCE }
+    }
+
+    pub fn all_nodes(&self) -> Vec<usize> {
+        (0..self.machines.len()).collect()
+    }
+
+    pub fn leader(&self) -> usize {
+        let leads = |node: &usize| {
+            send(&self.node(*node).anonymous(), "GET", "/readyz?verbose", &[200])
+                .is_ok_and(|it| it.json()["isLeader"] == true)
+        };
+        eventually(|| self.all_nodes().into_iter().find(leads).ok_or_else(|| "no node leads".to_owned()))
+    }
+
+    pub fn set_clock(&self, node: usize, days: i32) {
+        fs::write(self.path("clock"), format!("{days:+}d\n")).unwrap();
+        fs::rename(self.path("clock"), self.path(&format!("clock-{node}"))).unwrap();
+    }
+
+    /// Writes a configuration for the node with this data folder and these addresses, and returns its path.
+    pub fn configure(&self, node: usize, data: &Path, http: SocketAddr, peer: SocketAddr) -> PathBuf {
+        let (name, region) = (&self.machines[node].name, if node == FAR_NODE { FAR_REGION } else { "us-east-1" });
+        let ([public, private], scans, trivy) =
+            (self.upstreams.each_ref().map(Upstream::url), self.scans, self.tools.trivy.path());
+        let text = format!(
+            "[node]\nname = {name:?}\nregion = {region:?}\nzone = {name:?}\ndata_dir = {data:?}\n\
+             [http]\nlisten = [\"{http}\"]\ndrain_delay_seconds = 0\n[peer]\nlisten = [\"{peer}\"]\n\
+             [access.anonymous]\npull = true\n[storage]\nmax_bytes = \"2 GiB\"\nreserve = \"64 MiB\"\n\
+             [collection]\ngrace_seconds = 10\nevery_seconds = 2\n[repair]\nevery_seconds = 5\n\
+             [scanning]\nenabled = {scans}\ntrivy = {trivy:?}\n[log]\nlevel = \"info,flotilla::access=off\"\n\
+             [upstream.hosts.{DOCKER_HUB:?}]\nbase_url = {public:?}\n\
+             [upstream.hosts.{PRIVATE_HOST:?}]\nbase_url = {private:?}\n"
+        );
+        self.write_private(&format!("{}.toml", http.port()), &text)
+    }
+
+    fn process(&self, node: usize) -> process::Builder {
+        let machine = &self.machines[node];
+        let config = self.configure(node, &machine.data(), machine.http, machine.peer);
+        let process = process::Builder::new(crate::FLOTILLA).data(&machine.data()).serve(&config);
+        if !self.fakes_clocks {
+            return process;
+        }
+        let clock = self.path(&format!("clock-{node}"));
+        let files = [("LD_PRELOAD", &self.tools.faketime), ("FAKETIME_TIMESTAMP_FILE", &clock)];
+        let process = files.iter().fold(process, |process, (name, file)| process.env(name, file.to_str().unwrap()));
+        ["NO_FAKE_STAT", "FAKETIME_CACHE_DURATION", "FAKETIME_DONT_FAKE_MONOTONIC", "FAKETIME_DISABLE_SHM"]
+            .iter()
+            .fold(process, |process, name| process.env(name, "1"))
+    }
+
+    fn write_private(&self, name: &str, text: &str) -> PathBuf {
+        fs::write(self.path(name), text).unwrap();
+        fs::set_permissions(self.path(name), fs::Permissions::from_mode(0o600)).unwrap();
+        self.path(name)
+    }
+
+    /// Starts the nodes among `nodes` that do not run, as systemd would, and waits until they are ready.
+    pub fn start_stopped(&mut self, nodes: &[usize]) {
+        let processes: Vec<_> = self.all_nodes().into_iter().map(|node| self.process(node)).collect();
+        std::thread::scope(|scope| {
+            for (node, (machine, builder)) in self.machines.iter_mut().zip(processes).enumerate() {
+                if !nodes.contains(&node) || machine.process.as_mut().is_some_and(|process| !process.has_exited()) {
+                    continue;
+                }
+                scope.spawn(move || match &mut machine.process {
+                    Some(process) => eventually(|| process.try_start_again()),
+                    None => machine.process = Some(eventually(|| builder.clone().try_start())),
+                });
+            }
+        });
+    }
+
+    /// Waits until all nodes are ready, active and up to date, and the expected number of them votes.
+    pub fn settle(&mut self) {
+        let (nodes, voters) = (self.all_nodes(), self.machines.len().min(3));
+        eventually(|| {
+            self.start_stopped(&nodes);
+            nodes.iter().try_for_each(|node| {
+                send(&self.node(*node).anonymous(), "GET", "/readyz", &[200])?;
+                let listed = self.node(*node).flotilla("ListNodes", &json!({}))?;
+                let seen = listed["nodes"].as_array().unwrap();
+                let is_well =
+                    |it: &&serde_json::Value| it["state"] == "ACTIVE" && it["suspect"] != true && it["appliedLag"] == 0;
+                let count = |role: &str| seen.iter().filter(|it| it["role"] == role).count();
+                let is_settled = seen.iter().filter(is_well).count() == nodes.len()
+                    && (count("LEADER"), count("VOTER")) == (1, voters - 1);
+                ensure(is_settled, || format!("the cluster is not healthy; n{} sees {listed}", node + 1))
+            })
+        });
+    }
+
+    /// Joins the node with an empty folder, through the node `via`.
+    fn join(&mut self, node: usize, via: usize) {
+        self.machines[node].empty();
+        let token = eventually(|| self.node(via).flotilla("CreateJoinToken", &json!({})));
+        let file = self.write_private("token", token["token"].as_str().unwrap());
+        let arguments = ["--join", &self.machines[via].peer.to_string(), "--token-file", file.to_str().unwrap()];
+        let process = arguments.iter().fold(self.process(node), |process, argument| process.arg_once(argument));
+        self.machines[node].process = Some(process.start());
+    }
+
+    /// Switches a node of the home region off, removes it, and adds an empty one under its name.
+    pub fn replace(&mut self, node: usize) {
+        let (via, name) = ((node + 1) % 3, self.machines[node].name.clone());
+        self.machines[node].empty();
+        eventually(|| done_if("ResourceNotFound", self.node(via).run(&format!("node remove {name}"))));
+        self.join(node, via);
+        self.settle();
+    }
+
+    /// Makes a backup through `node`, and returns its folder.
+    pub fn back_up(&mut self, node: &Node, keep: usize) -> Attempt<PathBuf> {
+        let folder = self.path(&format!("backups-{}", self.restores));
+        let (to, passphrase) = (folder.display(), self.path("passphrase"));
+        node.run(&format!("backup --to {to} --passphrase-file {} --keep {keep}", passphrase.display()))?;
+        node.run(&format!("backup verify {to}")).expect("a finished backup is whole");
+        self.newest_backup.clone_from(&folder);
+        Ok(folder)
+    }
+
+    /// Replaces the cluster by a new one of `nodes` nodes, which is restored from the newest backup.
+    pub fn restore(&mut self, nodes: usize) {
+        self.machines.iter_mut().for_each(Machine::empty);
+        self.machines.truncate(nodes);
+        self.restores += 1;
+        let paths = [self.newest_backup.clone(), self.path("passphrase"), self.machines[0].data()];
+        let [from, passphrase, data] = paths.each_ref().map(|path| path.display());
+        let line = format!("restore --from {from} --passphrase-file {passphrase} --data {data} --name n1 --zone n1");
+        self.node(0).run(&line).expect("a finished backup can be restored");
+        self.start_stopped(&[0]);
+        (1..nodes).for_each(|node| self.join(node, 0));
+        self.settle();
+    }
+}
