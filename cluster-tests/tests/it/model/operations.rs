@@ -214,10 +214,11 @@ fn keep_newest(node: &Node, repository: &str, keep: usize) -> Attempt {
 
 /// Uploads a blob that no image names, and waits until no disk has it.
 fn collect(site: &Site<'_>, node: &Node) -> Attempt {
-    // A blob that an earlier collection has removed could be taken for a void one.
     let unused = Content::from_bytes(format!("{:?}", std::time::Instant::now()));
     upload(&node.root(), SCRATCH, &unused, None)?;
     eventually(|| {
+        // Grace periods run in state time, which an idle cluster advances only once a minute.
+        node.ecr("PutImageTagMutability", &json!({"repositoryName": SCRATCH, "imageTagMutability": "MUTABLE"}))?;
         let holders = compare::Files::of(site).holders(&unused);
         ensure(holders.is_empty(), || format!("the nodes {holders:?} have not collected {}", unused.digest()))
     });

@@ -7,10 +7,11 @@
 use std::{
     fmt,
     panic::{AssertUnwindSafe, catch_unwind},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use cluster_tests::Rng;
+use flotilla_base::Timestamp;
 
 use super::{
     catalogue::{Catalogue, REPOSITORIES},
@@ -82,6 +83,7 @@ impl Run<'_> {
         if !self.model.allows(step) {
             return;
         }
+        self.log(step);
         self.done.push(step.clone());
         match step {
             Step::Do(operation) if self.perform(operation) => {}
@@ -95,6 +97,13 @@ impl Run<'_> {
         }
         self.model.apply(step);
         self.compare(matches!(step, Step::Mend | Step::Do(Operation::Restore | Operation::Drain { .. })));
+    }
+
+    /// Prints the step with the time, so that it can be found in the nodes' logs.
+    #[expect(clippy::print_stdout, reason = "the test harness shows it if the test fails")]
+    fn log(&self, step: &Step) {
+        let now = Timestamp(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64);
+        println!("{} step {}: {step:?}", now.to_rfc3339(), self.done.len());
     }
 
     /// Returns false if the operation was left out, because the model cannot predict it.
