@@ -10,6 +10,7 @@
 //! - A leftover copy on some node never makes a deleted blob reappear (invariant 16).
 
 mod disk;
+mod moved_layers;
 mod records;
 
 use std::{sync::Arc, time::Duration};
@@ -84,6 +85,7 @@ impl Collection {
     pub(crate) async fn run(&self) -> Result<(), RunError> {
         if self.group.is_leader() && !self.group.is_time_in_doubt() {
             self.unlink_orphaned_blobs().await?;
+            self.unlink_moved_layers().await?;
             self.delete_unreferenced_records().await?;
         }
         self.sweep().await

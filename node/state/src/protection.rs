@@ -2,7 +2,7 @@
 //! depends on all of them. See `docs/design/encryption.md`.
 
 use flotilla_base::store::StoreError;
-use flotilla_oci::Digest;
+use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Settings,
     document::Documents,
@@ -10,10 +10,11 @@ use flotilla_registry::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::{BlobRecord, View, format::BLOB_KEYS};
+use crate::{BlobRecord, Meta, Tables, View, format::BLOB_KEYS};
 
 /// The part of a blob's links and references that belongs to the repositories of one key. The rest of the counts in
-/// [`BlobRecord`] belongs to repositories without a key.
+/// [`BlobRecord`] belongs to repositories without a key. The share of [`KeyId::CLUSTER`] counts restorable images of
+/// such repositories, whose layers have moved to an encrypted one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyShare {
     pub key: KeyId,
@@ -50,8 +51,26 @@ impl<'a> Protection<'a> {
         }
         let mut keys = Vec::from_iter((total == 0 || has_others && settings.encrypts_aes256()).then_some(cluster_key));
         keys.extend(shares.iter().filter(|share| count(share) > 0).filter_map(|share| documents.key(share.key)));
+        keys.dedup_by_key(|key| key.id);
         keys.sort_by_key(|key| key.state != KeyState::Enabled);
         if keys.is_empty() { Self::Erased } else { Self::Keys(keys) }
+    }
+}
+
+impl Meta {
+    /// Whether a repository loses a layer that only the images of other repositories have, if one of those has another
+    /// key.
+    pub fn unlinks_moved_layers(&self) -> bool {
+        self.cluster_version >= 11
+    }
+}
+
+impl Tables<'_> {
+    /// Returns whether the blob belongs to some repository with a KMS key that the repository `name` does not have.
+    pub fn has_other_key(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
+        let Some(shares) = self.row::<Vec<KeyShare>>(BLOB_KEYS, &digest.key())? else { return Ok(false) };
+        let own = self.repository(name)?.and_then(|repository| repository.settings.encryption.key());
+        Ok(shares.iter().any(|share| share.key != KeyId::CLUSTER && Some(share.key) != own))
     }
 }
 

@@ -5,11 +5,11 @@ use serde_json::json;
 
 use super::fixture::{
     MARKER, assert_no_marker, assert_nothing_quarantined, assert_pulls_denied, blob_files, change_key,
-    create_plain_repository, create_repository, is_encrypted, key_id, marked_layer, node_files_with,
+    create_plain_repository, create_repository, is_encrypted, key_id, marked_image, marked_layer, node_files_with,
     wait_until_encrypted_everywhere,
 };
 use crate::support::{
-    common::{MIB, WAIT_TIMEOUT, pull},
+    common::{MIB, WAIT_TIMEOUT, blob_path, pull},
     damage::wait_for_copies,
     push,
 };
@@ -56,4 +56,31 @@ fn a_shared_layer_opens_with_either_key_and_is_plain_only_while_a_plain_reposito
         encrypted.iter().for_each(|(repository, image, _)| pull(node, repository, "latest", image));
     }
     assert_nothing_quarantined(&cluster);
+}
+
+#[test]
+fn a_layer_is_encrypted_on_every_node_once_its_image_has_left_the_plain_repository() {
+    let cluster =
+        Builder::new(crate::FLOTILLA, 3).config("[collection]\ngrace_seconds = 10\nevery_seconds = 1").start();
+    let (aws, nodes) = (cluster.aws(0), push::nodes(&cluster));
+    let (moved, shared) = (marked_image(4, 9000), Image::oci(5, &[9000]));
+    create_plain_repository(&cluster, "old");
+    create_repository(&cluster, "secret", &aws.create_key());
+    for repository in ["old", "secret"] {
+        push::image(&nodes[0], repository, "moved", &moved);
+        push::image(&nodes[0], repository, "shared", &shared);
+    }
+    wait_for_copies(&cluster, &moved.layers()[0], 3);
+    aws.ecr("BatchDeleteImage", &json!({"repositoryName": "old", "imageIds": [{"imageTag": "moved"}]}));
+
+    wait_for("the plaintext to be removed", WAIT_TIMEOUT, || {
+        // The state's time advances only with a change, or once a minute.
+        aws.ecr("PutImageTagMutability", &json!({"repositoryName": "old", "imageTagMutability": "MUTABLE"}));
+        node_files_with(MARKER, &cluster).is_empty()
+    });
+    for node in &nodes {
+        assert_eq!(node.get(&blob_path("old", &moved.layers()[0])).status, 404);
+        pull(node, "secret", "moved", &moved);
+        pull(node, "old", "shared", &shared);
+    }
 }

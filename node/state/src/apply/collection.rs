@@ -89,7 +89,7 @@ impl Applier<'_, '_> {
     }
 
     /// Removes blobs from the given repositories. Keeps a blob if an image refers to it, or if it was added less than
-    /// `older_than` ago.
+    /// `older_than` ago. The images of other repositories count too, unless one of those has another key.
     ///
     /// This is used to clean up after unfinished pushes, and when a client deletes a blob.
     pub(super) fn unlink_blobs(
@@ -98,12 +98,13 @@ impl Applier<'_, '_> {
         older_than: Duration,
     ) -> Result<Outcome, OpError> {
         check_batch_size("blobs", links.len(), MAX_BLOBS)?;
-        let mut unlinked = Vec::new();
+        let (mut unlinked, mut named) = (Vec::new(), std::collections::BTreeMap::new());
         for (name, digest) in links {
             let Some(link) = self.tables().link(&name, &digest)? else { continue };
             let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
             let is_young = self.meta.time.since(link.linked_at) < older_than;
-            if is_young || self.tables().blob(&digest)?.as_ref().is_some_and(is_referenced) {
+            let is_in_use = self.tables().blob(&digest)?.as_ref().is_some_and(is_referenced);
+            if is_young || is_in_use && !self.is_left_behind(&name, &digest, &mut named)? {
                 continue;
             }
             self.remove(LINKS, digest_key(&name, &digest))?;

@@ -80,7 +80,7 @@ impl Applier<'_, '_> {
         for layer in distinct(&manifest.foreign_layers) {
             if self.tables().link(name, &layer)?.is_some() {
                 self.overlay.write(RETAINED_LAYERS, digest_pair_key(name, image, &layer), Some(empty_row()))?;
-                self.count_link(name, &layer, 1)?;
+                self.count_restorable(name, &layer, 1)?;
             }
         }
         Ok(())
@@ -94,7 +94,7 @@ impl Applier<'_, '_> {
     pub(super) fn release_retained_layers(&mut self, name: &Name, image: &Digest) -> Result<(), StoreError> {
         for layer in self.retained_layers(name, image)? {
             self.remove(RETAINED_LAYERS, digest_pair_key(name, image, &layer))?;
-            self.count_link(name, &layer, -1)?;
+            self.count_restorable(name, &layer, -1)?;
         }
         Ok(())
     }

@@ -109,6 +109,7 @@ impl Applier<'_, '_> {
                 Provenance::Pushed => blob.pushed_references = blob.pushed_references.saturating_sub(1),
             })?;
             self.unlink_if_unreferenced(name, &blob)?;
+            self.renew_moved_link(name, &blob)?;
         }
         for child in distinct(&manifest.children) {
             self.remove(CHILDREN, digest_pair_key(name, &child, digest))?;

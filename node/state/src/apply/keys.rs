@@ -2,6 +2,8 @@
 //!
 //! Invariant: a repository's key never changes, so a count is released under the key that it was added under.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use flotilla_base::store::StoreError;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
@@ -10,7 +12,10 @@ use flotilla_registry::{
 };
 
 use super::Applier;
-use crate::{KeyShare, format::BLOB_KEYS};
+use crate::{
+    KeyShare, LinkRecord,
+    format::{BLOB_KEYS, LINKS, digest_key},
+};
 
 impl Applier<'_, '_> {
     pub(super) fn key_of(&self, name: &Name) -> Result<Option<KeyId>, StoreError> {
@@ -39,6 +44,51 @@ impl Applier<'_, '_> {
             self.overlay.note_blob(digest);
         }
         Ok(())
+    }
+
+    /// Like [`Applier::count_link`], for a deleted image that can be restored. If its repository has no key and the
+    /// layer has moved to one that does, the cluster's key keeps the layer restorable, so that it need not stay plain.
+    pub(super) fn count_restorable(&mut self, name: &Name, digest: &Digest, change: i64) -> Result<(), StoreError> {
+        let key = self.key_of(name)?;
+        // The share does not say which images it counts. Releasing it first keeps it at or below their number.
+        let is_moved = key.is_none()
+            && match change > 0 {
+                true => self.is_moved(name, digest)?,
+                false => self.shares(digest)?.iter().any(|share| share.key == KeyId::CLUSTER),
+            };
+        self.count_link_with_key(key.or(is_moved.then_some(KeyId::CLUSTER)), digest, change)
+    }
+
+    fn is_moved(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
+        Ok(self.meta.unlinks_moved_layers() && self.tables().has_other_key(name, digest)?)
+    }
+
+    /// Restarts the grace period of a link when an image is deleted, if [`Applier::is_left_behind`] may end the link.
+    /// A running push may have just found the layer there.
+    pub(super) fn renew_moved_link(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
+        if self.is_moved(name, digest)?
+            && let Some(link) = self.tables().link(name, digest)?
+        {
+            self.put(LINKS, digest_key(name, digest), &LinkRecord { linked_at: self.meta.time, ..link })?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether a repository with another key has the blob, and no image of the repository `name` does. `named`
+    /// remembers the blobs of each repository whose manifests were read.
+    pub(super) fn is_left_behind(
+        &self,
+        name: &Name,
+        digest: &Digest,
+        named: &mut BTreeMap<Name, BTreeSet<Digest>>,
+    ) -> Result<bool, StoreError> {
+        if !self.is_moved(name, digest)? {
+            return Ok(false);
+        }
+        if !named.contains_key(name) {
+            named.insert(name.clone(), self.tables().named_blobs(name)?);
+        }
+        Ok(named.get(name).is_some_and(|blobs| !blobs.contains(digest)))
     }
 
     pub(super) fn change_share(

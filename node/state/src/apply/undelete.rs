@@ -43,7 +43,7 @@ impl Applier<'_, '_> {
         }
         let manifest = self.stored_manifest(&image)?;
         for blob in distinct(&manifest.blobs) {
-            self.count_link(name, &blob, 1)?;
+            self.count_restorable(name, &blob, 1)?;
         }
         self.retain_foreign_layers(name, digest, &manifest)?;
         let (deleted_count, deleted_at) =
@@ -60,7 +60,7 @@ impl Applier<'_, '_> {
     pub(super) fn forget_deleted(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let Some(deleted) = self.tables().deleted_image(name, digest)? else { return Ok(()) };
         for blob in distinct(&self.stored_manifest(&deleted.image)?.blobs) {
-            self.count_link(name, &blob, -1)?;
+            self.count_restorable(name, &blob, -1)?;
         }
         self.release_retained_layers(name, digest)?;
         self.remove(DELETED_IMAGES, digest_key(name, digest))?;

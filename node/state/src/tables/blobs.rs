@@ -93,6 +93,17 @@ impl Tables<'_> {
         Ok(named)
     }
 
+    /// Collects the blobs that the repository's images require, and their foreign layers. This reads every manifest of
+    /// the repository.
+    pub fn named_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
+        let mut named = BTreeSet::new();
+        self.each_manifest(repository, |_, manifest| {
+            named.extend(manifest.named_blobs().map(|blob| blob.digest));
+            Ok(())
+        })?;
+        Ok(named)
+    }
+
     /// Collects the blobs that the repository's images require. This reads every manifest of the repository.
     pub fn referenced_blobs(&self, repository: &Name) -> Result<BTreeSet<Digest>, StoreError> {
         let mut named = BTreeSet::new();

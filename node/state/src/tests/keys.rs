@@ -1,6 +1,6 @@
 //! Tests which keys protect a blob, the deletion of keys, and the counting of pulls.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_registry::{
@@ -85,6 +85,79 @@ fn a_blob_has_the_keys_of_all_its_repositories_and_is_plain_if_one_has_none() {
     delete(&mut world, "hub/plain");
     delete(&mut world, "hub/k1/a");
     assert_eq!(keys(&world, 1), Some(vec![2]));
+}
+
+fn delete_image(world: &mut World, repository: &str, image: &Image) {
+    let images = vec![ImageId { digest: Some(image.digest), tag: None }];
+    run(world, Op::DeleteImages { repository: name(repository), images });
+}
+
+/// Asks for the removal of the repository's links to the blobs 1 and 2, with a grace period of a minute.
+fn unlink(world: &mut World, repository: &str) {
+    let links = vec![(name(repository), blob(1)), (name(repository), blob(2))];
+    run(world, Op::UnlinkBlobs { links, older_than: Duration::from_secs(60) });
+}
+
+#[test]
+fn a_layer_loses_the_protection_of_the_repository_that_its_image_has_left() {
+    for (old, before) in [("hub/plain", vec![]), ("hub/k2/a", vec![1, 2])] {
+        let (mut world, moved, staying) = (world(), image(&[1, 2], None), image(&[2], None));
+        for repository in [old, "hub/k1/a"] {
+            world.pull(repository, Some("v1"), &moved);
+            [1, 2].into_iter().for_each(|byte| link(&mut world, repository, byte));
+        }
+        world.pull(old, Some("v2"), &staying);
+        world.now = Timestamp(START.0 + 5 * MINUTE);
+        delete_image(&mut world, old, &moved);
+        unlink(&mut world, old);
+        assert_eq!(keys(&world, 1), Some(before.clone()), "a running push may need the layer");
+        world.now = Timestamp(START.0 + 6 * MINUTE);
+        unlink(&mut world, old);
+        assert_eq!([1, 2].map(|byte| keys(&world, byte)), [Some(vec![1]), Some(before)]);
+    }
+}
+
+#[test]
+fn a_foreign_layer_stays_in_the_plain_repository_while_its_image_does() {
+    let (mut world, plain) = (world(), image(&[1], None));
+    let text = String::from_utf8(plain.bytes.to_vec()).unwrap();
+    let foreign = Image::of(text.replace(r#""size":100"#, r#""size":100,"urls":["https://layers.example/1"]"#));
+    assert_eq!(foreign.manifest().foreign_layers.len(), 1);
+    for repository in ["hub/plain", "hub/k1/a"] {
+        world.pull(repository, Some("v1"), &foreign);
+        link(&mut world, repository, 1);
+    }
+    world.now = Timestamp(START.0 + 5 * MINUTE);
+    unlink(&mut world, "hub/plain");
+    assert_eq!(keys(&world, 1), Some(vec![]));
+    delete_image(&mut world, "hub/plain", &foreign);
+    world.now = Timestamp(START.0 + 6 * MINUTE);
+    unlink(&mut world, "hub/plain");
+    assert_eq!(keys(&world, 1), Some(vec![1]));
+}
+
+#[test]
+fn a_restorable_image_keeps_a_moved_layer_under_the_key_of_the_cluster() {
+    let (mut world, app) = (world(), image(&[1], None));
+    world.ok(replicate(0, "own/", &["far"]));
+    world.ok(Op::CreateRepository { name: name("own/app"), settings: Box::default() });
+    for descriptor in &app.manifest().blobs {
+        let push = world.push_blob("own/app", descriptor.digest, 1);
+        world.ok(Op::PushBlob(Box::new(push)));
+    }
+    let push = world.push_image("own/app", Some("v1"), &app);
+    world.ok(Op::PushImage(Box::new(push)));
+    world.pull("hub/k1/a", Some("v1"), &app);
+    link(&mut world, "hub/k1/a", 1);
+    delete_image(&mut world, "own/app", &app);
+    world.now = Timestamp(START.0 + MINUTE);
+    unlink(&mut world, "own/app");
+    assert_eq!(keys(&world, 1), Some(vec![0, 1]));
+    run(&mut world, Op::RestoreImage { repository: name("own/app"), digest: app.digest, tag: None });
+    assert_eq!(keys(&world, 1), Some(vec![]));
+    delete_image(&mut world, "own/app", &app);
+    delete(&mut world, "own/app");
+    assert_eq!(keys(&world, 1), Some(vec![1]));
 }
 
 #[test]

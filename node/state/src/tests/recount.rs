@@ -223,6 +223,7 @@ fn check_key_shares(replica: &Replica) {
                     _ => retained(replica, &name, &digest, &manifest.unwrap()),
                 };
             }
+            let key = key.or((table == DELETED_IMAGES).then_some(KeyId::CLUSTER));
             blobs.into_iter().for_each(|blob| add(key, blob, table != IMAGES));
         }
     }
@@ -237,7 +238,13 @@ fn check_key_shares(replica: &Replica) {
         let (digest, shares) = (read_digest(BLOB_KEYS, &key).unwrap(), decode_row::<Vec<KeyShare>>(BLOB_KEYS, &row));
         shares.unwrap().into_iter().map(move |share| ((digest, share.key), (share.links, share.references)))
     });
-    assert_eq!(stored.collect::<BTreeMap<_, _>>(), expected);
+    let mut stored = stored.collect::<BTreeMap<_, _>>();
+    // The cluster's key counts only those restorable images whose layer had moved when they were deleted.
+    for (share, (at_most, _)) in expected.extract_if(.., |(_, key), _| *key == KeyId::CLUSTER) {
+        let (links, references) = stored.remove(&share).unwrap_or_default();
+        assert!(links <= at_most && references == 0, "{share:?} has {links} links, for {at_most} restorable images");
+    }
+    assert_eq!(stored, expected);
 }
 
 /// Checks that every replication record belongs to an image, and that exactly the waiting records are in their region's
