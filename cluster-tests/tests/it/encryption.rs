@@ -9,3 +9,4 @@ mod external;
 mod fixture;
 mod key_service;
 mod sharing;
+mod void_keys;

@@ -135,6 +135,7 @@ pub async fn assemble(
     let blobs = BlobStore::open_with_background_scan(host.clone(), blob_config, refetch, &mut registry).await?;
     blobs.watch_disk();
     let keys = DataKeys::start(host, view.clone(), keyring.clone(), &blobs, external_keys);
+    keys.keep_copies(host, folder.join("blobs/keys"), divergence::void_keys(host, folder.path()).await).await;
     divergence::retain_replayable_layers(host, folder.path(), &blobs).await;
     if let Some(port) = &port {
         port.set_blobs(&blobs);
@@ -215,7 +216,7 @@ pub async fn assemble(
         upstreams,
         blobs: blobs.clone(),
         keyring,
-        keys,
+        keys: keys.clone(),
         peers,
         health,
     };
@@ -250,6 +251,7 @@ pub async fn assemble(
         view: view.clone(),
         group: consensus.clone(),
         blobs: blobs.clone(),
+        keys,
         bytes_per_second: config.repair.scrub_bytes_per_second,
     });
     admin.cluster.set_conversion_source(Arc::new(move || conversion.report()));

@@ -15,10 +15,10 @@ use flotilla_base::{ByteLen, LogIndex, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::kms::{KmsKey, PublicKey};
 use flotilla_runtime::{Backoff, Host, Published, Throttle};
-use flotilla_service::Keys;
+use flotilla_service::{DataKeys, Keys};
 use flotilla_state::{Protection, View};
-use flotilla_storage::BlobStore;
-use tokio::time::{Instant, sleep, sleep_until};
+use flotilla_storage::{BlobKeys, BlobStore};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
@@ -40,6 +40,7 @@ pub struct ConversionParts {
     pub view: Published<View>,
     pub group: Arc<dyn RaftGroup>,
     pub blobs: BlobStore,
+    pub keys: Arc<DataKeys>,
     pub bytes_per_second: ByteLen,
 }
 
@@ -90,7 +91,7 @@ struct Schedule {
 }
 
 impl Conversion {
-    /// Starts the job, which is idle until the cluster uses encryption.
+    /// Starts the job, which is idle until the cluster uses encryption, or this node has a former key.
     pub fn start(parts: ConversionParts) -> Arc<Self> {
         let job = Arc::new(Self { throttle: Throttle::new(parts.bytes_per_second), parts, progress: Mutex::default() });
         let (running, drain) = (job.clone(), job.parts.host.tasks.drain());
@@ -110,7 +111,7 @@ impl Conversion {
         let (bytes_total, blobs_waiting) = (self.parts.blobs.usage().used.0, progress.waiting.len() as u64);
         let bytes_done = if is_current { bytes_total } else { progress.pass_bytes.unwrap_or(0).min(bytes_total) };
         let report = ConversionReport { bytes_done, bytes_total, blobs_waiting: blobs_waiting + progress.unlisted };
-        (view.documents.uses_encryption() && (!is_current || report.blobs_waiting > 0)).then_some(report)
+        (self.parts.keys.is_in_use() && (!is_current || report.blobs_waiting > 0)).then_some(report)
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -119,7 +120,13 @@ impl Conversion {
 
     async fn run(&self) -> Option<()> {
         let mut views = self.parts.view.clone();
-        let seen = views.wait_until(|view| view.documents.uses_encryption()).await?.applied;
+        // The copies of former keys arrive late if the disk failed at the start, and no view announces them.
+        while !self.parts.keys.is_in_use() {
+            if let Ok(None) = timeout(RETRY.max, views.wait_until(|view| view.documents.uses_encryption())).await {
+                return None;
+            }
+        }
+        let seen = views.load().applied;
         let mut schedule = Schedule { seen, pass_at: Instant::now(), retry_at: Instant::now(), retries: 0 };
         loop {
             let view = views.load();
@@ -175,6 +182,8 @@ impl Conversion {
         let mut keys = KeySet::of(&view);
         (schedule.seen, schedule.pass_at) = (view.applied, Instant::now() + PASS_INTERVAL);
         drop(view);
+        // Blobs whose key is not saved yet will wait, and a deleted key is forgotten here.
+        self.parts.keys.save_copies().await;
         // Open blobs hold their file keys, which must not outlive a deleted key.
         blobs.close_idle();
         {
@@ -216,6 +225,9 @@ impl Conversion {
             }
             keys = now;
         }
+        if let Err(error) = self.parts.keys.forget_unused_copies(blobs).await {
+            tracing::warn!(error = causes(&*error), "failed to forget the former keys that no blob needs");
+        }
         let mut progress = self.progress();
         if progress.unlisted > 0 {
             schedule.pass_at = schedule.pass_at.min(Instant::now() + OVERFLOW_PASS_INTERVAL);
@@ -242,9 +254,12 @@ impl Conversion {
     /// Returns whether the blob now has the protection that it needs.
     async fn convert(&self, digest: &Digest, is_pass: bool) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
         let (blobs, view) = (&self.parts.blobs, self.parts.view.load());
-        let is_linked = view.tables().blob(digest)?.is_some_and(|record| record.links > 0);
+        let record = view.tables().blob(digest)?;
+        let is_linked = record.as_ref().is_some_and(|record| record.links > 0);
+        // The last link may have gone while a cached image of an encrypted repository still lists the blob.
+        let is_left_plain = !is_linked && record.is_some_and(|it| it.is_referenced()) && blobs.is_plain(digest).await;
         let recipients = match view.protection(digest)? {
-            Protection::Keys(keys) if is_linked || is_pass && view.settings.encrypts_aes256() => {
+            Protection::Keys(keys) if is_linked || is_left_plain || is_pass && view.settings.encrypts_aes256() => {
                 keys.iter().map(|key| key.public_key()).collect()
             }
             // The blob's link is probably on its way, and will decide.
@@ -253,7 +268,8 @@ impl Conversion {
             _ => Vec::new(),
         };
         drop(view);
-        Ok(blobs.protect(digest, recipients, &self.throttle).await?)
+        let is_safe = Vec::is_empty(&recipients) || self.parts.keys.save_copies().await;
+        Ok(is_safe && blobs.protect(digest, recipients, &self.throttle).await?)
     }
 
     /// Removes a copy that only deleted keys protect. Its key slots could otherwise be opened with a key that an old

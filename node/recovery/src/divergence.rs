@@ -8,6 +8,7 @@
 //! does checking whether an image can be replayed.
 
 mod error;
+mod keys;
 mod manifests;
 mod replay;
 mod retention;
@@ -27,8 +28,8 @@ use flotilla_service::subject_of;
 use flotilla_state::{Command, CommandBatch, Op, Promotion, PushImage};
 use serde::Serialize;
 
-pub use self::retention::retain_replayable_layers;
 use self::{error::DivergenceError, manifests::Manifests};
+pub use self::{keys::void_keys, retention::retain_replayable_layers};
 use crate::{
     divergence_point,
     divergence_point::{DivergencePoint, DivergencePointError, LogEnding},

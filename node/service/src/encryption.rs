@@ -4,6 +4,7 @@
 
 mod data_keys;
 mod external;
+mod key_copies;
 mod keys;
 
 pub use data_keys::DataKeys;

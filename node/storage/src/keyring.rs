@@ -215,6 +215,15 @@ impl Keyring {
         Ok(Self { host: host.clone(), path, passphrase, keys, update_lock: Mutex::default() })
     }
 
+    /// Opens or creates a second keyring below this one's folder, with the same passphrase. Its key never leaves this
+    /// node, and is not rotated.
+    ///
+    /// # Errors
+    /// Same as [`Keyring::open_or_create_with_passphrase`].
+    pub fn of_this_node(&self) -> Result<Self, KeyringError> {
+        Self::open_or_create_with_passphrase(&self.host, &self.path.with_file_name("node"), self.passphrase.as_ref())
+    }
+
     /// Returns all keys, for sending to a node that has been admitted to the cluster.
     pub fn export(&self) -> ExportedKeys {
         ExportedKeys::of(&self.keys())
@@ -272,6 +281,19 @@ impl Keyring {
             let mut all: Vec<_> = taken.chain(newer).cloned().collect();
             all.sort_by_key(|(id, _)| *id);
             *keys = Keys { keys: all, active_key_id: keys.active_key_id.max(other.active_key_id) };
+            Ok(())
+        })
+    }
+
+    /// Replaces all keys with those of another node, which the caller must trust. This undoes a rotation that a
+    /// promotion has voided. Blocks until the change is durable.
+    ///
+    /// # Errors
+    /// Same as [`Keyring::catch_up_with`].
+    pub fn replace_with(&self, other: &ExportedKeys) -> Result<(), KeyringError> {
+        let other = other.to_keys().ok_or_else(|| KeyringError::NoKey { path: self.path.clone() })?;
+        self.change(|keys| {
+            *keys = other;
             Ok(())
         })
     }

@@ -34,7 +34,7 @@ const OTHER: &str = "other/app";
 const SLACK: Duration = Duration::from_secs(15);
 
 /// Starts a cluster that uses the key service at `host`. Also returns the file with its credentials.
-fn start(nodes: usize, host: &str, cache: Duration) -> (Cluster, NamedTempFile) {
+pub fn start(nodes: usize, host: &str, cache: Duration) -> (Cluster, NamedTempFile) {
     start_with(Builder::new(crate::FLOTILLA, nodes), host, cache)
 }
 

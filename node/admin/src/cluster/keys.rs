@@ -122,16 +122,46 @@ impl Cluster {
     async fn run_key_sync(&self) {
         let mut view = self.view.clone();
         let keyring = &self.authorities.keyring;
+        let mut unshared = Some(keyring.active_key_id());
         loop {
-            match timeout(SYNC_INTERVAL, view.wait_until(|view| lacks_key(view, keyring))).await {
+            let is_ahead = move |view: &View| unshared.is_some_and(|id| is_ahead(view, keyring, id));
+            match timeout(SYNC_INTERVAL, view.wait_until(|view| lacks_key(view, keyring) || is_ahead(view))).await {
                 // No further state updates will come, because the node is stopping.
                 Ok(None) => return,
+                Ok(Some(view)) if !lacks_key(&view, keyring) => {
+                    drop(view);
+                    if self.share_active_key().await {
+                        unshared = None;
+                    } else {
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                    }
+                }
                 Ok(Some(_)) | Err(_) => self.sync_keys_from_peers().await,
             }
             if lacks_key(&self.view.load(), keyring) {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
+    }
+
+    /// Gives the other nodes this node's active key, if the state does not know of the rotation that made it. They
+    /// could otherwise not decrypt what this node encrypts. Returns `false` if it must be tried again.
+    async fn share_active_key(&self) -> bool {
+        if self.proposer.barrier().await.is_err() {
+            return false;
+        }
+        let keys = self.authorities.keyring.export();
+        let active = keys.keys.iter().copied().find(|(id, _)| *id == keys.sealing);
+        let (view, keyring) = (self.view.load(), &self.authorities.keyring);
+        let Some((id, key)) = active.filter(|(id, _)| is_ahead(&view, keyring, *id) && !lacks_key(&view, keyring))
+        else {
+            return true;
+        };
+        // Nodes that are away catch up by themselves.
+        let mut nodes = self.other_nodes();
+        nodes.retain(|node| self.health.load().get(*node).is_none_or(|peer| !peer.suspect));
+        let accepted = self.change_keys(&nodes, &KeyChange::Add { id, key }).await;
+        accepted.len() == nodes.len()
     }
 
     pub(super) async fn sync_keys_from_peers(&self) {
@@ -161,7 +191,16 @@ impl Cluster {
         }
         let keyring = self.authorities.keyring.clone();
         let before = keyring.active_key_id();
-        self.host.blocking.run(move || keyring.catch_up_with(&keys)).await.map_err(ServiceError::Keyring)?;
+        // A keyring that is newer than the state's key, and lacks it, comes from a void rotation. An old state looks
+        // the same, so catch up first.
+        let is_void = |view: &View| lacks_key(view, &keyring) && newest(view).is_some_and(|it| it.key.key_id <= before);
+        let replaces = is_void(&view) && {
+            self.proposer.barrier().await?;
+            let view = self.view.load();
+            is_void(&view) && newest(&view).is_some_and(|newest| keys.can_decrypt(PURPOSE, &newest.key))
+        };
+        let adopt = move || if replaces { keyring.replace_with(&keys) } else { keyring.catch_up_with(&keys) };
+        self.host.blocking.run(adopt).await.map_err(ServiceError::Keyring)?;
         let active_key = self.authorities.keyring.active_key_id();
         if active_key != before {
             tracing::info!(key = active_key, "adopted the new cluster key");
@@ -183,6 +222,12 @@ fn lacks_key(view: &View, keyring: &Keyring) -> bool {
     newest(view).is_some_and(|newest| {
         keyring.active_key_id() < newest.key.key_id || keyring.decrypt(PURPOSE, &newest.key).is_err()
     })
+}
+
+/// Returns whether this node encrypts with the key `id`, although the state knows only an older one. That happens if a
+/// rotation was interrupted, or a promotion has voided it.
+fn is_ahead(view: &View, keyring: &Keyring, id: u32) -> bool {
+    keyring.active_key_id() == id && newest(view).is_some_and(|newest| newest.key.key_id < id)
 }
 
 impl KeyChange {

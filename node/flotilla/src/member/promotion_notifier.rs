@@ -14,7 +14,7 @@ use flotilla_admin::{EnrolAnswer, EnrolRequest};
 use flotilla_base::NodeId;
 use flotilla_consensus::Consensus;
 use flotilla_peer::{Quic, enrol, fingerprint};
-use flotilla_registry::NodeState;
+use flotilla_registry::{Member, NodeState};
 use flotilla_runtime::Host;
 use flotilla_state::{ClusterNode, View};
 use tokio::time::{sleep, timeout};
@@ -67,10 +67,17 @@ impl PromotionNotifier {
             return;
         }
         let Ok(request) = EnrolRequest::Promoted(Box::new(promotion)).encode() else { return };
-        let key = self.quic.identity().key().clone();
+        let identity = self.quic.identity();
         for node in view.cluster.nodes.values().filter(|node| node.record.state == NodeState::Lost) {
-            let Some((addresses, authority)) = contact_details(&view, node) else { continue };
-            let notification = enrol::join(&self.host, addresses, authority, &key, request.clone());
+            let Some((member, authority)) = contact_details(&view, node) else { continue };
+            let notification = async {
+                match enrol::join(&self.host, &member.peer_addresses, authority, identity.key(), request.clone()).await
+                {
+                    // A void rotation changes the authority of the node's certificate, but not its key.
+                    Err(_) => enrol::renew(&member.peer_addresses, &[member.spki], &identity, request.clone()).await,
+                    answered => answered,
+                }
+            };
             let Ok(Ok(answer)) = timeout(RESPONSE_TIMEOUT, notification).await else { continue };
             if EnrolAnswer::decode(&answer).is_ok_and(|answer| answer == EnrolAnswer::LeftBehind) {
                 tracing::info!(node = node.record.name, "notified a node that a promotion left it behind");
@@ -79,9 +86,9 @@ impl PromotionNotifier {
     }
 }
 
-/// Returns a node's peer addresses, and the fingerprint of the authority that issued its certificate.
-fn contact_details<'a>(view: &View, node: &'a ClusterNode) -> Option<(&'a [String], [u8; 32])> {
+/// Returns a node's membership, and the fingerprint of the authority that issued its certificate.
+fn contact_details<'a>(view: &View, node: &'a ClusterNode) -> Option<(&'a Member, [u8; 32])> {
     let member = node.member.as_ref()?;
     let authority = view.cluster.authorities.iter().find(|authority| authority.id == member.authority)?;
-    Some((&member.peer_addresses, fingerprint(&authority.certificate)))
+    Some((member, fingerprint(&authority.certificate)))
 }

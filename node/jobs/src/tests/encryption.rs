@@ -20,10 +20,17 @@ async fn a_deleted_key_takes_only_the_blobs_that_no_other_key_protects() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
     let (host, blobs, view) = (fleet.node(N1).host.clone(), fleet.node(N1).blobs.clone(), fleet.world().views.clone());
     let keyring = Arc::new(Keyring::open_or_create(&host, "/keyring".as_ref()).unwrap());
-    DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None);
+    let keys = DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None);
+    keys.keep_copies(&host, "/blobs/keys".into(), Vec::new()).await;
     let group = Arc::new(GroupMember { node: N1, world: fleet.world().clone() });
-    let parts =
-        ConversionParts { host: host.clone(), view, group, blobs: blobs.clone(), bytes_per_second: ByteLen::gib(1) };
+    let parts = ConversionParts {
+        host: host.clone(),
+        view,
+        group,
+        blobs: blobs.clone(),
+        keys,
+        bytes_per_second: ByteLen::gib(1),
+    };
     let job = Conversion::start(parts);
     let wait = Duration::from_secs(600);
     let doomed = KeyState::PendingDeletion { at: host.clock.now().plus(wait) };

@@ -3,11 +3,17 @@
 //! Disabling a built-in key closes its repositories, but the store can still read their blobs. Repair, scrub and
 //! backups therefore go on.
 
-use std::{sync::Arc, time::Duration};
+mod copying;
+
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use flotilla_base::{LogIndex, Secret, causes};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
+    document::Documents,
     kms::{KEY_PURPOSE, KeyId, KeyState, KmsKey, PrivateKeys, PublicKey},
     template::Scenario,
 };
@@ -16,7 +22,8 @@ use flotilla_state::{Protection, View};
 use flotilla_storage::{BlobKeys, BlobStore, Keyring};
 use flotilla_upstream::KeyServiceError;
 
-use super::ExternalKeys;
+use self::copying::Copying;
+use super::{ExternalKeys, key_copies::former_id};
 use crate::ServiceError;
 
 /// Maximum number of repositories whose key is remembered, so that a pull need not read the repository's record.
@@ -29,6 +36,7 @@ pub struct DataKeys {
     pub(super) external: Option<ExternalKeys>,
     /// Each entry is valid while the view's `repositories_since` equals its index.
     repositories: TtlCache<Name, (LogIndex, Option<KeyId>)>,
+    copying: OnceLock<Copying>,
 }
 
 impl DataKeys {
@@ -40,15 +48,19 @@ impl DataKeys {
         blobs: &BlobStore,
         external: Option<ExternalKeys>,
     ) -> Arc<Self> {
-        let keys = Arc::new(Self { view, keyring, external, repositories: TtlCache::new(CACHED_REPOSITORIES) });
+        let repositories = TtlCache::new(CACHED_REPOSITORIES);
+        let keys = Arc::new(Self { view, keyring, external, repositories, copying: OnceLock::new() });
         blobs.use_keys(keys.clone());
         if keys.external.is_some() {
             let (keys, blobs, drain) = (keys.clone(), blobs.clone(), host.tasks.drain());
             host.tasks.spawn("external keys", async move {
                 let Some(external) = &keys.external else { return };
+                let former = |documents: &Documents| {
+                    keys.copies().map(|copies| copies.former_external(documents)).unwrap_or_default()
+                };
                 tokio::select! {
                     () = drain.begun() => {}
-                    () = external.refresh(keys.view.clone(), blobs) => {}
+                    () = external.refresh(keys.view.clone(), blobs, former) => {}
                 }
             });
         }
@@ -146,7 +158,7 @@ pub(super) fn from_service(error: &KeyServiceError, subject: String) -> ServiceE
 
 impl BlobKeys for DataKeys {
     fn is_in_use(&self) -> bool {
-        self.view.load().documents.uses_encryption()
+        self.view.load().documents.uses_encryption() || self.copies().is_some_and(|copies| !copies.is_empty())
     }
 
     fn recipients(&self, digest: &Digest) -> Vec<PublicKey> {
@@ -180,8 +192,11 @@ impl BlobKeys for DataKeys {
     }
 
     fn private_key(&self, public_key: &PublicKey) -> Option<Secret> {
-        self.view.load().documents.all::<KmsKey>().find_map(|(_, key)| {
+        let current = self.view.load().documents.all::<KmsKey>().find_map(|(_, key)| {
             self.private_key_of(key, key.versions.iter().position(|version| version.public_key == *public_key)?)
-        })
+        });
+        current
+            .or_else(|| self.copies()?.private_key(public_key))
+            .or_else(|| self.external.as_ref()?.private_key(former_id(public_key)))
     }
 }

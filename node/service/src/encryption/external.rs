@@ -15,7 +15,10 @@ use flotilla_aws::{
     kms::{DataKeyInput, DataKeyOutput, Decrypt, GenerateDataKey},
 };
 use flotilla_base::Secret;
-use flotilla_registry::kms::{KeyId, KmsKey, PrivateKeys, PublicKey};
+use flotilla_registry::{
+    document::Documents,
+    kms::{KeyId, KmsKey, PrivateKeys, PublicKey},
+};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use flotilla_storage::{BlobStore, public_key_of};
@@ -23,7 +26,7 @@ use flotilla_upstream::{AwsKeys, KeyService, KeyServiceError};
 use futures_util::{StreamExt, stream};
 use serde::Deserialize;
 use tokio::{
-    sync::watch,
+    sync::{Notify, watch},
     time::{Instant, sleep_until, timeout},
 };
 
@@ -76,6 +79,8 @@ pub struct ExternalKeys {
     credentials: ReadCredentials,
     cache_time: Duration,
     cache: watch::Sender<HashMap<KeyId, Cached>>,
+    /// Notified when this node has read its former keys from the disk.
+    pub(super) former_loaded: Notify,
 }
 
 /// This node's knowledge of one key.
@@ -89,7 +94,7 @@ struct Cached {
 impl ExternalKeys {
     pub fn new(host: Host, service: KeyService, credentials: ReadCredentials, config: &KmsConfig) -> Self {
         let cache_time = Duration::from_secs(config.cache_seconds);
-        Self { host, service, credentials, cache_time, cache: watch::Sender::default() }
+        Self { host, service, credentials, cache_time, cache: watch::Sender::default(), former_loaded: Notify::new() }
     }
 
     /// Has the service generate a key pair under its key `reference`. Returns that key's ARN too.
@@ -136,18 +141,27 @@ impl ExternalKeys {
         self.private_key(id).map(drop).ok_or_else(|| self.last_error(id).unwrap_or_else(silent))
     }
 
-    /// Keeps all external keys in the cache for as long as the service allows. Never returns.
+    /// Keeps all external keys in the cache for as long as the service allows, including the `former` ones that the
+    /// state has lost. Never returns.
     ///
     /// Keys are fetched ahead of their use, because other nodes and background jobs read blobs too.
-    pub(super) async fn refresh(&self, mut view: Published<View>, blobs: BlobStore) {
+    pub(super) async fn refresh(
+        &self,
+        mut view: Published<View>,
+        blobs: BlobStore,
+        former: impl Fn(&Documents) -> Vec<KmsKey>,
+    ) {
         let mut lacked_keys = BTreeSet::new();
         loop {
             let documents = view.load().documents.clone();
             let is_due = |key: &KmsKey| self.cache.borrow().get(&key.id).is_none_or(|it| it.ask_at <= Instant::now());
-            let due = documents.all::<KmsKey>().filter(|(_, key)| is_due(key)).map(|(_, key)| self.refresh_key(key));
+            let former = former(&documents);
+            let keys = Vec::from_iter(documents.all::<KmsKey>().map(|(_, key)| key).chain(&former));
+            let due = keys.iter().filter(|key| is_due(key)).map(|key| self.refresh_key(key));
             stream::iter(Vec::from_iter(due)).buffer_unordered(PARALLEL_CALLS).count().await;
             let (mut wake_at, mut lacking_keys) = (Instant::now() + self.cache_time, BTreeSet::new());
             self.cache.send_modify(|cache| {
+                cache.retain(|id, _| keys.iter().any(|key| key.id == *id));
                 for (id, cached) in cache {
                     cached.private_key.take_if(|(_, until)| *until <= Instant::now());
                     lacking_keys.extend(cached.private_key.is_none().then_some(*id));
@@ -162,6 +176,7 @@ impl ExternalKeys {
             lacked_keys = lacking_keys;
             tokio::select! {
                 () = sleep_until(wake_at) => {}
+                () = self.former_loaded.notified() => {}
                 Some(_) = view.wait_until(|view| !Arc::ptr_eq(&view.documents, &documents)) => {}
             }
         }

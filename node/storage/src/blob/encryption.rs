@@ -11,7 +11,7 @@ mod convert;
 mod file;
 mod slots;
 
-use std::{io, path::Path, sync::Arc};
+use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 
 pub use file::EncryptedFile;
 use flotilla_base::{ByteLen, Secret};
@@ -21,9 +21,9 @@ use flotilla_runtime::File;
 pub use slots::public_key_of;
 
 use super::{
-    BlobStore,
+    BlobStore, StorageError,
     integrity::pieces,
-    layout::{self, Paths},
+    layout::{self, Paths, io_error},
     store::Inner,
     write::resume::read_pieces,
 };
@@ -76,6 +76,33 @@ impl BlobStore {
             && self.0.keys.get().is_some_and(|keys| keys.is_in_open_repository(digest))
     }
 
+    /// Returns whether the blob is stored here, and not encrypted.
+    pub async fn is_plain(&self, digest: &Digest) -> bool {
+        let (inner, digest) = (self.0.clone(), *digest);
+        let examine = move || {
+            let paths = inner.layout.complete(&digest);
+            !paths.is_encrypted() && paths.stat(&*inner.host.disk).is_ok()
+        };
+        self.0.host.blocking.run(examine).await
+    }
+
+    /// Returns every key for which some file is encrypted. This reads the header of each encrypted file.
+    ///
+    /// # Errors
+    /// Fails on a disk error.
+    pub async fn keys_in_use(&self) -> Result<BTreeSet<PublicKey>, StorageError> {
+        let layout = &self.0.layout;
+        let shards = (0..=u8::MAX).map(|byte| layout.shard(&Digest::Sha256([byte; 32])));
+        // The folders are read in the order in which files move through them, so that a moving file is not missed.
+        let folders = [layout.uploads(), layout.partials(), layout.quarantine()].into_iter();
+        let mut keys = BTreeSet::new();
+        for folder in Vec::from_iter(folders.chain(shards).chain([layout.quarantine()])) {
+            let inner = self.0.clone();
+            keys.extend(self.0.host.blocking.run(move || inner.keys_in(&folder)).await?);
+        }
+        Ok(keys)
+    }
+
     /// Closes the blobs that have no reader, so that their file keys leave memory.
     pub fn close_idle(&self) {
         self.0.table().close_idle();
@@ -100,6 +127,21 @@ impl Inner {
 
     fn private_key(&self, public_key: &PublicKey) -> Option<Secret> {
         self.keys.get()?.private_key(public_key)
+    }
+
+    fn keys_in(&self, folder: &Path) -> Result<BTreeSet<PublicKey>, StorageError> {
+        let (disk, mut keys) = (&*self.host.disk, BTreeSet::new());
+        let files = match disk.list(folder) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+            files => files.map_err(io_error("list", folder))?,
+        };
+        for path in files.iter().filter(|path| layout::is_encrypted(path)) {
+            match disk.open_to_read(path).and_then(|file| slots::Slots::read(&*file)) {
+                Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {}
+                slots => keys.extend(slots.map_err(io_error("read", path))?.recipients()),
+            }
+        }
+        Ok(keys)
     }
 
     pub(super) fn recipients(&self, digest: &Digest) -> Vec<PublicKey> {

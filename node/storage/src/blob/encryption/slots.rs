@@ -128,6 +128,10 @@ impl Slots {
         self.used().any(|slot| recipient(slot) == *public_key)
     }
 
+    pub(super) fn recipients(&self) -> impl Iterator<Item = PublicKey> {
+        self.used().map(recipient)
+    }
+
     /// Returns whether exactly `recipients` open the file.
     pub(super) fn are_for(&self, recipients: &[PublicKey]) -> bool {
         let wanted = limited(recipients);
