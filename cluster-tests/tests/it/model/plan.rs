@@ -320,6 +320,8 @@ impl Chooser {
         let images: usize = model.state.repositories.iter().map(|repository| repository.images.len()).sum();
         if model.fault.is_some() && self.rng.chance(0.2) {
             vec![Step::Mend]
+        } else if model.changes_are_void() && self.rng.chance(0.4) {
+            self.void_changes(model)
         } else if images < 3 {
             self.push(model).map(Step::Do).into()
         } else if model.fault.is_none() && self.rng.chance(0.15) {
@@ -328,6 +330,17 @@ impl Chooser {
         } else {
             let at = self.below(self.operations.len());
             self.operations[at](self, model).into_iter().map(Step::Do).collect()
+        }
+    }
+
+    /// Proposes changes that leave traces outside the log, in blob files or backups, and so outlive becoming void.
+    fn void_changes(&mut self, model: &Model<'_>) -> Vec<Step> {
+        let backup = Step::Do(Operation::Backup { keep: self.pick(&[1, 3]) });
+        match self.below(4) {
+            0 => (0..KEYS).map(|key| Step::Do(Operation::RotateKey { key })).collect(),
+            1 => vec![Step::Do(Operation::SetAes256 { is_on: !model.state.is_aes256_on })],
+            2 => vec![Step::Do(Operation::RotateClusterKey)],
+            _ => vec![backup.clone(), Step::Mend, backup, Step::Do(Operation::Restore)],
         }
     }
 

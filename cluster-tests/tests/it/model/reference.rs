@@ -82,6 +82,11 @@ impl<'a> Model<'a> {
         Self { catalogue, layout, state: State::default(), fault: None, newest_backup: None, before_void_changes: None }
     }
 
+    /// Returns whether the end of the current fault will undo the changes that are made now.
+    pub fn changes_are_void(&self) -> bool {
+        self.before_void_changes.is_some()
+    }
+
     pub fn verdict(&self, repository: RepositoryId, item: ItemId) -> Verdict {
         let contents = &self.state.repositories[repository];
         if !self.state.is_open(repository) {
@@ -155,8 +160,8 @@ impl<'a> Model<'a> {
         let Some(fault) = self.fault else { return true };
         match operation {
             O::Restore | O::Drain { .. } | O::Evict | O::Gate { is_on: true, .. } => false,
-            // These wait for all nodes.
-            O::Collect | O::RotateClusterKey => matches!(fault, Fault::RollBack(_) | Fault::Outage(_)),
+            // This waits for all disks.
+            O::Collect => matches!(fault, Fault::RollBack(_) | Fault::Outage(_)),
             // The lost side may collect the only copies of an image whose deletion is void.
             O::DeleteTag { .. } | O::DeleteImage { .. } | O::Recreate { .. } | O::Lifecycle { .. } => {
                 !matches!(fault, Fault::Promotion(_))
@@ -171,8 +176,8 @@ impl<'a> Model<'a> {
         use Operation as O;
         let (state, items) = (&self.state, &self.catalogue.items);
         let is_taggable = |item: ItemId| items[item].subject().is_none() && !items[item].is_upstream();
-        let accepts_all = |repository, item| {
-            !REPOSITORIES[repository as usize].is_private
+        let accepts_all = |repository: RepositoryId, item| {
+            !REPOSITORIES[repository].is_private
                 && self.catalogue.with_children(item).into_iter().all(|part| self.accepts_push(repository, part))
         };
         match *operation {
