@@ -104,7 +104,10 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::Import { repository, item, .. } if model.state.repositories[repository].images.contains(&item) => Ok(()),
         O::Import { repository, item, .. } => {
             let tag = model.catalogue.fixed_tag(item).unwrap();
-            download(&node.root(), &manifest_path(name(repository), &tag), &image(item).manifest)
+            download(&node.root(), &manifest_path(name(repository), &tag), &image(item).manifest)?;
+            // A node that cannot record an import serves it all the same, and forgets it at a restart.
+            let input = json!({"repositoryName": name(repository), "imageIds": [{"imageTag": tag}]});
+            node.ecr("DescribeImages", &input).map(drop)
         }
         O::Tag { repository, item, ref tag } => {
             put_manifest(&node.pusher(name(repository), None)?, name(repository), tag, image(item))
