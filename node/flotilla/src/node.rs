@@ -30,7 +30,7 @@ use rustix::process::DumpableBehavior;
 use tokio::sync::watch;
 
 pub(crate) use self::embedded::start_for_drill;
-use self::shutdown::{StopOutcome, after_promotion, after_refusal, close_listeners, shut_down};
+use self::shutdown::{StopOutcome, after_refusal, after_restart_request, close_listeners, shut_down};
 use crate::{
     Addresses, AssembledNode, Config, ConfigError, MemberError, PeerPort, ProcessContext, StartError, StartOptions,
     assemble,
@@ -336,7 +336,7 @@ async fn run_node(
         }
         reason = consensus.restart_required() => {
             shut_down(host, &services, &consensus, port.as_ref()).await;
-            return Ok(after_promotion(reason, &consensus, folder.record.node));
+            return Ok(after_restart_request(reason, &consensus, folder.record.node));
         }
         signal = signals.next_stop() => {
             tracing::info!(signal, "stopped before receiving the cluster's state");
@@ -389,7 +389,7 @@ async fn run_node(
                 continue;
             }
             refusal = wait_for_refusal(&mut refused) => break after_refusal(refusal, &consensus, folder.record.node),
-            reason = consensus.restart_required() => break Ok(after_promotion(reason, &consensus, folder.record.node)),
+            reason = consensus.restart_required() => break Ok(after_restart_request(reason, &consensus, folder.record.node)),
         };
         match request {
             SignalRequest::Stop(signal) => {

@@ -20,7 +20,7 @@ use crate::{
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of each shutdown step when this node restarts for a promotion or after a disk error.
 ///
-/// It is short, because the node accepts no changes until the node is back. Slower downloads are cut off, and
+/// It is short, because the node accepts no changes until it is back. Slower downloads are cut off, and
 /// clients resume them with a range request.
 const FAST_RESTART_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -59,7 +59,7 @@ pub(super) fn after_refusal(
 
 /// Decides what this node does when consensus asks for a restart. A node that a promotion has left behind joins the
 /// cluster again under a new id.
-pub(super) fn after_promotion(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
+pub(super) fn after_restart_request(restart_reason: RestartReason, consensus: &Consensus, node: NodeId) -> StopOutcome {
     match restart_reason {
         RestartReason::Promoted => {
             tracing::warn!("restarting, to continue without the others");
