@@ -27,7 +27,7 @@ const LONG_STEPS: usize = 60;
 
 #[test]
 fn one_node_behaves_like_the_model() {
-    assert_passes(0);
+    assert_passes(321);
 }
 
 #[test]
@@ -37,9 +37,11 @@ fn three_nodes_behave_like_the_model() {
 
 #[test]
 fn two_regions_behave_like_the_model() {
-    assert_passes(2);
+    assert_passes(383);
 }
 
+/// Runs a short seed. The seeds in CI were chosen to cover a clock jump, a promotion and a rollback between them, so
+/// choose them again after a change to [`plan`].
 fn assert_passes(seed: u64) {
     let Some(tools) = Tools::find() else { return };
     let outcome = run::run(&tools, &Plan::new(seed, QUICK_STEPS));

@@ -165,7 +165,7 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
             if keep == 1 { compare::encryption(model, &[folder]) } else { Ok(()) }
         }
         O::Restore => {
-            site.restore(model.layout.nodes());
+            site.restore();
             Ok(())
         }
         O::Drain { node } => {

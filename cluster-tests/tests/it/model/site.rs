@@ -271,17 +271,16 @@ impl<'a> Site<'a> {
         Ok(folder)
     }
 
-    /// Replaces the cluster by a new one of `nodes` nodes, which is restored from the newest backup.
-    pub fn restore(&mut self, nodes: usize) {
+    /// Replaces the cluster by a new one, which is restored from the newest backup.
+    pub fn restore(&mut self) {
         self.machines.iter_mut().for_each(Machine::empty);
-        self.machines.truncate(nodes);
         self.restores += 1;
         let paths = [self.newest_backup.clone(), self.path("passphrase"), self.machines[0].data()];
         let [from, passphrase, data] = paths.each_ref().map(|path| path.display());
         let line = format!("restore --from {from} --passphrase-file {passphrase} --data {data} --name n1 --zone n1");
         self.node(0).run(&line).expect("a finished backup can be restored");
         self.start_stopped(&[0]);
-        (1..nodes).for_each(|node| self.join(node, 0));
+        (1..self.machines.len()).for_each(|node| self.join(node, 0));
         self.settle();
     }
 }
