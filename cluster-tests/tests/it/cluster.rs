@@ -8,6 +8,7 @@ pub(crate) mod collection;
 pub(crate) mod dev;
 pub(crate) mod fill_once;
 pub(crate) mod full_disk;
+pub(crate) mod key_rotation;
 pub(crate) mod log_disk;
 pub(crate) mod maintenance;
 pub(crate) mod node_loss;

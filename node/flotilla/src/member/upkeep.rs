@@ -171,7 +171,12 @@ impl CredentialRenewer {
         let issuer = identity.authorities().next();
         let is_from_newest = newest.is_some_and(|newest| issuer == Some(&*newest.certificate));
         let renewed = if !is_from_newest || is_due(&identity, self.host.clock.now()) {
-            founding::issue_certificate(&self.authorities, self.node, identity.key().clone()).await?
+            match founding::issue_certificate(&self.authorities, self.node, identity.key().clone()).await {
+                Ok(issued) => issued,
+                // A node that missed a key rotation cannot decrypt the new authority. It cannot fetch the key either,
+                // until it trusts that authority. The error makes the caller check the result.
+                Err(error) => return self.request_certificate().await.and(Err(error)),
+            }
         } else if !identity.authorities().eq(authorities.iter().map(|certificate| &**certificate)) {
             let mut known: Vec<_> = identity.authorities().collect();
             known.sort_unstable();
@@ -185,6 +190,14 @@ impl CredentialRenewer {
             return Ok(());
         };
         self.install(renewed).await
+    }
+
+    /// Gets a certificate and the trusted authorities from another node, and installs them.
+    async fn request_certificate(&self) -> Result<(), MemberError> {
+        let peers = seed_peers::from_view(&self.consensus.view().load(), self.node);
+        let identity = self.quic.identity();
+        let admitted = rejoining::request_certificate(&identity, &peers, &[]).await?;
+        self.install(identity.renewed(&admitted.certificate, &admitted.authorities)?).await
     }
 
     async fn install(&self, renewed: NodeIdentity) -> Result<(), MemberError> {
@@ -212,16 +225,7 @@ impl CredentialRenewer {
                 continue;
             }
             pause = RETRY.next(pause);
-            let peers = seed_peers::from_view(&self.consensus.view().load(), self.node);
-            let identity = self.quic.identity();
-            let refusal = match rejoining::request_certificate(&identity, &peers, &[]).await {
-                Ok(admitted) => match identity.renewed(&admitted.certificate, &admitted.authorities) {
-                    Ok(renewed) => self.install(renewed).await.err(),
-                    Err(error) => Some(error.into()),
-                },
-                Err(error) => Some(error),
-            };
-            match refusal {
+            match self.request_certificate().await.err() {
                 None => {}
                 Some(MemberError::Refused(flotilla_registry::Refusal::NodeGone(_))) => {
                     self.refusals.send_replace(Some(PeerRefusal::Lost));
