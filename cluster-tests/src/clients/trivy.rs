@@ -24,19 +24,25 @@ impl Trivy {
 
     /// Writes the database and the image that [`Trivy::scan`] reads.
     pub fn prepare(&self, advisories: &Advisories, image: &Image) {
-        let write = |name: &str, bytes: &[u8]| {
-            let path = self.home.path().join(name);
-            fs::create_dir_all(path.parent().expect("a folder")).and_then(|()| fs::write(path, bytes)).expect("a file");
-        };
-        write("cache/db/trivy.db", &advisories.to_file());
-        write("cache/db/metadata.json", br#"{"Version": 2, "UpdatedAt": "2026-01-01T00:00:00Z"}"#);
-        write("cache/java-db/metadata.json", br#"{"Version": 1}"#);
+        self.write("cache/db/trivy.db", &advisories.to_file());
+        self.write("cache/db/metadata.json", br#"{"Version": 2, "UpdatedAt": "2026-01-01T00:00:00Z"}"#);
+        self.write("cache/java-db/metadata.json", br#"{"Version": 1}"#);
         for blob in image.blobs.iter().chain([&image.manifest]) {
-            write(&format!("image/blobs/{}", blob.digest().replace(':', "/")), &blob.bytes());
+            self.write(&format!("image/blobs/{}", blob.digest().replace(':', "/")), &blob.bytes());
         }
         let manifest = json!({"mediaType": image.media_type, "digest": image.digest(), "size": image.manifest.len()});
-        write("image/index.json", json!({"schemaVersion": 2, "manifests": [manifest]}).to_string().as_bytes());
-        write("image/oci-layout", br#"{"imageLayoutVersion": "1.0.0"}"#);
+        self.write("image/index.json", json!({"schemaVersion": 2, "manifests": [manifest]}).to_string().as_bytes());
+        self.write("image/oci-layout", br#"{"imageLayoutVersion": "1.0.0"}"#);
+    }
+
+    /// Writes the file `trivy-java.db`, which [`Trivy::scan`] needs for an image with Java archives.
+    pub fn prepare_java_index(&self, index: &[u8]) {
+        self.write("cache/java-db/trivy-java.db", index);
+    }
+
+    fn write(&self, name: &str, bytes: &[u8]) {
+        let path = self.home.path().join(name);
+        fs::create_dir_all(path.parent().expect("a folder")).and_then(|()| fs::write(path, bytes)).expect("a file");
     }
 
     /// Scans the prepared image in one step, without a network, and returns Trivy's report.

@@ -53,8 +53,14 @@ impl Advisories {
 
     /// Replaces the made-up rating and texts of a vulnerability.
     #[must_use]
-    pub fn with_details(mut self, id: &str, details: &serde_json::Value) -> Self {
-        self.0.put(&["vulnerability", id], details.to_string());
+    pub fn with_details(self, id: &str, details: &serde_json::Value) -> Self {
+        self.with_entry(&["vulnerability", id], details)
+    }
+
+    /// Stores `value` under the last part of `path`, in the buckets that the other parts name.
+    #[must_use]
+    pub fn with_entry(mut self, path: &[&str], value: &serde_json::Value) -> Self {
+        self.0.put(path, value.to_string());
         self
     }
 
