@@ -158,9 +158,7 @@ async fn route(
                 let error = match serve_content(app, context, permit, &target, &endpoint, &head, lookup).await {
                     Ok(served) => return Ok(served),
                     Err(BlobFailure::Request(error)) => return Err(error),
-                    Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Vulnerable(_)))
-                        if may_sign_in =>
-                    {
+                    Err(BlobFailure::Service(ServiceError::Blocked { .. } | ServiceError::Gated(_))) if may_sign_in => {
                         return Err(ask_to_sign_in());
                     }
                     Err(BlobFailure::Service(error)) => error,

@@ -8,6 +8,7 @@
 
 mod alerts;
 mod databases;
+mod layers;
 mod metrics;
 mod scheduler;
 mod task;

@@ -100,6 +100,11 @@ pub struct Robot {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Action(pub &'static str);
 
+impl Action {
+    /// Exempts a caller's pulls from gates. No wildcard allows it, because gates must hold for administrators too.
+    pub const BYPASS_GATE: Self = Self("flotilla:BypassGate");
+}
+
 /// The resource on which an action is performed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resource {

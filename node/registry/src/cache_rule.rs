@@ -175,6 +175,15 @@ impl CacheRules {
     /// Both names must belong to the same cache rule, and that rule's filters must allow the repository. Otherwise
     /// returns `None`.
     pub fn alias_of(&self, repository: &Name) -> Option<Name> {
+        self.other_spelling(repository).filter(|_| self.resolve(repository).origin.is_some())
+    }
+
+    /// Returns the repository's name, followed by its other spelling if it has one, whatever the rule's filters allow.
+    pub fn spellings(&self, repository: &Name) -> Vec<Name> {
+        [repository.clone()].into_iter().chain(self.other_spelling(repository)).collect()
+    }
+
+    fn other_spelling(&self, repository: &Name) -> Option<Name> {
         let (rule, rest) = self.covering(repository)?;
         let short = rest.strip_prefix("library/").unwrap_or(rest);
         if !upstream::is_docker_hub(&rule.upstream_host) || short.contains('/') {
@@ -182,7 +191,7 @@ impl CacheRules {
         }
         let prefix = repository.as_str().strip_suffix(rest)?;
         let alias = if short == rest { format!("{prefix}library/{short}") } else { format!("{prefix}{short}") };
-        let origin = self.resolve(repository).origin?;
+        let origin = self.origin_of(repository)?;
         alias.parse().ok().filter(|alias| self.origin_of(alias) == Some(origin))
     }
 

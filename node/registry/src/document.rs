@@ -4,6 +4,7 @@
 //! The state machine does not validate the content; the node that proposes the change does.
 
 mod content;
+mod gate;
 mod http_authority;
 mod identity;
 mod lifecycle_preview;
@@ -11,9 +12,9 @@ mod matching;
 mod prefetch;
 mod recovery;
 mod registry_wide;
-mod scan_gate;
 mod secret_policy;
 mod stack;
+mod vex;
 mod warming;
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
@@ -23,6 +24,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     content::{Block, CacheRuleContent, OnUpstreamMissing, Quotas},
+    gate::{Acceptance, FindingsCondition, Gate, GateCondition, ScanGate},
     http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority},
     identity::{IdentityPolicies, ManagedPolicy, PolicyVersion, Role, User},
     lifecycle_preview::LifecyclePreview,
@@ -32,9 +34,9 @@ pub use self::{
         Destination, PullTimeExclusion, RegistryPolicy, Replication, ReplicationRule, ScanFrequency, ScanRule,
         ScanType, Scanning, Signing, SigningRule,
     },
-    scan_gate::ScanGate,
     secret_policy::SecretPolicy,
     stack::{Stack, StackResource},
+    vex::{Vex, VexImage, VexStatement},
     warming::{FailedImage, Warming, WarmingEnd, WarmingImage, WarmingRequester},
 };
 use crate::{
@@ -75,6 +77,8 @@ pub enum Document {
     Connection(Connection),
     KmsKey(KmsKey),
     KeyAlias(KeyAlias),
+    Gate(Gate),
+    Vex(Vex),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -106,6 +110,8 @@ pub enum Family {
     Connection,
     KmsKey,
     KeyAlias,
+    Gate,
+    Vex,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -183,6 +189,8 @@ filed! {
     Connection => |connection| &connection.name,
     KmsKey => |key| &key.name,
     KeyAlias => |alias| &alias.name,
+    Gate => |gate| &gate.scope,
+    Vex => |vex| &vex.name,
 }
 
 impl Document {
@@ -216,6 +224,8 @@ impl Document {
             Self::Connection(held) => id(held),
             Self::KmsKey(held) => id(held),
             Self::KeyAlias(held) => id(held),
+            Self::Gate(held) => id(held),
+            Self::Vex(held) => id(held),
         }
     }
 
@@ -245,7 +255,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 25] = [
+    pub const ALL: [Self; 27] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -271,6 +281,8 @@ impl Family {
         Self::Connection,
         Self::KmsKey,
         Self::KeyAlias,
+        Self::Gate,
+        Self::Vex,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -295,7 +307,8 @@ impl Family {
             Self::Recovery => "disaster recovery configuration",
             Self::HttpAuthority => "authority for clients",
             Self::CacheRulePrefetch => "prefetch options of cache rule",
-            Self::ScanGate => "scan gate",
+            Self::ScanGate | Self::Gate => "scan gate",
+            Self::Vex => "VEX document",
             Self::BusRule => "rule",
             Self::ApiDestination => "API destination",
             Self::Connection => "connection",
@@ -321,6 +334,7 @@ impl Family {
             | Self::Warming
             | Self::BusRule
             | Self::ApiDestination
+            | Self::Vex
             | Self::Connection => 100,
             Self::User
             | Self::Role
@@ -330,6 +344,7 @@ impl Family {
             | Self::SecretPolicy
             | Self::Block
             | Self::ScanGate
+            | Self::Gate
             | Self::KmsKey
             | Self::KeyAlias => 1000,
             // Each cache rule can have one document of each of these kinds, so the limit is high.

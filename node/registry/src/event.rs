@@ -90,6 +90,8 @@ pub enum EventKind {
     /// Recorded from cluster version 8 on, like [`EventKind::Finding`].
     Scan(Box<ScanEvent>),
     Finding(Box<FindingEvent>),
+    /// A finding, and the packages of the findings that are grouped with it. Recorded from level 12 on.
+    FindingGroup(Box<FindingEvent>, Vec<crate::scan::Package>),
 }
 
 /// The fate of a blob copy that was found damaged or missing. Add new variants only at the end, because these values
@@ -154,7 +156,7 @@ impl EventKind {
             | Self::Replication { repository, .. } => Some(repository),
             Self::BlobIntegrity { repository, .. } => repository.as_ref(),
             Self::Scan(scan) => Some(&scan.repository),
-            Self::Finding(finding) => Some(&finding.repository),
+            Self::Finding(finding) | Self::FindingGroup(finding, _) => Some(&finding.repository),
             Self::Block { .. } => None,
         }
     }
@@ -169,7 +171,7 @@ impl EventKind {
             Self::BlobIntegrity { .. } => "Flotilla Blob Integrity",
             Self::Scan(scan) if scan.scan_type == ScanType::Basic => "ECR Image Scan",
             Self::Scan(_) => "Inspector2 Scan",
-            Self::Finding(_) => "Inspector2 Finding",
+            Self::Finding(_) | Self::FindingGroup(..) => "Inspector2 Finding",
         }
     }
 }

@@ -3,6 +3,7 @@
 //! These types are stored in events and in reports, so fields and variants may only be added in a new format version.
 
 mod inspector;
+mod report;
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -10,7 +11,10 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Manifest, MediaType};
 use serde::{Deserialize, Serialize};
 
-pub use self::inspector::{FindingContext, inspector_date};
+pub use self::{
+    inspector::{FindingContext, inspector_date},
+    report::{MAX_FINDINGS, Report, Texts},
+};
 use crate::document::ScanType;
 
 /// How to install the scanner. Every message about its absence ends with this.
@@ -37,14 +41,8 @@ pub enum Severity {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SeverityCounts(pub [u32; 5]);
 
-/// The findings of one image. It is stored as a blob.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
-    /// The operating system's family and release, such as `debian 12.1`.
-    pub os: Option<String>,
-    /// The findings, ordered by [`Finding::key`].
-    pub findings: Vec<Finding>,
-}
+/// The sort key of a finding: its severity, id, file, package, version and architecture.
+pub type FindingKey<Text> = (Reverse<Severity>, Text, Option<Text>, Text, Text, Option<Text>);
 
 /// One vulnerability in one package.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,6 +52,7 @@ pub struct Finding {
     pub severity: Severity,
     /// The source that rated the severity, such as `nvd` or `debian`.
     pub source: String,
+    /// Empty in a [`Report`], like `references`; see [`Report::with_texts`].
     pub description: String,
     pub url: Option<String>,
     pub references: Vec<String>,
@@ -127,9 +126,13 @@ impl Severity {
 }
 
 impl SeverityCounts {
-    pub fn of<'a>(findings: impl IntoIterator<Item = &'a Finding>) -> Self {
-        let mut counts = Self::default();
+    /// Counts findings, which must be ordered by [`Finding::key`], as a scan of this type lists them.
+    pub fn of<'a>(findings: impl IntoIterator<Item = &'a Finding>, scan_type: ScanType) -> Self {
+        let (mut counts, mut previous) = (Self::default(), None);
         for finding in findings {
+            if previous.replace(finding).is_some_and(|previous| finding.is_grouped_with(previous, scan_type)) {
+                continue;
+            }
             let count = &mut counts.0[finding.severity as usize];
             *count = count.saturating_add(1);
         }
@@ -152,32 +155,6 @@ impl SeverityCounts {
     }
 }
 
-impl Report {
-    /// Parses a stored report. This is not left to the callers, because this crate is optimised for speed.
-    ///
-    /// # Errors
-    /// Fails if `json` is not a report.
-    pub fn parse(json: &[u8]) -> serde_json::Result<Self> {
-        serde_json::from_slice(json)
-    }
-
-    /// Parses a report unless it cannot have a finding of the vulnerability `id`. Most reports do not mention a given
-    /// id, and searching their text is much quicker than parsing them.
-    ///
-    /// # Errors
-    /// As [`Report::parse`].
-    pub fn parse_if_it_mentions(json: &[u8], id: &str) -> serde_json::Result<Option<Self>> {
-        let text = String::from_utf8(json.to_ascii_uppercase());
-        let lacks_id = text.is_ok_and(|text| !text.contains(&id.to_ascii_uppercase()));
-        if lacks_id { Ok(None) } else { Self::parse(json).map(Some) }
-    }
-
-    /// Returns the findings that a scan of this type shows. Basic scanning leaves out language packages.
-    pub fn findings(&self, scan_type: ScanType) -> impl Iterator<Item = &Finding> {
-        self.findings.iter().filter(move |finding| scan_type == ScanType::Enhanced || finding.package.manager == "OS")
-    }
-}
-
 impl Finding {
     /// Returns the values that identify this finding among those of one image, in every scan of that image.
     pub fn identity(&self) -> (&str, &str, &str, Option<&str>) {
@@ -185,8 +162,21 @@ impl Finding {
     }
 
     /// Returns a sort key that puts the most severe findings first.
-    pub fn key(&self) -> (Reverse<Severity>, (&str, &str, &str, Option<&str>)) {
-        (Reverse(self.severity), self.identity())
+    pub fn key(&self) -> FindingKey<&str> {
+        let Package { name, version, path, arch, .. } = &self.package;
+        (Reverse(self.severity), &self.id, path.as_deref(), name, version, arch.as_deref())
+    }
+
+    /// Returns whether a scan of this type shows the finding. Basic scanning leaves out language packages.
+    pub fn is_shown(&self, scan_type: ScanType) -> bool {
+        scan_type == ScanType::Enhanced || self.package.manager == "OS"
+    }
+
+    /// Returns whether a scan of this type shows both findings as one. Enhanced scanning groups the packages that have
+    /// one vulnerability, if they all belong to the operating system or to one file.
+    pub fn is_grouped_with(&self, other: &Self, scan_type: ScanType) -> bool {
+        scan_type == ScanType::Enhanced
+            && (self.severity, &self.id, &self.package.path) == (other.severity, &other.id, &other.package.path)
     }
 }
 
@@ -207,4 +197,18 @@ pub fn unscannable_type(manifest: &Manifest) -> Option<&MediaType> {
     // One file system layer is enough, so that adding a layer of another type cannot exempt an image from scans.
     let mut types = layers.iter().map(|layer| &layer.media_type);
     if types.clone().any(|media_type| is_layer(&media_type)) { None } else { types.next() }
+}
+
+/// Returns whether a container engine might run a manifest although it has an [`unscannable_type`]. docker accepts
+/// more media types than a scan does.
+pub fn might_run(manifest: &Manifest) -> bool {
+    let Some(config) = manifest.blobs.first() else { return false };
+    let config = config.media_type.0.as_str();
+    let is_layer = |name: &str| {
+        name.is_empty() || name.starts_with("application/vnd.oci.image") || name.starts_with("application/vnd.docker")
+    };
+    let is_config = IMAGE_CONFIGS.contains(&config)
+        || ["", "application/octet-stream", "application/json", "text/html"].contains(&config)
+        || config.starts_with("application/vnd.docker.distribution.");
+    is_config && manifest.named_blobs().skip(1).any(|layer| is_layer(&layer.media_type.0))
 }

@@ -23,8 +23,8 @@ pub(crate) fn for_database() -> [Vec<u8>; 2] {
     })
 }
 
-/// Returns the canary for the operating system of an SBOM.
-pub(crate) fn for_sbom(sbom: &[u8]) -> Result<Vec<u8>, ScanError> {
+/// Returns the canary for the operating system of an SBOM. `release` replaces the SBOM's own.
+pub(crate) fn for_sbom(sbom: &[u8], release: &str) -> Result<Vec<u8>, ScanError> {
     #[derive(Deserialize)]
     struct Sbom<'a> {
         // Components are parsed one at a time, because a parsed SBOM takes many times its size in memory.
@@ -42,7 +42,15 @@ pub(crate) fn for_sbom(sbom: &[u8]) -> Result<Vec<u8>, ScanError> {
             packages.push(component);
         }
     }
-    Ok(build(&os, &packages))
+    Ok(build(&json!({"name": os["name"], "version": release}), &packages))
+}
+
+/// Returns the release of the Alpine repository that Trivy's `cache` file names, such as `edge`. Trivy prefers it to
+/// the image's own release, but does not report it.
+pub(crate) fn alpine_repository(cache: &[u8]) -> Option<String> {
+    let cache = String::from_utf8_lossy(cache);
+    let releases = cache.split(r#""Repository":{"Family":"alpine","Release":""#).skip(1);
+    releases.filter_map(|rest| rest.split('"').next().filter(|release| release.len() < 16)).max().map(str::to_owned)
 }
 
 fn build(os: &Value, packages: &[Value]) -> Vec<u8> {
@@ -72,8 +80,11 @@ fn at_zero(number: usize, (package, name, source): (&Value, &str, &str)) -> Valu
     let (path, qualifiers) = purl.split_once('?').unwrap_or((purl, ""));
     let namespace = path.rsplit_once('/').map_or(path, |(namespace, _)| namespace);
     let qualifiers: Vec<&str> = qualifiers.split('&').filter(|qualifier| !qualifier.starts_with("epoch=")).collect();
-    let is_source = |property: &&Value| property["name"].as_str().is_some_and(|name| name.contains(":Src"));
-    let kept = package["properties"].as_array().into_iter().flatten().filter(|property| !is_source(property));
+    // Trivy keeps only one of the packages that share a `PkgID`.
+    let is_kept = |property: &&Value| {
+        property["name"].as_str().is_some_and(|name| !name.contains(":Src") && !name.ends_with(":PkgID"))
+    };
+    let kept = package["properties"].as_array().into_iter().flatten().filter(is_kept);
     let set = [("SrcName", source), ("SrcVersion", "0")];
     let set = set.map(|(name, value)| json!({"name": format!("{PROPERTY}{name}"), "value": value}));
     json!({

@@ -16,6 +16,10 @@ pub enum ScanError {
     /// Trivy failed. The text has its exit status and its own message.
     #[error("Trivy failed ({0})")]
     Failed(String),
+    #[error("it is too old, because it opens its database for writing; install Trivy 0.69 or later")]
+    TooOld,
+    #[error("the image has JARs, and there is no Java index")]
+    NoJavaIndex,
     #[error("Trivy's output cannot be used: {0}")]
     Output(String),
     #[error("the database is not usable: {0}")]

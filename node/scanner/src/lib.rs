@@ -1,8 +1,8 @@
 //! Runs Trivy as a confined child process, and keeps its databases on this node's disk. The crate knows nothing about
 //! the cluster: its caller supplies the bytes of images and databases. Start reading at [`Scanner`].
 //!
-//! A scan has two steps. Trivy first lists an image's packages in an SBOM, and then matches that SBOM against the
-//! vulnerability database. Only the first step reads layers. See `docs/design/scanning.md`.
+//! Trivy keeps what it finds in an image's layers in a cache file. With that file, a later scan needs no layers and
+//! still has the same findings. See `docs/design/scanning.md`.
 //!
 //! Invariants:
 //! - Trivy exits with 0 and reports nothing in many cases in which it checked nothing. Such a result is never taken as
@@ -13,15 +13,19 @@ mod canary;
 mod config;
 mod database;
 mod error;
+mod image_scan;
 mod java;
 mod report;
 pub mod sandbox;
 mod scanner;
 mod trivy;
+mod vex;
 mod workspace;
 
 pub use config::ScanningConfig;
 pub use database::{Database, DatabaseKind};
 pub use error::ScanError;
-pub use scanner::{Matched, Scanner};
-pub use workspace::Workspace;
+pub use image_scan::{Analysis, ImageScan};
+pub use report::Matched;
+pub use scanner::Scanner;
+pub use workspace::{Pipe, Workspace};

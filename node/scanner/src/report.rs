@@ -1,34 +1,55 @@
-//! Converts Trivy's JSON report into findings. Every text is cut to a limit, because it comes from the image or from
-//! the database.
+//! Reads Trivy's JSON report one vulnerability at a time, because the whole can have hundreds of megabytes.
 
-use std::collections::BTreeMap;
+mod finding;
 
-use flotilla_base::Timestamp;
-use flotilla_registry::scan::{Coverage, Cvss, Finding, Package, Report, Severity};
-use serde::Deserialize;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    io::{self, BufReader, Read},
+};
 
+use flotilla_base::{ByteLen, Timestamp};
+use flotilla_oci::Platform;
+use flotilla_registry::{
+    document::ScanType,
+    scan::{Coverage, MAX_FINDINGS, Report},
+};
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visitor},
+};
+
+use self::finding::{Target, TrivyPackage, Vulnerability, cut, finding};
 use crate::ScanError;
 
-const MAX_FINDINGS: usize = 50_000;
-const MAX_NAME_BYTES: usize = 255;
-const MAX_URL_BYTES: usize = 500;
-const MAX_DESCRIPTION_BYTES: usize = 2_000;
-const MAX_REFERENCES: usize = 10;
-const MAX_RATINGS: usize = 4;
+/// Maximum size of Trivy's report. A finding takes about 5 KB.
+const REPORT_LIMIT: ByteLen = ByteLen::gib(1);
 
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct TrivyReport {
-    schema_version: u32,
-    #[serde(default)]
-    metadata: Metadata,
-    results: Option<Vec<Target>>,
+/// Maximum number of the operating system's packages whose source and architecture are reported.
+const MAX_PACKAGES: usize = 100_000;
+
+/// The result of matching an image's packages against the database.
+pub struct Matched {
+    pub report: Report,
+    pub coverage: Coverage,
+    /// Whether findings beyond [`MAX_FINDINGS`] were dropped.
+    pub is_truncated: bool,
+    /// The URLs of the packages that have each vulnerability.
+    pub(crate) purls: BTreeMap<String, BTreeSet<String>>,
+}
+
+impl Matched {
+    pub(crate) fn has_os_findings(&self) -> bool {
+        self.report.findings(ScanType::Basic).next().is_some()
+    }
 }
 
 #[derive(Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
 struct Metadata {
     #[serde(rename = "OS")]
-    os: Option<Os>,
+    os: Os,
+    image_config: Option<Platform>,
 }
 
 #[derive(Default, Deserialize)]
@@ -42,157 +63,188 @@ struct Os {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Target {
-    class: String,
-    r#type: String,
-    packages: Vec<TrivyPackage>,
-    vulnerabilities: Vec<Vulnerability>,
+struct Suppressed {
+    status: String,
+    statement: String,
+    finding: Vulnerability,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct TrivyPackage {
-    identifier: Identifier,
-    src_name: Option<String>,
-    arch: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Identifier {
-    #[serde(rename = "UID")]
-    uid: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Vulnerability {
-    #[serde(rename = "VulnerabilityID")]
-    id: String,
-    pkg_name: String,
-    pkg_path: Option<String>,
-    pkg_identifier: Identifier,
-    installed_version: String,
-    fixed_version: Option<String>,
-    layer: Layer,
-    severity: String,
-    severity_source: Option<String>,
-    title: Option<String>,
-    description: Option<String>,
-    #[serde(rename = "PrimaryURL")]
-    primary_url: Option<String>,
-    references: Vec<String>,
-    published_date: Option<String>,
-    last_modified_date: Option<String>,
-    #[serde(rename = "CVSS")]
-    cvss: BTreeMap<String, Rating>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Layer {
-    digest: Option<String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-struct Rating {
-    v2_vector: Option<String>,
-    v2_score: f64,
-    v3_vector: Option<String>,
-    v3_score: f64,
-    v40_vector: Option<String>,
-    v40_score: f64,
+/// The parts of a report that have been read so far.
+#[derive(Default)]
+struct Collector {
+    now: Timestamp,
+    schema_version: u32,
+    metadata: Metadata,
+    /// The result that is being read. Trivy writes its name, class, type and packages before its vulnerabilities.
+    target: Target,
+    has_os_packages: bool,
+    has_language_packages: bool,
+    report: Report,
+    is_truncated: bool,
+    purls: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// Parses a report. The coverage assumes that the database knows the operating system; the caller must check that.
-pub(crate) fn parse(json: &[u8], now: Timestamp) -> Result<(Report, Coverage), ScanError> {
-    let parsed: TrivyReport = serde_json::from_slice(json).map_err(|error| ScanError::Output(error.to_string()))?;
-    if parsed.schema_version != 2 {
-        return Err(ScanError::Output(format!("its schema version is {} instead of 2", parsed.schema_version)));
+pub(crate) fn parse(json: impl Read, now: Timestamp) -> Result<Matched, ScanError> {
+    let (mut read, mut json) = (Collector { now, ..Collector::default() }, json.take(REPORT_LIMIT.0));
+    let parsed = Reader(&mut read, Part::Report)
+        .deserialize(&mut serde_json::Deserializer::from_reader(BufReader::new(&mut json)));
+    if json.limit() == 0 {
+        return Err(ScanError::Output(format!("it is larger than {REPORT_LIMIT}")));
     }
-    let targets = parsed.results.unwrap_or_default();
-    if targets.iter().map(|target| target.vulnerabilities.len()).sum::<usize>() > MAX_FINDINGS {
-        return Err(ScanError::Output(format!("it has more than {MAX_FINDINGS} findings")));
+    parsed.map_err(|error| ScanError::Output(error.to_string()))?;
+    if read.schema_version != 2 {
+        return Err(ScanError::Output(format!("its schema version is {} instead of 2", read.schema_version)));
     }
-    let has_packages = |class: &str| targets.iter().any(|target| target.class == class && !target.packages.is_empty());
-    let os = parsed.metadata.os.filter(|os| !os.family.is_empty());
-    let name = os.as_ref().map(|os| cut(format!("{} {}", os.family, os.name).trim(), 60));
-    let coverage = match (&os, &name) {
-        (Some(os), _) if has_packages("os-pkgs") && os.is_end_of_life => Coverage::EndOfLife,
-        (Some(_), _) if has_packages("os-pkgs") => Coverage::Full,
-        (_, Some(name)) => {
-            Coverage::Unsupported(format!("Trivy found no list of packages that it supports in {name}."))
+    read.keep_most_severe();
+    let Metadata { os, image_config } = read.metadata;
+    // Trivy reports the family `none` for a list of packages whose operating system it does not know.
+    let is_named = !["", "none"].contains(&os.family.as_str());
+    let name = is_named.then(|| cut(format!("{} {}", os.family, os.name).trim(), 60));
+    let coverage = match &name {
+        Some(_) if read.has_os_packages && os.is_end_of_life => Coverage::EndOfLife,
+        Some(_) if read.has_os_packages => Coverage::Full,
+        Some(name) => Coverage::Unsupported(format!("Trivy found no list of packages that it supports in {name}.")),
+        None if !os.family.is_empty() => Coverage::Unsupported("Trivy does not know the operating system.".to_owned()),
+        None if read.has_language_packages => Coverage::LanguagesOnly,
+        None => Coverage::Unsupported("Trivy found neither an operating system nor any package.".to_owned()),
+    };
+    let platform = image_config.map(|platform| platform.to_string()).filter(|text| text.parse::<Platform>().is_ok());
+    let report = Report { os: name, platform, ..read.report };
+    Ok(Matched { report, coverage, is_truncated: read.is_truncated, purls: read.purls })
+}
+
+impl Collector {
+    fn add_package(&mut self, package: TrivyPackage) {
+        *(if self.target.is_os { &mut self.has_os_packages } else { &mut self.has_language_packages }) = true;
+        if self.target.is_os && self.target.packages.len() < MAX_PACKAGES {
+            self.target.packages.insert(package.identifier.uid.clone(), package);
         }
-        _ if has_packages("lang-pkgs") => Coverage::LanguagesOnly,
-        _ => Coverage::Unsupported("Trivy found neither an operating system nor any package.".to_owned()),
-    };
-    let mut findings = Vec::new();
-    for target in &targets {
-        let packages: BTreeMap<&str, &TrivyPackage> =
-            target.packages.iter().map(|package| (package.identifier.uid.as_str(), package)).collect();
-        findings.extend(target.vulnerabilities.iter().map(|found| {
-            finding(found, manager(target), packages.get(found.pkg_identifier.uid.as_str()).copied(), now)
-        }));
     }
-    findings.sort_by(|a, b| a.key().cmp(&b.key()));
-    findings.dedup_by(|a, b| a.key() == b.key());
-    Ok((Report { os: name, findings }, coverage))
-}
 
-fn finding(found: &Vulnerability, manager: &str, package: Option<&TrivyPackage>, now: Timestamp) -> Finding {
-    let name = |text: &str| cut(text, MAX_NAME_BYTES);
-    let time = |text: &Option<String>| Timestamp::from_rfc3339(text.as_deref()?);
-    let is_url =
-        |url: &&String| url.len() <= MAX_URL_BYTES && ["https://", "http://"].iter().any(|to| url.starts_with(to));
-    let source = name(found.severity_source.as_deref().unwrap_or("nvd"));
-    let mut cvss: Vec<Cvss> = found.cvss.iter().flat_map(|(source, rating)| ratings(source, rating)).collect();
-    cvss.sort_by_key(|rating| (rating.version.starts_with('2'), rating.source != source, rating.source != "nvd"));
-    cvss.truncate(MAX_RATINGS);
-    let description = found.description.as_ref().or(found.title.as_ref()).unwrap_or(&found.id);
-    Finding {
-        id: cut(&found.id, 64),
-        severity: Severity::from_name(&found.severity).unwrap_or_default(),
-        source,
-        description: cut(description, MAX_DESCRIPTION_BYTES),
-        url: found.primary_url.as_ref().filter(is_url).cloned(),
-        references: found.references.iter().filter(is_url).take(MAX_REFERENCES).cloned().collect(),
-        published_at: time(&found.published_date),
-        modified_at: time(&found.last_modified_date),
-        cvss,
-        package: Package {
-            name: name(&found.pkg_name),
-            source_name: package.and_then(|package| package.src_name.as_deref()).map(name),
-            version: name(&found.installed_version),
-            fixed_version: found.fixed_version.as_deref().filter(|version| !version.is_empty()).map(name),
-            arch: package.and_then(|package| package.arch.as_deref()).map(name),
-            manager: name(manager).to_uppercase().replace('-', ""),
-            path: found.pkg_path.as_deref().map(|path| cut(path, 1_024)),
-            layer: found.layer.digest.as_deref().map(name),
-        },
-        first_seen_at: now,
+    fn add_finding(&mut self, found: Vulnerability) -> io::Result<()> {
+        let mut finding = finding(&found, &self.target, self.now);
+        self.report.texts.take_from(&mut finding)?;
+        if !self.is_truncated {
+            self.purls.entry(finding.id.clone()).or_default().insert(found.pkg_identifier.purl);
+        }
+        self.report.findings.push(finding);
+        if self.report.findings.len() > MAX_FINDINGS + MAX_FINDINGS / 4 {
+            self.keep_most_severe();
+        }
+        Ok(())
+    }
+
+    fn add_suppressed(&mut self, suppressed: &Suppressed) -> io::Result<()> {
+        if self.report.suppressed.len() < MAX_FINDINGS {
+            let mut finding = finding(&suppressed.finding, &self.target, self.now);
+            self.report.texts.take_from(&mut finding)?;
+            let statement = format!("{}, {}", suppressed.status, suppressed.statement);
+            self.report.suppressed.push((finding, cut(statement.trim_end_matches(", "), 100)));
+        }
+        Ok(())
+    }
+
+    fn keep_most_severe(&mut self) {
+        let findings = &mut self.report.findings;
+        findings.sort_unstable_by(|a, b| a.key().cmp(&b.key()));
+        findings.dedup_by(|a, b| a.key() == b.key());
+        self.is_truncated |= findings.len() > MAX_FINDINGS;
+        findings.truncate(MAX_FINDINGS);
     }
 }
 
-/// Returns the package manager's name. Inspector's names are Trivy's in upper case and without hyphens.
-fn manager(target: &Target) -> &str {
-    if target.class == "os-pkgs" { "OS" } else { &target.r#type }
+/// An object or a list in Trivy's report.
+#[derive(Clone, Copy)]
+enum Part {
+    Report,
+    Results,
+    Result,
+    Packages,
+    Vulnerabilities,
+    Suppressed,
 }
 
-fn ratings(source: &str, rating: &Rating) -> Vec<Cvss> {
-    let all = [
-        (&rating.v3_vector, rating.v3_score, "3.1"),
-        (&rating.v40_vector, rating.v40_score, "4.0"),
-        (&rating.v2_vector, rating.v2_score, "2.0"),
-    ];
-    let convert = |(vector, score, version): (&Option<String>, f64, &str)| {
-        let vector = cut(vector.as_deref()?, MAX_NAME_BYTES);
-        let version = if vector.starts_with("CVSS:3.0") { "3.0" } else { version }.to_owned();
-        Some(Cvss { source: cut(source, 64), version, tenths: (score * 10.0).round() as u8, vector })
-    };
-    all.into_iter().filter_map(convert).collect()
+/// Reads one part of the report into the collector.
+struct Reader<'a>(&'a mut Collector, Part);
+
+impl<'de> DeserializeSeed<'de> for Reader<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        match self.1 {
+            Part::Report | Part::Result => deserializer.deserialize_map(self),
+            _ => deserializer.deserialize_seq(self),
+        }
+    }
 }
 
-fn cut(text: &str, limit_bytes: usize) -> String {
-    text[..text.floor_char_boundary(limit_bytes)].to_owned()
+impl<'de> Visitor<'de> for Reader<'_> {
+    type Value = ();
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a part of Trivy's report")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
+        let Self(read, part) = self;
+        read.target = Target::default();
+        while let Some(key) = map.next_key::<String>()? {
+            match (part, key.as_str()) {
+                (Part::Report, "SchemaVersion") => read.schema_version = map.next_value()?,
+                (Part::Report, "Metadata") => read.metadata = map.next_value()?,
+                (Part::Report, "Results") => map.next_value_seed(Reader(read, Part::Results))?,
+                (Part::Result, "Target") => read.target.name = map.next_value()?,
+                (Part::Result, "Class") => read.target.is_os = map.next_value::<String>()? == "os-pkgs",
+                (Part::Result, "Type") => read.target.r#type = map.next_value()?,
+                (Part::Result, "Packages") => map.next_value_seed(Reader(read, Part::Packages))?,
+                (Part::Result, "Vulnerabilities") if read.target.r#type.is_empty() => {
+                    return Err(Error::missing_field("Type"));
+                }
+                (Part::Result, "Vulnerabilities") => map.next_value_seed(Reader(read, Part::Vulnerabilities))?,
+                (Part::Result, "ExperimentalModifiedFindings") => {
+                    map.next_value_seed(Reader(read, Part::Suppressed))?;
+                }
+                _ => _ = map.next_value::<IgnoredAny>()?,
+            }
+        }
+        Ok(())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let Self(read, part) = self;
+        loop {
+            let added = match part {
+                Part::Packages => list.next_element()?.map(|package| read.add_package(package)).map(Ok),
+                Part::Vulnerabilities => list.next_element()?.map(|found| read.add_finding(found)),
+                Part::Suppressed => list.next_element()?.map(|found| read.add_suppressed(&found)),
+                _ => list.next_element_seed(Reader(read, Part::Result))?.map(Ok),
+            };
+            let Some(added) = added else { return Ok(()) };
+            added.map_err(Error::custom)?;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_beyond_the_limit_keeps_its_most_severe_findings_and_says_so() {
+        let report = |low: usize| {
+            let low: String = (0..low).map(|n| format!(r#"{{"VulnerabilityID":"a","PkgName":"{n}"}},"#)).collect();
+            let list = format!(r#"[{low}{{"VulnerabilityID":"z","Severity":"HIGH"}}]"#);
+            format!(r#"{{"SchemaVersion":2,"Results":[{{"Type":"jar","Vulnerabilities":{list}}}]}}"#)
+        };
+        for (low, is_truncated) in [(MAX_FINDINGS - 1, false), (70_000, true)] {
+            let matched = parse(report(low).as_bytes(), Timestamp(0)).unwrap();
+            let findings = &matched.report.findings;
+            assert_eq!(
+                (findings.len(), findings[0].id.as_str(), matched.is_truncated),
+                (MAX_FINDINGS, "z", is_truncated)
+            );
+        }
+        assert!(parse(&report(9).as_bytes()[..200], Timestamp(0)).is_err(), "half a report must not count as one");
+    }
 }

@@ -62,7 +62,7 @@ const NICENESS: i32 = 10;
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Confinement {
     pub(crate) readable: Vec<PathBuf>,
-    pub(crate) writable: PathBuf,
+    pub(crate) writable: Vec<PathBuf>,
     pub(crate) memory_bytes: u64,
     pub(crate) file_bytes: u64,
 }
@@ -109,7 +109,7 @@ fn restrict_files(confinement: &Confinement, program: &OsString) -> Result<Rules
         .scope(Scope::from_all(abi))?
         .create()?
         .add_rules(path_beneath_rules(readable, AccessFs::from_read(abi)))?
-        .add_rules(path_beneath_rules([&confinement.writable, &"/dev/null".into()], AccessFs::from_all(abi)))?
+        .add_rules(path_beneath_rules(&confinement.writable, AccessFs::from_all(abi)))?
         .restrict_self()?;
     Ok(status.ruleset)
 }

@@ -3,20 +3,15 @@ use std::{
     io,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
-    sync::PoisonError,
     time::{Duration, SystemTime},
 };
 
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
-use flotilla_registry::{
-    document::ScanType,
-    scan::{Coverage, Report},
-};
 use flotilla_runtime::{ByteStream, Host};
 
 use crate::{
-    Database, DatabaseKind, ScanError, ScanningConfig, Workspace, canary, database, java, report, sandbox,
+    Database, DatabaseKind, Matched, ScanError, ScanningConfig, Workspace, canary, database, java, report, sandbox,
     trivy::{OFFLINE, Trivy},
     workspace::remove_folder,
 };
@@ -24,11 +19,13 @@ use crate::{
 /// How far a database's build time may lie in the future. One with a later time would keep newer ones out.
 const MAX_FUTURE: Duration = Duration::from_secs(3600);
 
+const MATCH_SBOM: &str = "sbom sbom.json --cache-backend memory";
+
 /// This node's Trivy and its databases. It does one thing at a time, in a [`Workspace`].
 pub struct Scanner {
     host: Host,
     folder: PathBuf,
-    trivy: Trivy,
+    pub(crate) trivy: Trivy,
     workspace: Workspace,
     /// The workspace for encrypted images. Trivy needs plain files, which must not reach a disk.
     in_memory: Workspace,
@@ -38,12 +35,6 @@ pub struct Scanner {
     modified: Option<SystemTime>,
     vulnerabilities: Option<Database>,
     java: Option<Database>,
-}
-
-/// The result of matching an SBOM against the database.
-pub struct Matched {
-    pub report: Report,
-    pub coverage: Coverage,
 }
 
 impl Scanner {
@@ -74,7 +65,12 @@ impl Scanner {
         workspace.reset(&[]).await?;
         let output = trivy.run(&workspace, &[], "--version").await?;
         let has_landlock = !output.stderr.contains(sandbox::NO_LANDLOCK);
-        let version = String::from_utf8_lossy(&output.stdout).chars().take_while(|c| *c != '\n').take(64).collect();
+        let version = String::from_utf8_lossy(&output.read(&workspace).await?)
+            .chars()
+            .take_while(|c| *c != '\n')
+            .take(64)
+            .collect();
+        check_version(&trivy, &workspace).await?;
         let newest = |kind: DatabaseKind| {
             database::installed(kind, &folder.join(kind.folder())).into_iter().max_by_key(|found| found.built_at)
         };
@@ -160,16 +156,8 @@ impl Scanner {
         Ok(())
     }
 
-    pub fn workspace(&self, is_encrypted: bool) -> &Workspace {
+    pub(crate) fn workspace(&self, is_encrypted: bool) -> &Workspace {
         if is_encrypted { &self.in_memory } else { &self.workspace }
-    }
-
-    /// Empties a workspace, so that the caller can add an image to it.
-    ///
-    /// # Errors
-    /// Fails if the disk does.
-    pub async fn empty(&self, workspace: &Workspace) -> Result<(), ScanError> {
-        workspace.reset(&self.java.iter().collect::<Vec<_>>()).await
     }
 
     /// Deletes the files of the last scan.
@@ -181,59 +169,36 @@ impl Scanner {
         self.workspace.reset(&[]).await.and(removed)
     }
 
-    /// Returns the CycloneDX SBOM of the image in the workspace.
-    ///
-    /// # Errors
-    /// Fails if Trivy does, or if it exceeds a limit.
-    pub async fn make_sbom(&self, workspace: &Workspace) -> Result<Vec<u8>, ScanError> {
-        let arguments = format!("image {OFFLINE} --input image --format cyclonedx");
-        Ok(self.trivy.run(workspace, &self.java.iter().collect::<Vec<_>>(), &arguments).await?.stdout)
+    /// Runs a `command` of Trivy that reports vulnerabilities, in a workspace that has `databases`.
+    pub(crate) async fn report(
+        &self,
+        workspace: &Workspace,
+        databases: &[&Database],
+        command: &str,
+    ) -> Result<Matched, ScanError> {
+        let arguments = format!("{command} {OFFLINE} --scanners vuln --list-all-pkgs --format json");
+        let (output, now) = (self.trivy.run(workspace, databases, &arguments).await?, self.host.clock.now());
+        self.host.blocking.run(move || report::parse(output.stdout, now)).await
     }
 
-    /// Matches an SBOM against the vulnerability database.
-    ///
-    /// # Errors
-    /// Fails if there is no database, if Trivy fails, or if it exceeds a limit.
-    pub async fn find_vulnerabilities(&self, workspace: &Workspace, sbom: &[u8]) -> Result<Matched, ScanError> {
-        let database = self.vulnerabilities.as_ref().ok_or_else(|| ScanError::Database("there is none".to_owned()))?;
-        let mut matched = self.match_sbom(workspace, database, sbom.to_vec()).await?;
-        let (Coverage::Full | Coverage::EndOfLife, Some(os)) = (&matched.coverage, &matched.report.os) else {
-            return Ok(matched);
-        };
-        let known_releases = || database.known_releases.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_known = has_os_findings(&matched) || known_releases().contains(os) || {
-            let sbom = sbom.to_vec();
-            let canary = self.host.blocking.run(move || canary::for_sbom(&sbom)).await?;
-            has_os_findings(&self.match_sbom(workspace, database, canary).await?)
-        };
-        if is_known {
-            known_releases().insert(os.clone());
-        } else {
-            matched.coverage = Coverage::Unsupported(format!("The vulnerability database has no advisories for {os}."));
-        }
-        Ok(matched)
-    }
-
-    async fn match_sbom(
+    /// Returns whether `database`, which must be in the workspace, has an advisory for a package of `canary`.
+    pub(crate) async fn detects(
         &self,
         workspace: &Workspace,
         database: &Database,
-        sbom: Vec<u8>,
-    ) -> Result<Matched, ScanError> {
-        workspace.reset(&[database]).await?;
-        workspace.write("input/sbom.json", sbom).await?;
-        let arguments = format!("sbom {OFFLINE} --scanners vuln --list-all-pkgs --format json sbom.json");
-        let (output, now) = (self.trivy.run(workspace, &[database], &arguments).await?, self.host.clock.now());
-        let (report, coverage) = self.host.blocking.run(move || report::parse(&output.stdout, now)).await?;
-        Ok(Matched { report, coverage })
+        canary: Vec<u8>,
+    ) -> Result<bool, ScanError> {
+        workspace.write("input/sbom.json", canary).await?;
+        Ok(self.report(workspace, &[database], MATCH_SBOM).await?.has_os_findings())
     }
 
     /// Checks that Trivy can read the database, and finds well-known vulnerabilities in it.
     async fn check(&self, database: &Database) -> Result<(), ScanError> {
+        self.workspace.reset(&[database]).await?;
         for canary in canary::for_database() {
-            match self.match_sbom(&self.workspace, database, canary).await {
-                Ok(matched) if has_os_findings(&matched) => return Ok(()),
-                Ok(_) => {}
+            match self.detects(&self.workspace, database, canary).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
                 Err(error @ ScanError::Failed(_)) => return Err(ScanError::Database(error.to_string())),
                 Err(error) => return Err(error),
             }
@@ -245,10 +210,11 @@ impl Scanner {
     async fn check_java(&self, index: &Database) -> Result<(), ScanError> {
         self.workspace.reset(&[index]).await?;
         self.workspace.write("input/files/app.jar", java::CANARY.to_vec()).await?;
-        let arguments = format!("rootfs {OFFLINE} --format cyclonedx files");
-        match self.trivy.run(&self.workspace, &[index], &arguments).await {
-            Ok(sbom) if String::from_utf8_lossy(&sbom.stdout).contains(java::CANARY_PACKAGE) => Ok(()),
-            Ok(_) | Err(ScanError::Failed(_)) => {
+        let arguments = format!("rootfs {OFFLINE} --cache-backend memory --format cyclonedx files");
+        let sbom = async { self.trivy.run(&self.workspace, &[index], &arguments).await?.read(&self.workspace).await };
+        match sbom.await {
+            Ok(sbom) if String::from_utf8_lossy(&sbom).contains(java::CANARY_PACKAGE) => Ok(()),
+            Ok(_) | Err(ScanError::Failed(_) | ScanError::NoJavaIndex) => {
                 Err(ScanError::Database("Trivy cannot read the Java index".to_owned()))
             }
             Err(error) => Err(error),
@@ -269,8 +235,15 @@ fn modified(file: &Path) -> Option<SystemTime> {
     file.metadata().and_then(|metadata| metadata.modified()).ok()
 }
 
-fn has_os_findings(matched: &Matched) -> bool {
-    matched.report.findings(ScanType::Basic).next().is_some()
+/// Checks that Trivy opens its database only for reading. Its version does not tell, because some builds report none.
+async fn check_version(trivy: &Trivy, workspace: &Workspace) -> Result<(), ScanError> {
+    workspace.write("input/cache/db/metadata.json", br#"{"Version":2}"#.to_vec()).await?;
+    workspace.write("input/cache/db/trivy.db", Vec::new()).await?;
+    match trivy.run(workspace, &[], &format!("{MATCH_SBOM} {OFFLINE}")).await {
+        Err(ScanError::TooOld) => Err(ScanError::TooOld),
+        // The empty database makes every other version fail in another way.
+        _ => Ok(()),
+    }
 }
 
 /// Moves a checked database to its final folder below `parent`, and then deletes all others. After a crash, the newest

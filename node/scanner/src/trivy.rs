@@ -1,6 +1,7 @@
 //! One run of Trivy in the sandbox, with its limits on time and disk space.
 
 use std::{
+    fs::File,
     io::{self, Read, Seek},
     os::unix::process::ExitStatusExt,
     path::PathBuf,
@@ -15,10 +16,10 @@ use tokio::process::Command;
 use crate::{
     Database, ScanError, ScanningConfig, Workspace,
     sandbox::{self, Confinement},
-    workspace::create,
+    workspace::{CACHE_FILE, create},
 };
 
-/// Maximum size of an SBOM or of Trivy's report. An image with 1,500 findings has a report of 6 MB.
+/// Maximum size of an output that is read into memory, such as an SBOM.
 const OUTPUT_LIMIT: ByteLen = ByteLen::mib(64);
 
 /// Number of bytes of standard error that are searched for the cause of a failure.
@@ -26,9 +27,8 @@ const LOG_BYTES: u64 = 64 << 10;
 
 const DISK_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The options that keep Trivy from downloading anything and from keeping a cache. Its own time limit is turned off in
-/// favour of the node's.
-pub(crate) const OFFLINE: &str = "--cache-dir cache --cache-backend memory --quiet --timeout 24h --skip-db-update \
+/// The options that keep Trivy from downloading anything. Its own time limit is turned off in favour of the node's.
+pub(crate) const OFFLINE: &str = "--cache-dir cache --quiet --timeout 24h --skip-db-update \
     --skip-java-db-update --skip-vex-repo-update --offline-scan --disable-telemetry --skip-version-check";
 
 pub(crate) struct Trivy {
@@ -37,8 +37,15 @@ pub(crate) struct Trivy {
 }
 
 pub(crate) struct Output {
-    pub(crate) stdout: Vec<u8>,
+    pub(crate) stdout: File,
     pub(crate) stderr: String,
+}
+
+impl Output {
+    pub(crate) async fn read(self, workspace: &Workspace) -> Result<Vec<u8>, ScanError> {
+        let read = workspace.blocking.run(move || flotilla_base::text::read_bytes(self.stdout, OUTPUT_LIMIT)).await;
+        read.map_err(|error| ScanError::Output(error.to_string()))
+    }
 }
 
 /// Kills a process and its descendants when it is dropped.
@@ -62,7 +69,7 @@ impl Trivy {
         let (input, temp) = (workspace.path("input"), workspace.path("temp"));
         let confinement = Confinement {
             readable: databases.iter().map(|database| database.folder.clone()).chain([input.clone()]).collect(),
-            writable: temp.clone(),
+            writable: vec![temp.clone(), workspace.path(CACHE_FILE), "/dev/null".into()],
             memory_bytes: self.config.max_memory.0,
             file_bytes: self.config.max_disk.0,
         };
@@ -73,6 +80,8 @@ impl Trivy {
         command.arg(sandbox::COMMAND).arg(serde_json::to_string(&confinement).map_err(io::Error::from)?);
         command.arg(&self.program).args(arguments.split(' ')).current_dir(input);
         command.env_clear().env("HOME", &temp).env("TMPDIR", &temp).process_group(0).kill_on_drop(true);
+        // Go would otherwise let its garbage grow until the hard limit ends the process.
+        command.env("GOMEMLIMIT", (self.config.max_memory.0 / 2).to_string());
         let mut child = command.stdin(Stdio::null()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
         let group = ProcessGroup(child.id().and_then(|id| Pid::from_raw(id.try_into().ok()?)));
         let seconds = self.config.timeout_seconds;
@@ -87,14 +96,10 @@ impl Trivy {
             stderr.rewind()?;
             stderr.take(LOG_BYTES).read_to_end(&mut log)?;
             stdout.rewind()?;
-            let output = status.success().then(|| flotilla_base::text::read_bytes(stdout, OUTPUT_LIMIT));
-            io::Result::Ok((output, String::from_utf8_lossy(&log).into_owned()))
+            io::Result::Ok(Output { stdout, stderr: String::from_utf8_lossy(&log).into_owned() })
         };
-        match workspace.blocking.run(read).await? {
-            (Some(Ok(stdout)), stderr) => Ok(Output { stdout, stderr }),
-            (Some(Err(error)), _) => Err(ScanError::Output(error.to_string())),
-            (None, stderr) => Err(self.failure(status, &stderr)),
-        }
+        let output = workspace.blocking.run(read).await?;
+        if status.success() { Ok(output) } else { Err(self.failure(status, &output.stderr)) }
     }
 
     fn failure(&self, status: ExitStatus, stderr: &str) -> ScanError {
@@ -104,6 +109,12 @@ impl Trivy {
         }
         if status.signal() == Some(libc::SIGXFSZ) || says("file too large") {
             return ScanError::Disk(self.config.max_disk);
+        }
+        if says("--skip-java-db-update") && says("first run") {
+            return ScanError::NoJavaIndex;
+        }
+        if says("cache/db/trivy.db: permission denied") {
+            return ScanError::TooOld;
         }
         if says("no space left on device") {
             return ScanError::DiskFull;

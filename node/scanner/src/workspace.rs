@@ -11,9 +11,11 @@ use std::{
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, MediaType};
 use flotilla_runtime::{Blocking, ByteStream};
+use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
+use tokio::{io::AsyncWriteExt, net::unix::pipe};
 
-use crate::{Database, DatabaseKind, ScanError};
+use crate::{Database, ScanError};
 
 /// Maximum number of temporary files. More count as exceeding the disk limit, because each takes an inode.
 const MAX_FILES: usize = 200_000;
@@ -21,9 +23,12 @@ const MAX_FILES: usize = 200_000;
 /// The free space is checked whenever this many bytes have been written.
 const CHECK_EVERY_BYTES: u64 = 16 << 20;
 
+/// The file in which Trivy keeps what it found in each layer. Trivy can write to it, but cannot replace it.
+pub(crate) const CACHE_FILE: &str = "input/cache/fanal/fanal.db";
+
 /// A folder with these parts:
 /// - `input` is Trivy's working directory, which it can only read. A planted `.trivyignore` there would hide findings.
-/// - `temp` is the only place where Trivy can write. The node never opens a file there.
+/// - `temp` is the only folder in which Trivy can write. The node never opens a file there.
 /// - The other files are Trivy's output, and downloads that it does not see.
 #[derive(Clone, Debug)]
 pub struct Workspace {
@@ -32,6 +37,30 @@ pub struct Workspace {
     pub(crate) max_disk: ByteLen,
     /// The free space that must remain on the disk.
     reserve: ByteLen,
+}
+
+/// A named pipe in the place of a layer's file. Trivy can read it once.
+pub struct Pipe {
+    path: PathBuf,
+    sender: pipe::Sender,
+}
+
+impl Pipe {
+    /// Minimum size of a layer. It must exceed a pipe's capacity, so that the node is still writing when Trivy opens
+    /// the pipe.
+    pub const MIN_LEN: ByteLen = ByteLen::mib(2);
+
+    /// Writes `content` as Trivy reads it. Never ends if Trivy stops reading.
+    ///
+    /// # Errors
+    /// Fails if `content` breaks off. Trivy's result must then be discarded.
+    pub async fn feed(mut self, mut content: ByteStream) -> io::Result<()> {
+        while let Some(chunk) = content.chunk().await {
+            self.sender.write_all(&chunk.map_err(io::Error::other)?).await?;
+        }
+        // Make a second attempt to open the pipe fail instead of hang.
+        fs::remove_file(self.path)
+    }
 }
 
 impl Workspace {
@@ -57,12 +86,6 @@ impl Workspace {
             for (kind, folder) in &links {
                 symlink(folder, cache.join(kind.folder()))?;
             }
-            if links.iter().all(|(kind, _)| *kind != DatabaseKind::Java) {
-                let folder = cache.join(DatabaseKind::Java.folder());
-                fs::create_dir(&folder)?;
-                fs::write(folder.join("metadata.json"), r#"{"Version":1}"#)?;
-                fs::write(folder.join(DatabaseKind::Java.file()), crate::java::EMPTY_INDEX)?;
-            }
             Ok(())
         };
         self.blocking.run(reset).await
@@ -74,10 +97,12 @@ impl Workspace {
     }
 
     /// Writes the files that make the added blobs an OCI image layout with one image.
-    ///
-    /// # Errors
-    /// Fails if the disk does.
-    pub async fn add_manifest(&self, digest: &Digest, media_type: &MediaType, bytes: &[u8]) -> Result<(), ScanError> {
+    pub(crate) async fn add_manifest(
+        &self,
+        digest: &Digest,
+        media_type: &MediaType,
+        bytes: &[u8],
+    ) -> Result<(), ScanError> {
         let descriptor = json!({"mediaType": media_type.0, "digest": digest.to_string(), "size": bytes.len()});
         let index = json!({"schemaVersion": 2, "manifests": [descriptor]});
         self.write("input/image/index.json", index.to_string().into_bytes()).await?;
@@ -85,13 +110,25 @@ impl Workspace {
         self.write(&blob_path(digest), bytes.to_vec()).await
     }
 
-    /// Copies a config or a layer into the image layout. The outer error is this node's, and the inner one means that
+    /// Copies a layer into the image layout. The outer error is this node's, and the inner one means that
     /// `content` broke off.
     ///
     /// # Errors
     /// Fails if the disk does, or if a limit on disk space is reached.
     pub async fn add_blob(&self, digest: &Digest, content: ByteStream) -> Result<Result<(), String>, ScanError> {
         self.download(&blob_path(digest), content).await
+    }
+
+    /// Puts a pipe for a layer into the image layout.
+    ///
+    /// # Errors
+    /// Fails if the file system has no named pipes.
+    pub fn add_pipe(&self, digest: &Digest) -> io::Result<Pipe> {
+        let path = self.path(blob_path(digest));
+        mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR)?;
+        // Opening only for writing would fail until Trivy has opened the other end.
+        let sender = pipe::OpenOptions::new().read_write(true).open_sender(&path)?;
+        Ok(Pipe { path, sender })
     }
 
     pub(crate) async fn download(&self, name: &str, mut content: ByteStream) -> Result<Result<(), String>, ScanError> {
@@ -143,7 +180,7 @@ impl Workspace {
     }
 }
 
-fn blob_path(digest: &Digest) -> String {
+pub(crate) fn blob_path(digest: &Digest) -> String {
     format!("input/image/blobs/{}", digest.to_string().replace(':', "/"))
 }
 

@@ -55,9 +55,9 @@ pub enum ServiceError {
     /// An operator has blocked the content.
     #[error("'{what}' is blocked: {reason}")]
     Blocked { what: String, reason: String },
-    /// The repository's scan gate refuses the image. The text is shown to the caller.
-    #[error("{0}")]
-    Vulnerable(String),
+    /// A gate objects to the image.
+    #[error("{}", .0.reason)]
+    Gated(Box<crate::Objection>),
     /// A KMS key is disabled, deleted or unknown. The text names it, and is shown to the caller.
     #[error("{0}")]
     KeyUnusable(String),

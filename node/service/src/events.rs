@@ -194,7 +194,7 @@ impl Events {
         let next = stored.last().map_or(first, |(number, _)| number.saturating_add(1));
         let (authorizer, mut events) = (self.policy.authorizer(permit.caller())?, Vec::new());
         for (number, event) in stored {
-            if let EventKind::Finding(finding) = &event.what {
+            if let EventKind::Finding(finding) | EventKind::FindingGroup(finding, _) = &event.what {
                 let repository = view.tables().repository(&finding.repository)?;
                 if !repository.map_or(Ok(false), |repository| authorizer.is_allowed(READ_FINDINGS, &repository))? {
                     continue;

@@ -8,7 +8,7 @@ use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 
 use crate::{
-    Access, Caller, Permit, Prefetch, Pull, ServiceError,
+    Access, Caller, Decision, Permit, Prefetch, Pull, ServiceError,
     access::{MissingPermission, PULL, RequestedContent},
 };
 
@@ -136,14 +136,8 @@ impl Explain {
                 checked => checked?,
             }
         }
-        if let Some(digest) = examined.digest.filter(|_| decision.finding == StepResult::Ok) {
-            match self.pull.check_gates(&target, &digest).await {
-                Err(ServiceError::Vulnerable(why)) => {
-                    let hint = "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them";
-                    decision = ExplainedStep::failed(Step::Decision, why, hint);
-                }
-                checked => checked?,
-            }
+        if decision.finding == StepResult::Ok {
+            decision = self.with_gates(decision, &request.puller, &target.repository, examined.digest).await?;
         }
         // Keep the order of a real pull: the permission check comes after the rule and template steps, and before the
         // tag step.
@@ -162,6 +156,36 @@ impl Explain {
             }
         }
         Ok(Explanation { repository: Some(target.repository), steps, is_complete, ..examined })
+    }
+
+    /// Adds the decision of the repository's gates to the step that has `allowed` the pull.
+    async fn with_gates(
+        &self,
+        mut allowed: ExplainedStep,
+        puller: &Caller,
+        repository: &Name,
+        digest: Option<Digest>,
+    ) -> Result<ExplainedStep, ServiceError> {
+        let gates = &self.pull.gates;
+        let decision = match digest {
+            Some(digest) => gates.decide(repository, &digest).await?,
+            None => Decision::default(),
+        };
+        match (decision.refusal, decision.report) {
+            (Some(_), _) if gates.is_exempt(puller, repository)? => {
+                allowed.text += ", and bypasses a gate that refuses it";
+            }
+            (Some(refusal), _) => {
+                let hint = "`flotilla image scan` lists the findings, and `flotilla repository gate` accepts them";
+                return Ok(ExplainedStep::failed(Step::Decision, refusal.reason, hint));
+            }
+            (None, Some(report)) => allowed.text += &format!(", but {}", report.reason),
+            (None, None) if gates.cover(repository) => {
+                allowed.text += "; a gate may still refuse an image that has no scan yet";
+            }
+            (None, None) => {}
+        }
+        Ok(allowed)
     }
 
     /// Checks that the image is not blocked and that the caller may pull it, just as a real pull would. This includes

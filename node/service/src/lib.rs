@@ -19,6 +19,7 @@ mod encryption;
 mod error;
 mod events;
 mod explain;
+mod gates;
 mod iam;
 mod limits;
 mod parts;
@@ -58,6 +59,7 @@ pub use error::ServiceError;
 pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
 pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
 pub use flotilla_consensus::DisasterRecoveryError;
+pub use gates::{Decision, Gates, Objection, ObjectionKind};
 pub use iam::{
     policies::PolicyTexts,
     principals::{DocumentEntry, KeyUses, NewKey, PolicyHolder, Principals, RobotView, RoleUpdate, Tagged},
@@ -74,8 +76,9 @@ pub use pull::{
 pub use pull_counts::PullCounter;
 pub use push::{NewManifest, Push, PushError, Pushed};
 pub use scans::{
-    ImageFindings, NotStarted, ScannedImage, Scans,
+    NotStarted, SCANNER_WAIT, Scans,
     blobs::ScanBlobs,
+    findings::{ImageFinding, ImageFindings, ScannedImage},
     inputs::{DATABASE_PREFIX, ScanInputs},
     listing::{ScanSummary, ScanSummaryPage},
     overview::ScanningOverview,

@@ -53,6 +53,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::TtlCache;
 use prometheus_client::registry::Registry;
+use tokio::time::Instant;
 
 use self::{
     blob::BlobProver,
@@ -75,10 +76,12 @@ pub(crate) use self::{
 };
 use crate::{
     DataKeys, Parts, Permit, PullCounter, RequestedContent, ServiceError,
+    access::PolicyEngine,
     content::blocks::Blocks,
+    gates::{Gates, PULL_WAIT},
     limits::Limits,
     proposer::Proposer,
-    scans::{blobs::ScanBlobs, gate::ScanGates},
+    scans::blobs::ScanBlobs,
 };
 
 /// Capacity of each in-memory cache of upstream answers, such as "not found" or a blob's length. An evicted entry costs
@@ -99,7 +102,7 @@ pub struct Pull {
     lists: Arc<ListFetcher>,
     mismapped: TtlCache<String, ()>,
     scan_blobs: Arc<ScanBlobs>,
-    gates: ScanGates,
+    pub(crate) gates: Arc<Gates>,
     keys: Arc<DataKeys>,
     pub(crate) counter: Arc<PullCounter>,
 }
@@ -109,10 +112,13 @@ impl Pull {
         parts: &Parts,
         config: PullConfig,
         limits: Limits,
+        policy: Arc<PolicyEngine>,
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Arc<Self> {
         let counter = PullCounter::start(parts, proposer.clone());
+        let scan_blobs = Arc::new(ScanBlobs::new(parts));
+        let gates = Arc::new(Gates::new(parts, policy, scan_blobs.clone(), proposer.clone(), registry));
         let context = Arc::new(PullContext::new(parts, config, limits, proposer, registry));
         let importer = Arc::new(Importer::new(context.clone()));
         let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
@@ -123,8 +129,7 @@ impl Pull {
             let listener = context.clone();
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
-        let (mismapped, scan_blobs) = (TtlCache::new(MAX_MISMAPPED_HOSTS), Arc::new(ScanBlobs::new(parts)));
-        let gates = ScanGates::new(scan_blobs.clone());
+        let mismapped = TtlCache::new(MAX_MISMAPPED_HOSTS);
         Arc::new(Self {
             context,
             manifests,
@@ -212,21 +217,6 @@ impl Pull {
         }
     }
 
-    /// Checks an image against the scan gates of the repository, and of the alias that it may be served from.
-    ///
-    /// # Errors
-    /// `Vulnerable` if a gate refuses the image.
-    pub(crate) async fn check_gates(&self, target: &Target, digest: &Digest) -> Result<(), ServiceError> {
-        let view = self.context.view.load();
-        self.gates.check(&view, &target.repository, digest).await?;
-        match self.context.alias(target) {
-            Some(alias) if view.tables().image(&target.repository, digest)?.is_none() => {
-                self.gates.check(&view, alias, digest).await
-            }
-            _ => Ok(()),
-        }
-    }
-
     /// Exports the counters of upstreams and repositories that this node has not used yet, so that a scraper sees them
     /// at zero before their first event.
     pub fn refresh_metrics(&self) {
@@ -308,6 +298,7 @@ impl Pull {
     /// # Errors
     /// - `NoManifest` if neither the cluster nor the repository's upstream has the manifest. Before it says so, this
     ///   node catches up with the leader, so that it cannot miss a recent push (invariant 13 in `docs/invariants.md`).
+    /// - `Gated` if a gate objects. The pull first waits for a scan that the gate needs.
     /// - An upstream error if the fetch fails.
     /// - `Limited` if the caller has reached a rate limit.
     ///
@@ -319,6 +310,18 @@ impl Pull {
         target: &Target,
         reference: &Reference,
     ) -> Result<ServedManifest, ServiceError> {
+        self.manifest_within(permit, target, reference, PULL_WAIT).await
+    }
+
+    /// Like [`Pull::manifest`], but waits for a scan only until `wait` has passed.
+    pub(crate) async fn manifest_within(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        reference: &Reference,
+        wait: Duration,
+    ) -> Result<ServedManifest, ServiceError> {
+        let deadline = Instant::now() + wait;
         let served = match self.admit(target, RequestedContent::Manifest(reference)).await {
             Err(error) => Err(error),
             Ok(None) => self.manifests.serve_manifest(permit.caller(), target, reference).await,
@@ -332,8 +335,10 @@ impl Pull {
             }
         };
         let served = match served {
-            Ok(manifest) if ScanGates::exist(&self.context.view.load()) => {
-                Box::pin(self.check_gates(target, &manifest.digest)).await.map(|()| manifest)
+            Ok(manifest) if self.context.view.load().documents.has_gates() => {
+                Box::pin(self.gates.admit(permit.caller(), &target.repository, &manifest, deadline))
+                    .await
+                    .map(|()| manifest)
             }
             served => served,
         };

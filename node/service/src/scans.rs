@@ -2,40 +2,49 @@
 //! `docs/design/scanning.md`.
 
 pub(crate) mod blobs;
-pub(crate) mod gate;
+pub(crate) mod findings;
 pub(crate) mod inputs;
 pub(crate) mod listing;
 pub(crate) mod overview;
 pub(crate) mod search;
 pub(crate) mod status;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::causes;
-use flotilla_oci::{Digest, Name, Tag};
+use flotilla_oci::{Digest, Name};
 use flotilla_peer::Health;
 use flotilla_registry::{
     Refusal,
     access::Action,
     document::{ScanType, Scanning},
     image::ImageRecord,
-    scan::{Finding, INSTALL_HINT, Report, Severity, SeverityCounts, unscannable_type},
+    scan::{INSTALL_HINT, Severity, unscannable_type},
 };
 use flotilla_runtime::{Clock, Published};
-use flotilla_state::{Op, ScanResult, View};
+use flotilla_state::{Op, View};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use self::{
     blobs::ScanBlobs,
+    findings::{ImageFindings, ScannedImage},
     status::{ScanState, ScanStatus},
 };
-use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, proposer::Proposer};
+use crate::{DataKeys, Parts, Permit, ServiceError, access::PolicyEngine, gates::Acceptances, proposer::Proposer};
 
 pub(crate) const READ_FINDINGS: Action = Action("ecr:DescribeImageScanFindings");
 
 /// Maximum number of findings that one call reads, over all images of an index.
 const MAX_FINDINGS: u64 = 100_000;
 
+/// How long a scan waits for a starting node to report its Trivy, before it fails because no node has one.
+pub const SCANNER_WAIT: Duration = Duration::from_secs(5);
+
+/// How long a call waits for an SBOM, which is made after the findings.
+const SBOM_WAIT: Duration = Duration::from_secs(20);
+
 pub struct Scans {
+    started: Instant,
     clock: Clock,
     view: Published<View>,
     health: Published<Health>,
@@ -56,23 +65,10 @@ pub enum NotStarted {
     NoScanner(String),
 }
 
-/// The status and the findings of an image, or of the images of an index.
-pub struct ImageFindings {
-    pub status: ScanStatus,
-    pub images: Vec<ScannedImage>,
-}
-
-pub struct ScannedImage {
-    pub record: ImageRecord,
-    pub tags: Vec<Tag>,
-    pub result: ScanResult,
-    pub report: Arc<Report>,
-}
-
 impl Scans {
     pub(crate) fn new(parts: &Parts, policy: Arc<PolicyEngine>, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
         let (clock, view, health) = (parts.host.clock.clone(), parts.view.clone(), parts.health.clone());
-        Self { clock, view, health, policy, blobs, keys: parts.keys.clone(), proposer }
+        Self { started: Instant::now(), clock, view, health, policy, blobs, keys: parts.keys.clone(), proposer }
     }
 
     /// Starts the scan of an image, or of the images of an index. With enhanced scanning, only a failed scan can be
@@ -86,6 +82,7 @@ impl Scans {
         repository: &Name,
         digest: &Digest,
     ) -> Result<Result<ScanStatus, NotStarted>, ServiceError> {
+        self.wait_for_scanner().await;
         self.proposer.barrier().await?;
         let view = self.view.load();
         let image = find_image(&view, repository, digest)?;
@@ -135,6 +132,7 @@ impl Scans {
                 format!("The index's images have more than {MAX_FINDINGS} findings. Ask for each image instead.");
             return Err(ServiceError::NotNow(text));
         }
+        let acceptances = Acceptances::new(&self.view.load(), repository, self.clock.now());
         let mut images = Vec::new();
         for (record, result) in std::mem::take(&mut status.results) {
             match self.blobs.report(&result.report).await {
@@ -146,11 +144,11 @@ impl Scans {
                     self.scan_again(repository, &record.digest, &error).await;
                     let description = "No reachable node has the findings. The image will be scanned again.";
                     let status = ScanStatus::new(status.scan_type, ScanState::FindingsUnavailable, description);
-                    return Ok(Some(ImageFindings { status, images: Vec::new() }));
+                    return Ok(Some(ImageFindings { status, images: Vec::new(), acceptances }));
                 }
             }
         }
-        Ok(Some(ImageFindings { status, images }))
+        Ok(Some(ImageFindings { status, images, acceptances }))
     }
 
     /// Returns the CycloneDX SBOM of a scanned image, compressed with gzip, and the image's digest. For an index, this
@@ -166,7 +164,7 @@ impl Scans {
     ) -> Result<(Digest, Vec<u8>), ServiceError> {
         let status = self.current_status(permit, repository, digest).await?;
         match status.as_ref().map_or(&[][..], |status| &status.results) {
-            [(image, result)] => match self.blobs.read(&result.sbom).await {
+            [(image, _)] => match self.read_sbom(&image.digest).await {
                 Ok(sbom) => Ok((image.digest, sbom)),
                 Err(error) => {
                     self.scan_again(repository, &image.digest, &error).await;
@@ -185,9 +183,27 @@ impl Scans {
         }
     }
 
+    async fn read_sbom(&self, digest: &Digest) -> Result<Vec<u8>, ServiceError> {
+        let sbom = |view: &View| view.tables().scan(digest).ok()??.result?.sbom();
+        let _ = timeout(SBOM_WAIT, self.view.clone().wait_until(|view| sbom(view).is_some())).await;
+        let sbom =
+            sbom(&self.view.load()).ok_or_else(|| ServiceError::NotNow("The SBOM was not stored.".to_owned()))?;
+        self.blobs.read(&sbom).await
+    }
+
+    /// Gives this node time to report its Trivy, if it has only just started.
+    async fn wait_for_scanner(&self) {
+        let is_settled =
+            |view: &View| !view.meta.scans_images() || !view.tables().scanners().is_ok_and(|all| all.is_empty());
+        let _ = timeout_at(self.started + SCANNER_WAIT, self.view.clone().wait_until(is_settled)).await;
+    }
+
     /// Like [`Scans::status`], but catches up with the leader before it reports that there is no scan (invariant 13 in
-    /// `docs/invariants.md`). That answer would end a client's wait. Fails if the repository's key closes it.
-    async fn current_status(
+    /// `docs/invariants.md`). That answer would end a client's wait.
+    ///
+    /// # Errors
+    /// Fails if the repository's key closes it.
+    pub async fn current_status(
         &self,
         permit: Permit<'_>,
         repository: &Name,
@@ -195,10 +211,11 @@ impl Scans {
     ) -> Result<Option<ScanStatus>, ServiceError> {
         self.keys.check_repository(repository).await?;
         let status = || self.status(permit, repository, &find_image(&self.view.load(), repository, digest)?);
-        if let Some(status) = status()? {
-            return Ok(Some(status));
+        match status()? {
+            Some(failed) if failed.state == ScanState::Failed => self.wait_for_scanner().await,
+            Some(status) => return Ok(Some(status)),
+            None => _ = self.proposer.barrier().await?,
         }
-        self.proposer.barrier().await?;
         status()
     }
 
@@ -212,29 +229,12 @@ impl Scans {
     }
 }
 
-impl ImageFindings {
-    /// Returns the findings of the scan's type in the order of [`Finding::key`], each with its image. A finding that
-    /// several images of an index share is listed once.
-    pub fn list(&self) -> Vec<(&Finding, &ScannedImage)> {
-        let (scan_type, mut seen) = (self.status.scan_type, BTreeSet::new());
-        let all =
-            self.images.iter().flat_map(|image| image.report.findings(scan_type).map(move |found| (found, image)));
-        let mut all: Vec<_> = all.filter(|(finding, _)| seen.insert(finding.key())).collect();
-        all.sort_by_key(|(finding, _)| finding.key());
-        all
-    }
-
-    pub fn counts(&self) -> SeverityCounts {
-        SeverityCounts::of(self.list().into_iter().map(|(finding, _)| finding))
-    }
-}
-
-fn scan_type(view: &View) -> ScanType {
+pub(crate) fn scan_type(view: &View) -> ScanType {
     view.documents.only::<Scanning>().map_or_else(ScanType::default, |scanning| scanning.scan_type)
 }
 
 /// Returns why the cluster cannot scan at all, if that is so.
-fn missing_scanner(view: &View) -> Result<Option<String>, flotilla_base::store::StoreError> {
+pub(crate) fn missing_scanner(view: &View) -> Result<Option<String>, flotilla_base::store::StoreError> {
     Ok(if !view.meta.scans_images() {
         Some("Images are scanned once all nodes are upgraded and `flotilla upgrade finalize` has run.".to_owned())
     } else {

@@ -4,10 +4,10 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Images, Inspector,
-    KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig, PullCounter,
-    Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks, Templates,
-    Warm, Warmings, limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Gates, Images,
+    Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig,
+    PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks,
+    Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -36,6 +36,7 @@ pub struct Services {
     pub explain: Explain,
     pub warm: Arc<Warm>,
     pub warmings: Arc<Warmings>,
+    pub gates: Arc<Gates>,
     pub scans: Scans,
     pub scan_inputs: Arc<ScanInputs>,
     pub events: Events,
@@ -59,16 +60,17 @@ impl Services {
         let audit = Audit::start(parts, &config.audit, config.audit_dir, registry);
         let proposer = Proposer::new(parts).with_audit(&audit);
         let limits = Limits::new(config.limits, registry);
-        let pull = Pull::new(parts, config.pull, limits, proposer.clone(), registry);
-        let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
         let key_uses = KeyUses::start(&parts.host, proposer.clone());
         let issuers = config.access.oidc.clone();
         let access = Arc::new(Access::new(parts, config.access, proposer.clone(), key_uses.clone(), registry));
+        let pull = Pull::new(parts, config.pull, limits, access.policy_engine(), proposer.clone(), registry);
+        let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
         let configuration = Configuration::new(parts, proposer.clone());
         let warm = Arc::new(Warm::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         Arc::new(Self {
+            gates: pull.gates.clone(),
             pull_counts: pull.counter.clone(),
             principals: Principals::new(parts, proposer.clone()),
             key_uses,

@@ -11,6 +11,7 @@ mod deduplication;
 mod deletion;
 mod events;
 mod foreign_layers;
+mod gates;
 mod images;
 mod import;
 mod keys;
@@ -245,9 +246,12 @@ impl Applier<'_, '_> {
             Op::ReplicateListed(listed) => self.replicate_listed(*listed),
             Op::RecordReferrers(record) => self.record_referrers(*record),
             Op::StartScan { repository, digest } => self.start_scan(repository, digest),
-            Op::RescanImages(images) => self.rescan_images(images),
+            Op::RescanImages(images) => self.rescan_images(images, false),
+            Op::ExpediteScan { repository, digest } => self.rescan_images(vec![(repository, digest)], true),
             Op::ClaimScan { digest, node, attempts } => self.claim_scan(&digest, node, attempts),
-            Op::FinishScan(finish) => self.finish_scan(*finish),
+            Op::FinishScan(finish) => self.finish_scan(*finish, None),
+            Op::FinishScanWithDetails(finish, details) => self.finish_scan(*finish, Some(*details)),
+            Op::AddScanFiles(files) => self.add_scan_files(*files),
             Op::PutScanner { node, scanner } => self.put_scanner(node, scanner),
             Op::PutTemplateScanOnPush { prefix, scan_on_push } => self.put_template_scan_on_push(prefix, scan_on_push),
             Op::CountPulls(counts) => self.count_pulls(counts),

@@ -30,7 +30,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Authority, Backfill, BackfillPage, ClusterNode, FinishScan, ImageDeletion, ImportImage, Join, JoinRequest,
     JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers,
-    ReplicationReport, ScannerRecord, Traffic, UsageReport,
+    ReplicationReport, ScanDetails, ScanFiles, ScannerRecord, Traffic, UsageReport,
 };
 
 /// Maximum size of an encoded log entry. A larger entry would delay heartbeats on a slow link, and the other nodes
@@ -422,6 +422,15 @@ pub enum Op {
     },
     /// Adds to up to [`crate::MAX_TRAFFIC_BUCKETS`] buckets, each given by its number.
     CountTraffic(Vec<(u64, Traffic)>),
+
+    // The following operations need level 12.
+    FinishScanWithDetails(Box<FinishScan>, Box<ScanDetails>),
+    AddScanFiles(Box<ScanFiles>),
+    /// Queues an image for which a pull is waiting, ahead of those of [`Op::RescanImages`].
+    ExpediteScan {
+        repository: Name,
+        digest: Digest,
+    },
 }
 
 /// The initial values of a new cluster.

@@ -158,9 +158,13 @@ pub(crate) const TRAFFIC: Table = Table(60);
 pub(crate) const ABSENT_LAYERS: Table = Table(61);
 /// name, image's digest, layer's digest → nothing. A row marks a foreign layer that is kept for a deleted image.
 pub(crate) const RETAINED_LAYERS: Table = Table(62);
+/// manifest's digest → `ScanDetails`
+pub(crate) const SCAN_DETAILS: Table = Table(63);
+/// The start of a manifest's digest → `Vec<FormerCounts>`, oldest first. Sharing rows bounds the table's size.
+pub(crate) const FORMER_COUNTS: Table = Table(64);
 
 /// All tables of the state, in order. A snapshot contains all of them.
-pub const TABLES: [Table; 63] = [
+pub const TABLES: [Table; 65] = [
     BOOKKEEPING,
     META,
     SETTINGS,
@@ -224,6 +228,8 @@ pub const TABLES: [Table; 63] = [
     TRAFFIC,
     ABSENT_LAYERS,
     RETAINED_LAYERS,
+    SCAN_DETAILS,
+    FORMER_COUNTS,
 ];
 
 pub(crate) const KEY_APPLIED: &[u8] = b"applied";
@@ -349,6 +355,11 @@ pub(crate) fn read_image_scan_key(key: &[u8]) -> Result<(Digest, Name), StoreErr
     let (digest, name) = key.split_at(key.iter().rposition(|byte| *byte == 0).unwrap_or_default());
     let name = str::from_utf8(name.get(1..).unwrap_or_default()).map_err(|error| corrupt(IMAGE_SCANS, error))?;
     Ok((read_digest(IMAGE_SCANS, digest)?, name.parse().map_err(|error| corrupt(IMAGE_SCANS, error))?))
+}
+
+/// Returns a manifest's key in [`FORMER_COUNTS`]: its algorithm and two bytes of its hash.
+pub(crate) fn former_counts_key(digest: &Digest) -> Vec<u8> {
+    digest.key()[..3].to_vec()
 }
 
 /// Returns a manifest's key in [`SCAN_QUEUE`]. Keys sort as their priorities do.

@@ -60,8 +60,8 @@ pub use payloads::{
         ReplicationReport, ReplicationState, WaitingImage,
     },
     scans::{
-        FinishScan, ImageScan, MAX_SCANNED_IMAGES, PendingScan, ScanBlob, ScanFailure, ScanPriority, ScanRecord,
-        ScanResult, ScanTask, ScannerRecord,
+        FinishScan, ImageScan, MAX_SCANNED_IMAGES, PendingScan, ScanBlob, ScanDetails, ScanFailure, ScanFiles,
+        ScanPriority, ScanRecord, ScanResult, ScanTask, ScannerRecord,
     },
 };
 pub use protection::{KeyShare, Protection};

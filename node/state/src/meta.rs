@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 11;
+pub const CLUSTER_VERSION: u16 = 12;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -119,6 +119,11 @@ impl Meta {
     /// Whether an image counts as a reference to each of its foreign layers that its repository has.
     pub fn counts_foreign_layers(&self) -> bool {
         self.cluster_version >= 11
+    }
+
+    /// Whether the state keeps [`crate::ScanDetails`], gates with all their settings, and VEX documents.
+    pub fn has_scan_details(&self) -> bool {
+        self.cluster_version >= 12
     }
 
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always

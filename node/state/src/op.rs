@@ -40,12 +40,14 @@ impl Op {
                 Family::CacheRulePrefetch => 6,
                 Family::ScanGate | Family::BusRule | Family::ApiDestination | Family::Connection => 8,
                 Family::KmsKey | Family::KeyAlias => 9,
+                Family::Gate | Family::Vex => 12,
                 _ => 5,
             };
             let is_user_data = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
             (level, family.is_watched(), is_user_data)
         };
         let of_event = |event: &EventKind| match event {
+            EventKind::FindingGroup(..) => 12,
             EventKind::Scan(_) | EventKind::Finding(_) => 8,
             EventKind::BlobIntegrity { .. } => 7,
             _ => 5,
@@ -148,6 +150,9 @@ impl Op {
             Self::CountPulls(_) => (9, false, false),
             Self::UseToken { .. } => (10, true, true),
             Self::CountTraffic(_) => (10, false, false),
+            Self::FinishScanWithDetails(..) => (12, false, false),
+            Self::AddScanFiles(_) => (12, false, false),
+            Self::ExpediteScan { .. } => (12, false, false),
         };
         OpProperties { level, waits_for_all_nodes, must_survive_region_loss }
     }

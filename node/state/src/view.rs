@@ -51,6 +51,11 @@ pub struct View {
 }
 
 impl View {
+    /// Returns whether a gate covers the repository.
+    pub fn is_gated(&self, repository: &Name) -> bool {
+        self.documents.has_gates() && !self.documents.gates_of(&self.rules.spellings(repository)).is_empty()
+    }
+
     /// Builds a view from the contents of `store`.
     ///
     /// # Errors

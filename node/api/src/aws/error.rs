@@ -110,7 +110,8 @@ impl AwsError {
                 ErrorCode::UNABLE_TO_GET_UPSTREAM_IMAGE,
                 format!("The content is not stored in '{repository}', and its cache rule is offline"),
             ),
-            E::Blocked { .. } | E::Vulnerable(_) => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
+            E::Gated(objection) if objection.is_temporary() => Self::new(ErrorCode::THROTTLING, error.to_string()),
+            E::Blocked { .. } | E::Gated(_) => Self::new(ErrorCode::ACCESS_DENIED, error.to_string()),
             E::KeyUnusable(text) => Self::new(ErrorCode::KMS, text.clone()),
             E::KeyUnreachable(text) => {
                 Self { retry_after: Some(Duration::from_secs(5)), ..Self::new(ErrorCode::SERVER, text.clone()) }
@@ -389,6 +390,8 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::Warming
         | Family::Recovery
         | Family::ScanGate
+        | Family::Gate
+        | Family::Vex
         | Family::BusRule
         | Family::ApiDestination
         | Family::Connection

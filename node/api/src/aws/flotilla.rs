@@ -7,6 +7,7 @@ mod cluster;
 mod console;
 mod events;
 mod findings;
+mod gates;
 pub(crate) mod images;
 mod keys;
 pub(super) mod quotas;

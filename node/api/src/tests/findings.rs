@@ -5,7 +5,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{MediaType, Name};
 use flotilla_registry::{
     access::PrincipalArn,
-    document::ScanType,
+    document::{ScanGate, ScanType},
     scan::{Coverage, Cvss, Finding, Package, Report, Severity, SeverityCounts},
 };
 use flotilla_state::{FinishScan, Op, ScanResult, ScannerRecord};
@@ -52,7 +52,7 @@ async fn push(world: &World, repository: &str, tag: &str) -> Value {
 
 /// Stores a report of the [`findings`], without the first `skipped`.
 async fn result(world: &World, skipped: usize) -> ScanResult {
-    let report = Report { os: None, findings: findings().split_off(skipped) };
+    let report = Report { findings: findings().split_off(skipped), ..Report::default() };
     let json = serde_json::to_vec(&report).unwrap();
     let (blob, _) = world.services.scan_inputs.blobs.write(json, Vec::new()).await.unwrap();
     ScanResult {
@@ -62,8 +62,9 @@ async fn result(world: &World, skipped: usize) -> ScanResult {
         completed_at: Timestamp(5_000),
         database: Timestamp(1_000),
         coverage: Coverage::Full,
-        os_counts: SeverityCounts::of(report.findings(ScanType::Basic)),
-        all_counts: SeverityCounts::of(&report.findings),
+        os_counts: SeverityCounts::of(report.findings(ScanType::Basic), ScanType::Basic),
+        all_counts: SeverityCounts::of(&report.findings, ScanType::Enhanced),
+        details: None,
     }
 }
 
@@ -76,7 +77,7 @@ async fn scan(world: &World, repository: &str, image: &Value, result: ScanResult
     let (home, copies) = (node.region.clone(), vec![(result.report.digest, vec![node.node])]);
     let (result, repositories) = (Some(result), vec![(repository, None)]);
     let finish = FinishScan { digest, attempts: 0, database: None, result, home, copies, repositories };
-    propose(world, Op::FinishScan(Box::new(finish))).await;
+    propose(world, Op::FinishScanWithDetails(Box::new(finish), Box::default())).await;
 }
 
 fn findings() -> Vec<Finding> {
@@ -95,6 +96,25 @@ async fn a_gate_refuses_pullers_but_not_the_lookups_of_writers() {
     scan(&world, "team/app", &image, result(&world, 0).await).await;
     world.json(Flotilla, "PutScanGate", json!({ "repositoryName": "team/app", "severity": "HIGH" })).await;
     assert_only_writers_find(&world, "team/app", "v1", image["digest"].as_str().unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_gate_from_below_level_12_stays_in_effect_until_it_is_replaced() {
+    let world = start().await;
+    let image = push(&world, "team/app", "v1").await;
+    scan(&world, "team/app", &image, result(&world, 0).await).await;
+    let gate = ScanGate { repository: "team/app".parse().unwrap(), severity: Severity::High, accepted: [].into() };
+    propose(&world, Op::PutDocument { expect_revision: 0, document: Box::new(gate.into()) }).await;
+    push(&world, "team/app", "unscanned").await;
+    let is_served = async |tag: &str| {
+        let input = json!({ "repositoryName": "team/app", "imageIds": [{ "imageTag": tag }] });
+        world.json(Ecr, "BatchGetImage", input).await["images"][0].is_object()
+    };
+    assert_eq!([is_served("v1").await, is_served("unscanned").await], [false, true]);
+    let input = json!({ "repositoryName": "team/app", "severity": "LOW" });
+    assert_eq!(world.json(Flotilla, "PutScanGate", input.clone()).await["refuseUnchecked"], false);
+    world.json(Flotilla, "DeleteScanGate", input).await;
+    assert!(is_served("v1").await, "the replaced gate must not return");
 }
 
 #[tokio::test]

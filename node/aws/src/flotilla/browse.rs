@@ -43,6 +43,8 @@ shapes! {
         platform: String,
         + /// The message of the block or scan gate that refuses pulls of this image.
         refusal: String,
+        + /// The message with which a gate that only reports would refuse them.
+        gate_report: String,
     }
 
     ChildImage {

@@ -40,9 +40,9 @@ shapes! {
 
     ListFindingsOutput {
         image_scan_status: ImageScanStatus,
-        /// The number of findings of each severity, before any filter.
+        /// The number of findings of each severity, before any filter, as `DescribeImageScanFindings` counts them.
         severity_counts: BTreeMap<String, u64>,
-        /// The number of findings that pass the filters, on all pages.
+        /// The number of entries that pass the filters, on all pages. Each package of a finding has its own entry.
         matching: u64,
         findings: Vec<ListedFinding>,
         + /// When the scan finished; absent if there is no result yet.
@@ -60,6 +60,9 @@ shapes! {
         + /// The CVSS score, from 0 to 10.
         score: f64,
         + url: String,
+        + file_path: String,
+        + /// Why the finding does not count: a gate has accepted it, or a VEX statement suppresses it.
+        exemption: String,
     }
 
     ListScannedImagesInput {

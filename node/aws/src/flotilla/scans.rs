@@ -4,11 +4,8 @@ use crate::{
     ecr::ImageInput,
     operation::operation,
     shape::shapes,
-    validate::{self, Checked, InvalidParameter},
+    validate::{Checked, InvalidParameter},
 };
-
-/// Maximum number of vulnerabilities that one gate accepts.
-const MAX_ACCEPTED: usize = 500;
 
 operation!(
     /// Returns the SBOM of a scanned image. Requires the permission `ecr:DescribeImageScanFindings`.
@@ -20,12 +17,6 @@ operation!(
     Flotilla::FindVulnerableImages(FindVulnerableImagesInput) -> FindVulnerableImagesOutput,
     check = |input| vulnerability_id("vulnerabilityId", &input.vulnerability_id)
 );
-operation!(
-    /// Makes a repository refuse pulls of images that have findings at or above a severity.
-    Flotilla::PutScanGate(ScanGate) -> ScanGate, check = check_gate
-);
-operation!(Flotilla::GetScanGate(ScanGateInput) -> ScanGate, check = check_repository);
-operation!(Flotilla::DeleteScanGate(ScanGateInput) -> ScanGate, check = check_repository);
 
 shapes! {
     GetImageSbomOutput {
@@ -57,24 +48,17 @@ shapes! {
         severity: String,
         packages: Vec<VulnerablePackage>,
         + last_recorded_pull_time: f64,
+        + /// The platform in the image's configuration, such as `linux/arm64/v8`.
+        platform: String,
+        + /// The operating system and its release, such as `debian 12.1`.
+        operating_system: String,
     }
 
     VulnerablePackage {
         name: String,
         version: String,
         + fixed_in_version: String,
-    }
-
-    ScanGateInput {
-        repository_name: String,
-    }
-
-    ScanGate {
-        repository_name: String,
-        /// `LOW`, `MEDIUM`, `HIGH` or `CRITICAL`.
-        severity: String,
-        /// The ids of the vulnerabilities that do not count.
-        accepted_vulnerabilities: Vec<String>,
+        + file_path: String,
     }
 
     /// The state of scanning in the cluster.
@@ -99,18 +83,7 @@ shapes! {
     }
 }
 
-fn check_repository(input: &ScanGateInput) -> Checked {
-    validate::repository_name("repositoryName", &input.repository_name)
-}
-
-fn check_gate(input: &ScanGate) -> Checked {
-    validate::repository_name("repositoryName", &input.repository_name)?;
-    validate::one_of("severity", &input.severity, &["LOW", "MEDIUM", "HIGH", "CRITICAL"])?;
-    validate::count("acceptedVulnerabilities", &input.accepted_vulnerabilities, 0, MAX_ACCEPTED)?;
-    input.accepted_vulnerabilities.iter().try_for_each(|id| vulnerability_id("acceptedVulnerabilities", id))
-}
-
-fn vulnerability_id(member: &str, id: &str) -> Checked {
+pub(super) fn vulnerability_id(member: &str, id: &str) -> Checked {
     let is_id = (1..=64).contains(&id.len()) && id.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_:.".contains(&c));
     if is_id { Ok(()) } else { Err(InvalidParameter::new(member, "must be an id such as CVE-2023-4911")) }
 }

@@ -61,9 +61,13 @@ pub(super) async fn affected(vulnerability_id: String, session: &Session) -> Res
             image.last_recorded_pull_time.map_or_else(|| "-".to_owned(), |at| age(at, session.now)),
             image.severity.clone(),
             image.packages.iter().map(package).collect::<Vec<_>>().join(", "),
+            match (&image.platform, &image.operating_system) {
+                (Some(platform), Some(os)) => format!("{platform} ({os})"),
+                (platform, os) => platform.as_deref().or(os.as_deref()).unwrap_or("-").to_owned(),
+            },
         ]
     };
-    let header = ["REPOSITORY", "TAGS", "DIGEST", "LAST PULL", "SEVERITY", "PACKAGES"];
+    let header = ["REPOSITORY", "TAGS", "DIGEST", "LAST PULL", "SEVERITY", "PACKAGES", "PLATFORM"];
     let mut report = session.report(&found, || table(header, found.images.iter().map(row)));
     let (searched, unknown) = (found.searched, found.unknown);
     report.notes.push(format!(

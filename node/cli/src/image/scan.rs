@@ -9,6 +9,7 @@ use flotilla_aws::{
         DescribeImageScanFindings, DescribeImageScanFindingsInput, DescribeImageScanFindingsOutput, ImageIdentifier,
         ImageInput, ImageScanFinding, ImageScanFindings, StartImageScan,
     },
+    flotilla::{CheckFindings, CheckFindingsInput, CheckFindingsOutput},
 };
 use serde_json::Value;
 
@@ -35,7 +36,8 @@ const SEVERITIES: [&str; 6] = ["CRITICAL", "HIGH", "MEDIUM", "LOW", "UNDEFINED",
     flotilla image scan docker-hub/library/nginx:1.27 --wait\n  \
     flotilla image scan team/app:v3 --fail-on high      # for CI\n\n\
     An image that was scanned within the last 24 hours is not scanned again; its findings are shown. The exit code is \
-    1 if the scan failed or could not check the image, or if --fail-on finds something.")]
+    1 if the scan failed or could not check the image, or if --fail-on finds something. Findings that the \
+    repository's gates accept or ignore do not count.")]
 pub struct ScanOptions {
     /// The image to scan
     #[arg(value_name = "REPOSITORY[:TAG|@DIGEST]")]
@@ -43,7 +45,7 @@ pub struct ScanOptions {
     /// Wait until the scan has ended
     #[arg(long)]
     wait: bool,
-    /// Wait, and exit with 1 if a finding has at least this severity
+    /// Wait, and exit with 1 if a finding has at least this severity, or if packages went unchecked
     #[arg(long, value_name = "SEVERITY", ignore_case = true)]
     fail_on: Option<Severity>,
 }
@@ -114,7 +116,6 @@ pub(super) async fn run(options: ScanOptions, session: &Session) -> Result<Repor
     };
     let mut report = session.report(&found, || text(&found, session));
     let (status, description) = status_of(&found);
-    let counts = found.image_scan_findings.iter().flat_map(|findings| &findings.finding_severity_counts);
     report.outcome = match (status, options.fail_on) {
         ("IN_PROGRESS" | "PENDING", _) if waits => Err(CliError::Outcome("the scan did not end within an hour".into())),
         ("IN_PROGRESS" | "PENDING", _) => {
@@ -123,15 +124,41 @@ pub(super) async fn run(options: ScanOptions, session: &Session) -> Result<Repor
         }
         ("COMPLETE" | "ACTIVE", None) => Ok(()),
         ("COMPLETE" | "ACTIVE", Some(severity)) => {
-            let is_severe = |(name, _): &(&String, &u64)| SEVERITIES[..=severity as usize].contains(&name.as_str());
-            match counts.filter(is_severe).map(|(_, count)| count).sum::<u64>() {
-                0 => Ok(()),
-                count => Err(CliError::Outcome(format!("findings of severity {} or higher: {count}", severity.name()))),
-            }
+            let checked = check(&found, severity, session).await?;
+            report.notes.extend(checked.gate_objection.as_deref().map(plain));
+            checked.failure.map_or(Ok(()), |why| Err(CliError::Outcome(plain(&why))))
         }
         _ => Err(CliError::Outcome(format!("the image was not fully scanned: {description}"))),
     };
     Ok(report)
+}
+
+/// Asks the node whether a scanned image passes at `severity`. Waits while the node repeats an outdated scan.
+async fn check(
+    found: &DescribeImageScanFindingsOutput,
+    severity: Severity,
+    session: &Session,
+) -> Result<CheckFindingsOutput, CliError> {
+    let input = CheckFindingsInput {
+        repository_name: found.repository_name.clone(),
+        image_digest: found.image_id.image_digest.clone().unwrap_or_default(),
+        severity: severity.name().to_owned(),
+    };
+    let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+    loop {
+        match session.call::<CheckFindings>(&input).await {
+            Ok(checked) if checked.pending && tokio::time::Instant::now() < deadline => {
+                tokio::time::sleep(LONGEST_PAUSE).await;
+            }
+            Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => break,
+            checked => return checked,
+        }
+    }
+    // A node of release 0.2.0 has only the counts.
+    let count_of = |name: &&str| found.image_scan_findings.as_ref()?.finding_severity_counts.get(*name);
+    let count: u64 = SEVERITIES[..=severity as usize].iter().filter_map(count_of).sum();
+    let failure = (count > 0).then(|| format!("findings of severity {} or higher: {count}", severity.name()));
+    Ok(CheckFindingsOutput { failure, ..CheckFindingsOutput::default() })
 }
 
 /// Adds the reason to the bare refusal that ECR gives under enhanced scanning.
@@ -177,9 +204,9 @@ fn text(found: &DescribeImageScanFindingsOutput, session: &Session) -> String {
     let (status, description) = status_of(found);
     let status = plain(&format!("{status}: {description}"));
     let Some(findings) = &found.image_scan_findings else { return status + "\n" };
-    let enhanced = findings.enhanced_findings.iter().flatten().map(enhanced_row);
+    let enhanced = findings.enhanced_findings.iter().flatten().flat_map(enhanced_rows);
     let rows: Vec<_> = findings.findings.iter().map(basic_row).chain(enhanced).collect();
-    let header = ["SEVERITY", "VULNERABILITY", "PACKAGE", "INSTALLED", "FIXED IN"];
+    let header = ["SEVERITY", "VULNERABILITY", "PACKAGE", "INSTALLED", "FIXED IN", "FILE", "EXEMPTION"];
     let table = if rows.is_empty() { String::new() } else { table(header, rows) + "\n" };
     format!("{table}{status}\n{}\n", totals(findings, session))
 }
@@ -192,18 +219,22 @@ fn totals(findings: &ImageScanFindings, session: &Session) -> String {
     format!("Findings: {counts}. The database was built {} ago.", database.as_deref().unwrap_or("?"))
 }
 
-fn basic_row(finding: &ImageScanFinding) -> [String; 5] {
+fn basic_row(finding: &ImageScanFinding) -> [String; 7] {
     let attribute = |key: &str| {
         let found = finding.attributes.iter().find(|attribute| attribute.key == key);
         found.and_then(|attribute| attribute.value.clone()).unwrap_or_else(|| "-".to_owned())
     };
     let [package, installed, fixed] = ["installed_package_name", "package_version", "fixed_version"].map(attribute);
-    [finding.severity.clone(), finding.name.clone(), package, installed, fixed]
+    [finding.severity.clone(), finding.name.clone(), package, installed, fixed, "-".to_owned(), attribute("exemption")]
 }
 
-fn enhanced_row(finding: &Value) -> [String; 5] {
+fn enhanced_rows(finding: &Value) -> impl Iterator<Item = [String; 7]> {
+    let packages = finding["packageVulnerabilityDetails"]["vulnerablePackages"].as_array();
+    packages.into_iter().flatten().map(|package| enhanced_row(finding, package))
+}
+
+fn enhanced_row(finding: &Value, package: &Value) -> [String; 7] {
     let details = &finding["packageVulnerabilityDetails"];
-    let package = &details["vulnerablePackages"][0];
     let text = |value: &Value| value.as_str().filter(|text| *text != "NotAvailable").unwrap_or("-").to_owned();
     let epoch =
         package["epoch"].as_u64().filter(|epoch| *epoch > 0).map_or_else(String::new, |epoch| format!("{epoch}:"));
@@ -211,5 +242,7 @@ fn enhanced_row(finding: &Value) -> [String; 5] {
     let installed = format!("{epoch}{}{release}", text(&package["version"]));
     let [severity, id, name, fixed] =
         [&finding["severity"], &details["vulnerabilityId"], &package["name"], &package["fixedInVersion"]].map(text);
-    [severity, id, name, installed, fixed]
+    let is_exempt = finding["status"] == "SUPPRESSED";
+    let exemption = if is_exempt { &finding["remediation"]["recommendation"]["text"] } else { &Value::Null };
+    [severity, id, name, installed, fixed, text(&package["filePath"]), text(exemption)]
 }

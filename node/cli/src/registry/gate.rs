@@ -1,43 +1,77 @@
-//! `flotilla repository gate`: shows or changes the setting that refuses pulls of vulnerable images.
+//! `flotilla repository gate`: shows or changes the gates that refuse pulls of vulnerable images.
 
 use clap::Args;
 use flotilla_aws::{
     ErrorCode,
-    flotilla::{DeleteScanGate, GetScanGate, PutScanGate, ScanGate, ScanGateInput},
+    flotilla::{
+        DeleteScanGate, GateAcceptance, GetScanGate, ListScanGates, ListScanGatesInput, PutScanGate, ScanGate,
+        ScanGateInput,
+    },
 };
+use flotilla_base::Timestamp;
 
 use crate::{
     error::CliError,
     image::Severity,
-    output::facts,
-    session::{Report, Session},
+    output::{facts, plain, table, yes_no},
+    session::{Report, Session, paged},
+    time_arg,
 };
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
-    flotilla repository gate team/app --severity critical\n  \
-    flotilla repository gate team/app --accept CVE-2023-4911\n  \
-    flotilla repository gate team/app                       # show the setting\n\n\
-    An image is refused once a scan has found such a vulnerability. Until its first scan has ended, it can be pulled.")]
+    flotilla repository gate docker-hub/ --severity high    # also covers repositories that do not exist yet\n  \
+    flotilla repository gate team/app --severity critical --refuse-unchecked --ignore-unfixed\n  \
+    flotilla repository gate team/app --accept CVE-2023-4911 --reason 'no setuid programs' --expires 30d\n  \
+    flotilla repository gate docker-hub/ --accept unsupported --in docker-hub/library/busybox\n  \
+    flotilla repository gate                                # list all gates\n\n\
+    A gate scans the images that it covers. An image must pass every gate that covers it.")]
 pub struct GateOptions {
-    /// Name of the repository
-    name: String,
-    /// Refuse images with a finding of at least this severity
-    #[arg(long, ignore_case = true)]
-    severity: Option<Severity>,
-    /// Add vulnerabilities that do not count
-    #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
-    accept: Vec<String>,
-    /// Let accepted vulnerabilities count again
-    #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
-    revoke: Vec<String>,
+    /// A repository, a prefix that ends in /, or ROOT for all repositories
+    name: Option<String>,
+    #[command(flatten)]
+    changes: Option<GateChanges>,
     /// Remove the gate and its accepted vulnerabilities
-    #[arg(long, conflicts_with_all = ["severity", "accept", "revoke"])]
+    #[arg(long, requires = "name", conflicts_with = "GateChanges")]
     off: bool,
 }
 
+#[derive(Args, Clone, Debug)]
+#[group(requires = "name")]
+struct GateChanges {
+    /// Refuse images with a finding of at least this severity
+    #[arg(long, ignore_case = true)]
+    severity: Option<Severity>,
+    /// Make a pull wait for the image's scan, and refuse it if that fails [default: true for a prefix, else false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    refuse_unchecked: Option<bool>,
+    /// Do not count findings that have no fix
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    ignore_unfixed: Option<bool>,
+    /// Let all pulls pass, and only report those that the gate would refuse
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    report_only: Option<bool>,
+    /// Add vulnerabilities that do not count; `unsupported` accepts images that Trivy does not support
+    #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
+    accept: Vec<String>,
+    /// Why they are accepted, which their findings show
+    #[arg(long, value_name = "TEXT", requires = "accept")]
+    reason: Option<String>,
+    /// When they count again: after a duration such as 30d, or at a time such as 2027-01-31T12:00:00Z
+    #[arg(long, value_name = "WHEN", requires = "accept")]
+    expires: Option<String>,
+    /// Accept or revoke them only in this repository
+    #[arg(long = "in", value_name = "REPOSITORY")]
+    only_in: Option<String>,
+    /// Let accepted vulnerabilities count again
+    #[arg(long, value_name = "ID", num_args = 1.., value_delimiter = ',')]
+    revoke: Vec<String>,
+}
+
+paged!(ListScanGates, gates);
+
 pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Report, CliError> {
-    let GateOptions { name, severity, accept, revoke, off } = options;
+    let GateOptions { name: Some(name), changes, off } = options else { return list(session).await };
     let input = ScanGateInput { repository_name: name.clone() };
     let stored =
         if off { session.call::<DeleteScanGate>(&input).await } else { session.call::<GetScanGate>(&input).await };
@@ -46,21 +80,103 @@ pub(super) async fn run(options: GateOptions, session: &Session) -> Result<Repor
         Err(error) if error.service_code() == Some(ErrorCode::RESOURCE_NOT_FOUND.0) => None,
         Err(error) => return Err(error),
     };
-    if severity.is_some() || !accept.is_empty() || !revoke.is_empty() {
-        let (stored_severity, mut accepted) =
-            gate.map_or((None, Vec::new()), |gate| (Some(gate.severity), gate.accepted_vulnerabilities));
-        let severity = severity.map(|severity| severity.name().to_owned()).or(stored_severity);
-        let severity = severity.ok_or_else(|| CliError::Usage(format!("'{name}' has no gate yet: give --severity")))?;
-        accepted.extend(accept);
-        accepted.retain(|id| !revoke.iter().any(|revoked| revoked.eq_ignore_ascii_case(id)));
-        let changed = ScanGate { repository_name: name, severity, accepted_vulnerabilities: accepted };
-        gate = Some(session.call::<PutScanGate>(&changed).await?);
+    if let Some(changes) = changes {
+        if changes.has_new_settings() {
+            // A node of release 0.2.0 would ignore them silently. It does not know this operation either.
+            match session.call::<ListScanGates>(&ListScanGatesInput::default()).await {
+                Err(error) if error.service_code() == Some(ErrorCode::UNKNOWN_OPERATION.0) => {
+                    return Err(CliError::Outcome("the node must be upgraded before it knows these options".into()));
+                }
+                _ => {}
+            }
+        }
+        gate = Some(session.call::<PutScanGate>(&changes.apply(name, gate, session.now)?).await?);
     }
-    Ok(session.report(&gate, || match &gate {
-        None => "no gate: findings do not keep images from being pulled\n".to_owned(),
-        Some(gate) => facts([
-            ("refuses", Some(format!("images with findings of severity {} or higher", gate.severity))),
-            ("accepts", Some(gate.accepted_vulnerabilities.join(", ")).filter(|ids| !ids.is_empty())),
-        ]),
-    }))
+    let mut report = session.report(&gate, || match &gate {
+        None => "no gate of its own; `flotilla repository gate` lists the others\n".to_owned(),
+        Some(gate) => describe(gate, session.now),
+    });
+    report.notes.extend(gate.iter().flat_map(|gate| gate.warnings.iter().flatten()).map(|warning| plain(warning)));
+    Ok(report)
+}
+
+impl GateChanges {
+    fn has_new_settings(&self) -> bool {
+        [self.refuse_unchecked, self.ignore_unfixed, self.report_only].contains(&Some(true))
+            || [&self.reason, &self.expires, &self.only_in].iter().any(|text| text.is_some())
+    }
+
+    fn apply(self, name: String, stored: Option<ScanGate>, now: Timestamp) -> Result<ScanGate, CliError> {
+        let Self { severity, refuse_unchecked, ignore_unfixed, report_only, accept, reason, expires, only_in, revoke } =
+            self;
+        if only_in.is_some() && accept.is_empty() && revoke.is_empty() {
+            return Err(CliError::Usage("--in needs --accept or --revoke".into()));
+        }
+        let expires_at = expires.map(|when| time_arg::parse(&when, now)).transpose()?;
+        if expires_at.is_some_and(|at| at <= now) {
+            return Err(CliError::Usage("--expires must be in the future".into()));
+        }
+        let mut accepted = stored.as_ref().map(acceptances).unwrap_or_default();
+        let severity = severity.map(|severity| severity.name().to_owned()).or(stored.map(|gate| gate.severity));
+        let severity = severity.ok_or_else(|| CliError::Usage(format!("'{name}' has no gate yet: give --severity")))?;
+        for id in accept {
+            accepted.retain(|old| !old.id.eq_ignore_ascii_case(&id) || old.repository_name != only_in);
+            let (reason, expires_at) = (reason.clone(), expires_at.map(Timestamp::to_rfc3339));
+            accepted.push(GateAcceptance { id, reason, expires_at, repository_name: only_in.clone() });
+        }
+        for id in revoke {
+            accepted
+                .retain(|old| !old.id.eq_ignore_ascii_case(&id) || only_in.is_some() && old.repository_name != only_in);
+        }
+        Ok(ScanGate {
+            repository_name: name,
+            severity,
+            accepted_vulnerabilities: Some(accepted.iter().map(|acceptance| acceptance.id.clone()).collect()),
+            acceptances: Some(accepted),
+            refuse_unchecked,
+            ignore_unfixed,
+            report_only,
+            warnings: None,
+        })
+    }
+}
+
+/// Returns a gate's acceptances. A node of release 0.2.0 sends only their ids.
+fn acceptances(gate: &ScanGate) -> Vec<GateAcceptance> {
+    let bare = |id: &String| GateAcceptance { id: id.clone(), ..GateAcceptance::default() };
+    gate.acceptances.clone().unwrap_or_else(|| gate.accepted_vulnerabilities.iter().flatten().map(bare).collect())
+}
+
+fn describe(gate: &ScanGate, now: Timestamp) -> String {
+    let verb = if gate.report_only == Some(true) { "reports" } else { "refuses" };
+    let fix = if gate.ignore_unfixed == Some(true) { " that have a fix" } else { "" };
+    let unchecked = match gate.refuse_unchecked {
+        Some(true) => (verb, "images that no scan has checked"),
+        _ => ("passes", "images that no scan has checked; --refuse-unchecked changes that"),
+    };
+    let accepted = acceptances(gate).into_iter().map(|acceptance| {
+        let mut text = acceptance.id;
+        text.extend(acceptance.repository_name.map(|name| format!(" in {name}")));
+        text.extend(acceptance.expires_at.as_ref().map(|at| format!(" until {at}")));
+        text.extend(acceptance.reason.map(|reason| format!(": {reason}")));
+        let expires_at = acceptance.expires_at.as_deref().and_then(Timestamp::from_rfc3339);
+        (if expires_at.is_some_and(|at| at <= now) { "expired" } else { "accepts" }, Some(text))
+    });
+    let settings = [
+        (verb, Some(format!("images with findings of severity {} or higher{fix}", gate.severity))),
+        (unchecked.0, Some(unchecked.1.to_owned())),
+    ];
+    facts(settings.into_iter().chain(accepted))
+}
+
+async fn list(session: &Session) -> Result<Report, CliError> {
+    let output = session.call_all::<ListScanGates>(ListScanGatesInput::default()).await?;
+    let row = |gate: &ScanGate| {
+        let [unchecked, unfixed, reports] =
+            [gate.refuse_unchecked, gate.ignore_unfixed, gate.report_only].map(|is_on| yes_no(is_on == Some(true)));
+        let accepted = acceptances(gate).len().to_string();
+        [gate.repository_name.clone(), gate.severity.clone(), unchecked, unfixed, reports, accepted]
+    };
+    let header = ["SCOPE", "SEVERITY", "REFUSE UNCHECKED", "IGNORE UNFIXED", "REPORT ONLY", "ACCEPTED"];
+    Ok(session.report(&output, || table(header, output.gates.iter().map(row))))
 }

@@ -48,7 +48,7 @@ pub enum RepositoryCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Refuse pulls of images with severe vulnerabilities, or show that setting
+    /// Refuse pulls of vulnerable images from a repository or a prefix, or show the gates
     Gate(GateOptions),
 }
 

@@ -131,9 +131,9 @@ fn finding_row(finding: &ListedFinding) -> [Html; 5] {
     let advisory = finding.url.as_deref().and_then(|href| external_link("Advisory", href));
     [
         link(id, &url("/findings", &[("id", id)])) + advisory + detail(description),
-        severity_badge(&finding.severity),
+        severity_badge(&finding.severity) + finding.exemption.as_ref().map(detail),
         finding.score.map(|score| text(format!("{score:.1}"))).unwrap_or_default(),
-        text(&finding.package_name) + detail(&finding.package_version),
+        text(&finding.package_name) + detail(&finding.package_version) + finding.file_path.as_ref().map(detail),
         fixed_version(finding.fixed_in_version.as_deref()),
     ]
 }
@@ -191,9 +191,11 @@ async fn affected_images(cx: &Context<'_>, page: Page, id: &str) -> Result<Page,
     let rows = found.images.iter().flat_map(|image| image.packages.iter().map(move |package| (image, package)));
     let rows = rows.map(|(image, package)| {
         [
-            image_cell(&image.repository_name, &image.image_digest, &image.image_tags, id),
+            image_cell(&image.repository_name, &image.image_digest, &image.image_tags, id)
+                + image.platform.as_ref().map(detail)
+                + image.operating_system.as_ref().map(detail),
             severity_badge(&image.severity),
-            text(&package.name) + detail(&package.version),
+            text(&package.name) + detail(&package.version) + package.file_path.as_ref().map(detail),
             fixed_version(package.fixed_in_version.as_deref()),
             image.last_recorded_pull_time.map_or_else(|| muted("Never"), |at| ago(cx, at)),
         ]

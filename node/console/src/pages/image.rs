@@ -110,6 +110,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     let artifacts = deferred("Show signatures and SBOMs", &image_url("/artifacts", repository, digest));
     Ok(page
         .add(content.refusal.as_ref().map(|refusal| notice(Tone::Bad, sentence(refusal))))
+        .add(content.gate_report.as_ref().map(|report| notice(Tone::Warning, sentence(report))))
         .add(card("", None, summary(cx, &image, &content).await? + command(&pull)))
         .add(platforms(repository, &content.children))
         .add(layers(&content.blobs))

@@ -5,11 +5,12 @@ use std::{sync::Arc, time::Duration};
 use flotilla_base::{Timestamp, causes};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
-    document::{DocumentId, ScanFrequency, Scanning},
+    document::{DocumentId, Gate, ScanFrequency, ScanGate, ScanType, Scanning},
     image::ImageRecord,
     scan::{INSTALL_HINT, unscannable_type},
 };
-use flotilla_state::{MAX_SCANNED_IMAGES, Op, ScanFailure, View};
+use flotilla_service::SCANNER_WAIT;
+use flotilla_state::{ImageScan, MAX_SCANNED_IMAGES, Op, ScanDetails, ScanFailure, View};
 use tokio::time::Instant;
 
 use super::{ScanningParts, newest_database, task};
@@ -19,7 +20,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Due images are also looked for this often without a new database or rule. That finds the scans that were still
 /// running with the old database during the last pass, and repeats those that have failed.
-const PASS_INTERVAL: Duration = Duration::from_secs(10 * 60);
+pub(super) const PASS_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 /// The queued scans fail when no node that has Trivy has been reachable for this long.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -38,61 +39,120 @@ pub(super) async fn run(parts: Arc<ScanningParts>) {
 
 #[derive(Default)]
 struct Progress {
-    /// The newest database and the revision of the scanning configuration at the last pass, and the time of that pass.
-    last_pass: Option<((Option<Timestamp>, u64), Instant)>,
+    last_pass: Option<(PassInputs, Instant)>,
+    /// Since when scans have been queued although no node has Trivy.
+    unserved: Option<Instant>,
     /// The first and the latest of the consecutive checks that found no reachable scanner.
     unreachable: Option<(Instant, Instant)>,
 }
 
-async fn check(parts: &ScanningParts, Progress { last_pass, unreachable }: &mut Progress) -> Result<(), RunError> {
+/// The facts whose change can make images due.
+#[derive(Clone, Copy, PartialEq)]
+struct PassInputs {
+    database: Option<Timestamp>,
+    /// The highest revision of the scanning configuration and the gates.
+    revision: Option<u64>,
+    vex_version: (u64, u64),
+    level: u16,
+}
+
+async fn check(
+    parts: &ScanningParts,
+    Progress { last_pass, unserved, unreachable }: &mut Progress,
+) -> Result<(), RunError> {
     let (view, now) = (parts.view.load(), Instant::now());
     let scanners = parts.reachable_scanners(&view)?;
     // A long pause between two checks means that another node was the leader meanwhile.
     let since = unreachable.filter(|(_, latest)| now - *latest < PASS_INTERVAL / 10).map_or(now, |(since, _)| since);
     *unreachable = scanners.is_empty().then_some((since, now));
     let has_scanners = !view.tables().scanners()?.is_empty();
-    if scanners.is_empty() && (!has_scanners || now - since >= UNREACHABLE_TIMEOUT) {
+    *unserved = (!has_scanners && view.tables().queued_scans()? > 0).then(|| unserved.unwrap_or(now));
+    if scanners.is_empty()
+        && (unserved.is_some_and(|at| now - at >= SCANNER_WAIT) || now - since >= UNREACHABLE_TIMEOUT)
+    {
         fail_queued(parts, &view).await?;
     }
     if !has_scanners {
         return Ok(());
     }
-    let revision = view.documents.record(&DocumentId::of::<Scanning>("")).map_or(0, |record| record.revision);
-    let inputs = (newest_database(&scanners), revision);
+    let documents = &view.documents;
+    let scanning = documents.record(&DocumentId::of::<Scanning>("")).map(|record| record.revision);
+    let gates =
+        documents.all::<Gate>().map(|it| it.0.revision).chain(documents.all::<ScanGate>().map(|it| it.0.revision));
+    let inputs = PassInputs {
+        database: newest_database(&scanners),
+        revision: gates.max().max(scanning),
+        vex_version: documents.vex_version(),
+        level: view.meta.cluster_version,
+    };
     if last_pass.is_none_or(|(last, at)| last != inputs || at.elapsed() >= PASS_INTERVAL) {
-        queue_due(parts, &view, inputs.0).await?;
+        queue_due(parts, &view, inputs.database).await?;
         *last_pass = Some((inputs, Instant::now()));
     }
     Ok(())
 }
 
-/// Queues the images of continuously scanned repositories that were not matched against the `newest` database, and the
-/// images whose scan failed for a reason that may be gone.
+/// Queues these images:
+/// - those of gated or continuously scanned repositories that were not matched against the `newest` database;
+/// - those whose scan failed for a reason that may be gone;
+/// - those whose result is from below level 12, or from before a change of the VEX documents.
 async fn queue_due(parts: &ScanningParts, view: &View, newest: Option<Timestamp>) -> Result<(), RunError> {
+    let vex_version = view.documents.vex_version();
+    let is_outdated = |details: Option<ScanDetails>| match details {
+        Some(details) => details.vex_version.is_some_and(|used| used != vex_version),
+        None => view.meta.has_scan_details(),
+    };
+    let mut due =
+        select(view, |scan, details| scan.is_due(None, newest) || is_settled(scan) && is_outdated(details)).await?;
+    let scanning = view.documents.only::<Scanning>().cloned().unwrap_or_default();
+    if view.documents.has_gates() || scanning.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous) {
+        let mut after = None;
+        loop {
+            let page = view.tables().repositories(after.as_ref(), PAGE_SIZE)?;
+            let Some(last) = page.last() else { break };
+            after = Some(last.name.clone());
+            for name in page.into_iter().map(|repository| repository.name) {
+                if scanning.frequency_for(&name, false).0 == ScanFrequency::Continuous || view.is_gated(&name) {
+                    add_due_images(view, &name, scanning.scan_type, newest, &mut due).await?;
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+    queue(parts, due).await
+}
+
+pub(super) async fn with_unchecked_jars(view: &View) -> Result<Vec<DueImage>, RunError> {
+    select(view, |scan, details| is_settled(scan) && details.is_some_and(|details| details.has_unchecked_jars)).await
+}
+
+/// Returns whether the last scan has succeeded, and no other is queued. A failed one has its own rules for retries.
+fn is_settled(scan: &ImageScan) -> bool {
+    scan.has_result && scan.pending.is_none() && scan.failure.is_none()
+}
+
+/// Returns the images whose scan passes `is_due`.
+async fn select(
+    view: &View,
+    is_due: impl Fn(&ImageScan, Option<ScanDetails>) -> bool,
+) -> Result<Vec<DueImage>, RunError> {
     let (tables, mut due, mut after) = (view.tables(), Vec::new(), None);
     loop {
         let page = tables.image_scans(after.as_ref(), PAGE_SIZE)?;
-        let Some((digest, name, _)) = page.last() else { break };
+        let Some((digest, name, _)) = page.last() else { return Ok(due) };
         after = Some((*digest, name.clone()));
-        for (digest, name, _) in page.into_iter().filter(|(_, _, scan)| scan.is_due(false, newest)) {
-            due.extend(tables.image(&name, &digest)?.map(|image| entry(view, name, &image)).transpose()?.flatten());
-        }
-        tokio::task::yield_now().await;
-    }
-    let scanning = view.documents.only::<Scanning>();
-    let scanning = scanning.filter(|it| it.rules.iter().any(|rule| rule.frequency == ScanFrequency::Continuous));
-    let mut after = None;
-    while let Some(scanning) = scanning {
-        let page = tables.repositories(after.as_ref(), PAGE_SIZE)?;
-        let Some(last) = page.last() else { break };
-        after = Some(last.name.clone());
-        for name in page.into_iter().map(|repository| repository.name) {
-            if scanning.frequency_for(&name, false).0 == ScanFrequency::Continuous {
-                add_due_images(view, &name, newest, &mut due).await?;
+        for (digest, name, scan) in page {
+            if is_due(&scan, tables.scan_details(&digest)?)
+                && let Some(image) = tables.image(&name, &digest)?
+            {
+                due.extend(entry(view, name, &image)?);
             }
         }
         tokio::task::yield_now().await;
     }
+}
+
+pub(super) async fn queue(parts: &ScanningParts, mut due: Vec<DueImage>) -> Result<(), RunError> {
     // Workers begin with the first batch, so the order matters although the queue is sorted too.
     due.sort_unstable_by(|a, b| b.cmp(a));
     due.dedup();
@@ -109,6 +169,7 @@ type DueImage = (Timestamp, Name, Digest);
 async fn add_due_images(
     view: &View,
     name: &Name,
+    scan_type: ScanType,
     newest: Option<Timestamp>,
     due: &mut Vec<DueImage>,
 ) -> Result<(), RunError> {
@@ -118,7 +179,7 @@ async fn add_due_images(
         let Some(last) = page.last() else { return Ok(()) };
         after = Some(last.digest);
         for image in page.iter().filter(|image| !image.media_type.is_index()) {
-            if view.tables().image_scan(name, &image.digest)?.unwrap_or_default().is_due(true, newest) {
+            if view.tables().image_scan(name, &image.digest)?.unwrap_or_default().is_due(Some(scan_type), newest) {
                 due.extend(entry(view, name.clone(), image)?);
             }
         }
@@ -139,7 +200,11 @@ fn entry(view: &View, name: Name, image: &ImageRecord) -> Result<Option<DueImage
 
 /// Ends the first scans in the queue, so that their callers get a reason. They are repeated when a scanner returns.
 async fn fail_queued(parts: &ScanningParts, view: &View) -> Result<(), RunError> {
-    let failure = ScanFailure::new(format!("No reachable node has Trivy. {INSTALL_HINT}"), true);
+    let why = match view.tables().scanners()?.is_empty() {
+        true => "No node has Trivy, so the image was not scanned.",
+        false => "No reachable node has Trivy.",
+    };
+    let failure = ScanFailure::new(format!("{why} {INSTALL_HINT}"), true);
     for digest in view.tables().scan_queue(MAX_SCANNED_IMAGES)? {
         if let Some(task) = view.tables().scan(&digest)?.and_then(|record| record.task) {
             task::fail(parts, digest, task.attempts, None, &failure).await?;

@@ -1,77 +1,88 @@
-//! Runs one claimed task: it gets the manifest's SBOM, matches it against the database, and records the outcome for
-//! each repository that is waiting.
+//! Runs one claimed task: it scans the manifest, and records the outcome for every repository that requested the scan.
+//! It then stores the SBOM and the analysis, if they are new.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use bytes::Bytes;
-use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
-use flotilla_oci::{Descriptor, Digest, Manifest, Name};
+use flotilla_base::{NodeId, Timestamp, causes, store::StoreError};
+use flotilla_oci::{Digest, Manifest, Name};
 use flotilla_registry::{
-    document::ScanType,
+    document::{ScanType, Scanning, VexImage},
     kms::PublicKey,
-    scan::{Report, SeverityCounts},
+    scan::{Coverage, Report, SeverityCounts, Texts},
 };
-use flotilla_runtime::{Backoff, ByteStream};
-use flotilla_scanner::{DatabaseKind, Matched, ScanError, Scanner, Workspace};
+use flotilla_scanner::{Analysis, DatabaseKind, ImageScan, Matched, ScanError, Scanner};
 use flotilla_service::ServiceError;
 use flotilla_state::{
-    FinishScan, MAX_SCANNED_IMAGES, Op, ScanBlob, ScanFailure, ScanPriority, ScanRecord, ScanResult, View,
+    FinishScan, MAX_SCANNED_IMAGES, Op, ScanBlob, ScanDetails, ScanFailure, ScanFiles, ScanResult, View,
 };
-use futures_util::{FutureExt, StreamExt, TryStreamExt, stream};
 use tokio::time::Instant;
 
 use super::{ScanningParts, alerts, metrics::Metrics};
 use crate::run_error::RunError;
 
-/// Time limit for getting the layers of one image, from all its repositories together.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+/// Below level 12, a report with up to this many findings keeps its texts in them, where older nodes look for them.
+const MAX_FINDINGS_WITH_TEXTS: usize = 15_000;
 
-/// A task waits for rate limits only this long after its start, because all other scans of the node wait too.
-const RATE_LIMIT_TIMEOUT: Duration = Duration::from_secs(90);
-
-/// A blob that cannot be read is tried this often.
-const MAX_FETCH_ATTEMPTS: u32 = 4;
-const FETCH_RETRY: Backoff = Backoff { first: Duration::from_millis(500), max: Duration::from_secs(10) };
-
-/// Number of layers that are copied at once, as in a pull by docker. One copy keeps only one core busy.
-const PARALLEL_COPIES: usize = 3;
-
-/// Maximum size of an image's config, which is read into memory.
-const CONFIG_LIMIT: ByteLen = ByteLen::mib(16);
-
-struct Task<'a> {
-    parts: &'a ScanningParts,
+pub(super) struct Task<'a> {
+    pub(super) parts: &'a ScanningParts,
     scanner: &'a Scanner,
     metrics: &'a Metrics,
-    digest: Digest,
-    manifest: Manifest,
+    claim: Claim,
+    pub(super) manifest: Manifest,
     manifest_bytes: Bytes,
-    started: Instant,
-    /// Whether a push or a caller asked for this scan, rather than a new database.
-    is_requested: bool,
+    pub(super) started: Instant,
     /// The blobs that this task wrote, and the nodes that store each.
     copies: Vec<(Digest, Vec<NodeId>)>,
     /// The keys for which the results are encrypted. If there are any, Trivy's files are kept off the disk.
     recipients: Vec<PublicKey>,
 }
 
-/// Scans the manifest `digest`, which this node has claimed as attempt number `attempts`.
+/// A task that this node has claimed.
+#[derive(Clone, Copy)]
+pub(super) struct Claim {
+    pub(super) digest: Digest,
+    pub(super) attempts: u32,
+    /// Whether a first run has ended with [`TaskEnd::NeedsJavaIndex`]. The second does without it if it must.
+    pub(super) has_jars: bool,
+}
+
+pub(super) enum TaskEnd {
+    Recorded,
+    /// Nothing was recorded, because the image has JARs and the node has no Java index.
+    NeedsJavaIndex,
+}
+
+enum NotScanned {
+    Failed(ScanFailure),
+    NeedsJavaIndex,
+}
+
+impl From<ScanFailure> for NotScanned {
+    fn from(failure: ScanFailure) -> Self {
+        Self::Failed(failure)
+    }
+}
+
+struct Scanned<'a> {
+    result: ScanResult,
+    report: Arc<Report>,
+    /// The scan whose SBOM and analysis must still be stored.
+    unstored: Option<ImageScan<'a>>,
+}
+
 pub(super) async fn run(
     parts: &ScanningParts,
     scanner: &Scanner,
     metrics: &Metrics,
-    digest: Digest,
-    attempts: u32,
-) -> Result<(), RunError> {
-    let view = parts.view.load();
+    claim: Claim,
+) -> Result<TaskEnd, RunError> {
+    let (view, Claim { digest, attempts, .. }) = (parts.view.load(), claim);
     // Without a manifest, the image was deleted, and its task with it.
-    let Some((manifest, manifest_bytes)) = manifest(&view, &digest)? else { return Ok(()) };
-    let ScanRecord { result: previous, task } = view.tables().scan(&digest)?.unwrap_or_default();
-    let is_requested = task.is_some_and(|task| matches!(task.priority, ScanPriority::Requested(_)));
-    let started = Instant::now();
-    let (copies, recipients) = Default::default();
-    let mut task =
-        Task { parts, scanner, metrics, digest, manifest, manifest_bytes, started, is_requested, copies, recipients };
+    let Some((manifest, manifest_bytes)) = manifest(&view, &digest)? else { return Ok(TaskEnd::Recorded) };
+    let previous = view.tables().scan(&digest)?.and_then(|record| record.result);
+    let (started, (copies, recipients)) = (Instant::now(), Default::default());
+    let mut task = Task { parts, scanner, metrics, claim, manifest, manifest_bytes, started, copies, recipients };
     let mut repositories = Vec::new();
     for (name, has_result) in waiting(&view, &digest)? {
         let proof = if has_result { Ok(()) } else { task.prove_layers(&name).await };
@@ -83,26 +94,43 @@ pub(super) async fn run(
         None => None,
     };
     let proven: Vec<Name> = repositories.iter().filter(|it| it.1.is_none()).map(|(name, _)| name.clone()).collect();
-    let mut result = None;
+    let (mut result, mut unstored) = (None, None);
     if !proven.is_empty() {
         match Box::pin(task.scan(&proven, previous.as_ref(), old_report.as_ref())).await {
-            Ok((scanned, report)) => {
-                alerts::report_findings(parts, &digest, &proven, old_report.as_deref(), &report).await?;
-                result = Some(scanned);
+            Ok(scanned) => {
+                alerts::report_findings(parts, &digest, &proven, old_report.as_deref(), &scanned.report).await?;
+                unstored = scanned.unstored.map(|scan| (scan, scanned.result.completed_at));
+                result = Some(scanned.result);
             }
-            Err(failure) => {
+            Err(NotScanned::NeedsJavaIndex) => return Ok(TaskEnd::NeedsJavaIndex),
+            Err(NotScanned::Failed(failure)) => {
                 tracing::warn!(%digest, reason = failure.reason, "failed to scan an image");
                 repositories.iter_mut().for_each(|(_, outcome)| _ = outcome.get_or_insert_with(|| failure.clone()));
             }
         }
     }
-    let (is_complete, copies) = (result.is_some(), task.copies);
+    let (is_complete, details) = (result.is_some(), result.as_mut().and_then(|result| result.details.take()));
     let database = scanner.database(DatabaseKind::Vulnerabilities).map(|database| database.built_at);
-    let home = parts.view.load().cluster.map.region_of(parts.node).unwrap_or_default().to_owned();
-    let finish = FinishScan { digest, attempts, database, result, home, copies, repositories };
-    parts.group.propose(Op::FinishScan(Box::new(finish))).await?;
+    let (home, copies) = (task.home(), take(&mut task.copies));
+    let finish = Box::new(FinishScan { digest, attempts, database, result, home, copies, repositories });
+    let finish = match details {
+        Some(details) => Op::FinishScanWithDetails(finish, Box::new(details)),
+        None => Op::FinishScan(finish),
+    };
+    parts.group.propose(finish).await?;
     metrics.finished(is_complete);
-    Ok(())
+    if let Some((scan, completed_at)) = unstored {
+        match Box::pin(task.store_files(&scan, completed_at)).await {
+            Ok(files) => parts.group.propose(Op::AddScanFiles(Box::new(files))).await?,
+            // The next scan reads the layers again, and a request for the SBOM causes one.
+            Err(failure) => tracing::warn!(%digest, reason = failure.reason, "failed to store the SBOM of an image"),
+        }
+    }
+    // The scheduler skips a running scan when the VEX documents change.
+    if details.and_then(|it| it.vex_version).is_some_and(|used| used != parts.view.load().documents.vex_version()) {
+        parts.group.propose(Op::RescanImages(proven.into_iter().map(|name| (name, digest)).collect())).await?;
+    }
+    Ok(TaskEnd::Recorded)
 }
 
 /// Ends a task without running it.
@@ -132,214 +160,195 @@ pub(super) fn manifest(view: &View, digest: &Digest) -> Result<Option<(Manifest,
     Ok(stored.and_then(|(record, bytes)| Some((Manifest::parse(Some(&record.media_type.0), &bytes).ok()?, bytes))))
 }
 
-impl Task<'_> {
-    /// Returns the result and the report of a scan with this node's database. Parts of the `previous` scan are reused
-    /// as far as they can still be read.
+impl<'a> Task<'a> {
+    /// Scans the image with this node's database. Parts of the `previous` scan are reused as far as they can still be
+    /// read.
     async fn scan(
         &mut self,
         repositories: &[Name],
         previous: Option<&ScanResult>,
         old_report: Option<&Arc<Report>>,
-    ) -> Result<(ScanResult, Arc<Report>), ScanFailure> {
+    ) -> Result<Scanned<'a>, NotScanned> {
         self.recipients = self.parts.inputs.keys.recipients_for(repositories).map_err(|error| not_stored(&error))?;
-        let (blobs, now) = (&self.parts.inputs.blobs, || self.parts.host.clock.now());
+        let (view, clock) = (self.parts.view.load(), &self.parts.host.clock);
         let database = self.scanner.database(DatabaseKind::Vulnerabilities).map(|it| it.built_at).unwrap_or_default();
-        // Another version of Trivy may find more packages. That is worth reading the layers again only on request.
-        let stored = match previous.filter(|it| !self.is_requested || it.sbom_maker == self.scanner.sbom_maker()) {
-            Some(previous) => blobs.json(&previous.sbom).await.ok().map(|sbom| (sbom, previous)),
-            None => None,
-        };
-        if let (Some(previous), Some(report), Some(_)) = (previous, old_report, &stored)
+        let (analysis, vex_version) = (self.stored_analysis(previous).await, view.documents.vex_version());
+        // A VEX statement can depend on the names of the image's repositories, which may have changed.
+        let uses_vex = |used| [used, vex_version] != [(0, 0); 2];
+        if let (Some(previous), Some(report), Some(_)) = (previous, old_report, &analysis)
             && previous.database >= database
+            && !previous.details.and_then(|details| details.vex_version).is_some_and(uses_vex)
         {
-            return Ok((ScanResult { completed_at: now(), ..previous.clone() }, report.clone()));
+            let result = ScanResult { completed_at: clock.now(), ..previous.clone() };
+            return Ok(Scanned { result, report: report.clone(), unstored: None });
         }
-        let (sbom, reused) = match stored {
-            Some((sbom, previous)) => (sbom, Some(previous)),
-            None => (self.make_sbom(repositories).await?, None),
+        let ((scan, matched), reused) = match self.match_analysis(analysis).await? {
+            Some(found) => (found, previous),
+            None => (self.match_layers(repositories).await?, None),
         };
-        // The image's layers are no longer involved, so another database may succeed where this one fails.
-        let matched = self.scanner.find_vulnerabilities(self.workspace(), &sbom).await;
-        let Matched { mut report, coverage } = matched.map_err(|error| self.failure(&error, true))?;
-        let old_findings = old_report.iter().flat_map(|report| &report.findings);
-        let first_seen: BTreeMap<_, _> = old_findings.map(|old| (old.identity(), old.first_seen_at)).collect();
-        for finding in &mut report.findings {
-            finding.first_seen_at = first_seen.get(&finding.identity()).copied().unwrap_or(finding.first_seen_at);
-        }
-        let (sbom, sbom_maker) = match reused {
-            Some(previous) => (previous.sbom, previous.sbom_maker.clone()),
-            None => (self.store(sbom).await?, self.scanner.sbom_maker()),
-        };
+        let mut details = reused.and_then(|previous| previous.details).unwrap_or_default();
+        details.has_unchecked_jars |= self.claim.has_jars && self.scanner.database(DatabaseKind::Java).is_none();
+        details.vex_version = (!matched.report.findings.is_empty()).then_some(vex_version);
+        let images = vex_images(&view, &self.claim.digest, repositories).map_err(|error| not_stored(&error))?;
+        let matched = scan.complete(matched, &view.documents, &images).await;
+        let Matched { report, coverage, is_truncated, .. } = matched.map_err(|error| self.failure(&error, true))?;
+        let report = Arc::new(for_storage(report, old_report.map(Arc::as_ref), &view));
         let report_blob = match previous {
-            Some(previous) if old_report.is_some_and(|old| **old == report) => previous.report,
-            _ => self.store(serde_json::to_vec(&report).map_err(|error| not_stored(&error))?).await?,
+            Some(previous) if old_report == Some(&report) => previous.report,
+            _ => self.note(self.parts.inputs.blobs.write_report(report.clone(), self.recipients.clone()).await)?,
         };
-        let [os_counts, all_counts] = ScanType::ALL.map(|scan_type| SeverityCounts::of(report.findings(scan_type)));
-        let completed_at = self.parts.host.clock.now();
-        let result = ScanResult {
+        let (sbom, unstored) = match (reused, view.meta.has_scan_details()) {
+            (Some(previous), _) => (previous.sbom, None),
+            (None, true) => (report_blob, Some(scan)),
+            (None, false) => (self.store_sbom(&scan).await?, None),
+        };
+        let [os_counts, all_counts] =
+            ScanType::ALL.map(|scan_type| SeverityCounts::of(report.findings(scan_type), scan_type));
+        let mut result = ScanResult {
             sbom,
-            sbom_maker,
+            sbom_maker: reused.map_or_else(|| self.scanner.sbom_maker(), |previous| previous.sbom_maker.clone()),
             report: report_blob,
-            completed_at,
+            completed_at: clock.now(),
             database,
             coverage,
             os_counts,
             all_counts,
+            details: Some(ScanDetails { is_truncated, ..details }),
         };
-        Ok((result, Arc::new(report)))
+        if !view.meta.has_scan_details() {
+            // Without the details, only the coverage can keep a scan with a gap from looking complete.
+            let scan_type = view.documents.only::<Scanning>().map(|scanning| scanning.scan_type).unwrap_or_default();
+            result.coverage = result.gap(scan_type).map_or(result.coverage, Coverage::Unsupported);
+            result.details = None;
+        }
+        Ok(Scanned { result, report, unstored })
     }
 
-    async fn store(&mut self, json: Vec<u8>) -> Result<ScanBlob, ScanFailure> {
-        let written = self.parts.inputs.blobs.write(json, self.recipients.clone()).await;
+    /// Returns the analysis of the `previous` scan, unless it or the SBOM is lost, or the Java index would improve it.
+    async fn stored_analysis(&self, previous: Option<&ScanResult>) -> Option<Analysis> {
+        let (blobs, has_index) = (&self.parts.inputs.blobs, self.scanner.database(DatabaseKind::Java).is_some());
+        let details = previous?.details.filter(|details| !(details.has_unchecked_jars && has_index))?;
+        blobs.content(&previous?.sbom()?).await.ok()?;
+        Analysis::decode(&blobs.content(&details.analysis?).await.ok()?)
+    }
+
+    async fn begin(&self, analysis: Analysis) -> Result<ImageScan<'a>, ScanFailure> {
+        let image = (&self.claim.digest, &self.manifest, &self.manifest_bytes[..]);
+        let scan = ImageScan::new(self.scanner, !self.recipients.is_empty(), image, analysis).await;
+        scan.map_err(|error| self.failure(&error, true))
+    }
+
+    /// Runs Trivy without the layers. Returns `None` if it needs them, as another version of Trivy may.
+    async fn match_analysis(
+        &self,
+        analysis: Option<Analysis>,
+    ) -> Result<Option<(ImageScan<'a>, Matched)>, ScanFailure> {
+        let Some(analysis) = analysis else { return Ok(None) };
+        let scan = self.begin(analysis).await?;
+        match scan.find_vulnerabilities().await {
+            Ok(matched) => Ok(Some((scan, matched))),
+            Err(ScanError::Failed(_)) => Ok(None),
+            // The image's layers are not involved, so another database may succeed where this one fails.
+            Err(error) => Err(self.failure(&error, true)),
+        }
+    }
+
+    /// Runs Trivy on the layers, which come from the first of `repositories` that can deliver them.
+    async fn match_layers(&self, repositories: &[Name]) -> Result<(ImageScan<'a>, Matched), NotScanned> {
+        let mut failure = ScanFailure::new("No repository has the image.", true);
+        for repository in repositories {
+            match self.match_layers_of(repository).await {
+                Ok(Err(ScanError::NoJavaIndex)) if !self.claim.has_jars => return Err(NotScanned::NeedsJavaIndex),
+                Ok(outcome) => {
+                    self.metrics.sboms.inc();
+                    return Ok(outcome.map_err(|error| self.failure(&error, error.is_local()))?);
+                }
+                Err(undelivered) => failure = undelivered,
+            }
+        }
+        Err(failure.into())
+    }
+
+    /// The outer error means that the layers were not delivered, and the inner one is Trivy's.
+    async fn match_layers_of(
+        &self,
+        repository: &Name,
+    ) -> Result<Result<(ImageScan<'a>, Matched), ScanError>, ScanFailure> {
+        let config = self.read_config(repository).await?;
+        let mut piped = self.layers_to_pipe(&config).await;
+        loop {
+            let scan = self.begin(Analysis { config: config.clone(), cache: Vec::new() }).await?;
+            if self.claim.has_jars {
+                scan.tolerate_jars().await.map_err(|error| self.failure(&error, true))?;
+            }
+            self.copy_layers(repository, scan.workspace, &piped).await?;
+            match self.with_pipes(repository, scan.workspace, &piped, Box::pin(scan.find_vulnerabilities())).await {
+                // A layer broke off, or Trivy opened one twice. Neither can happen with copies.
+                Err(_) => piped.clear(),
+                Ok(Err(ScanError::Failed(why))) if !piped.is_empty() && why.contains("no such file") => piped.clear(),
+                Ok(outcome) => return Ok(outcome.map(|matched| (scan, matched))),
+            }
+        }
+    }
+
+    async fn store_files(&mut self, scan: &ImageScan<'_>, completed_at: Timestamp) -> Result<ScanFiles, ScanFailure> {
+        let (sbom, analysis) = (self.store_sbom(scan).await?, scan.analysis().await.encode());
+        let analysis = self.note(self.parts.inputs.blobs.write(analysis, self.recipients.clone()).await)?;
+        let (digest, home, copies) = (self.claim.digest, self.home(), take(&mut self.copies));
+        Ok(ScanFiles { digest, completed_at, sbom, analysis, home, copies })
+    }
+
+    async fn store_sbom(&mut self, scan: &ImageScan<'_>) -> Result<ScanBlob, ScanFailure> {
+        let sbom = scan.sbom().await.map_err(|error| self.failure(&error, error.is_local()))?;
+        self.note(self.parts.inputs.blobs.write(sbom, self.recipients.clone()).await)
+    }
+
+    /// Remembers the nodes that store a newly written blob.
+    fn note(&mut self, written: Result<(ScanBlob, Vec<NodeId>), ServiceError>) -> Result<ScanBlob, ScanFailure> {
         let (blob, nodes) = written.map_err(|error| not_stored(&error))?;
         self.copies.push((blob.digest, nodes));
         Ok(blob)
     }
 
-    fn workspace(&self) -> &Workspace {
-        self.scanner.workspace(!self.recipients.is_empty())
+    fn home(&self) -> String {
+        self.parts.view.load().cluster.map.region_of(self.parts.node).unwrap_or_default().to_owned()
     }
 
-    fn failure(&self, error: &ScanError, is_temporary: bool) -> ScanFailure {
+    pub(super) fn failure(&self, error: &ScanError, is_temporary: bool) -> ScanFailure {
         if self.recipients.is_empty() || !error.is_local() {
-            return failure(error, is_temporary);
+            return ScanFailure::new(format!("The scan failed: {error}."), is_temporary);
         }
         let hint = "Encrypted images are scanned in the folder scanning.memory_dir, which must have room for them";
         ScanFailure::new(format!("The scan failed: {error}. {hint}."), is_temporary)
     }
-
-    /// Makes sure that the repository has each of the image's blobs, as a pull would.
-    async fn prove_layers(&self, repository: &Name) -> Result<(), ScanFailure> {
-        self.within_fetch_timeout(async {
-            self.check_image(repository).await?;
-            for blob in &self.manifest.blobs {
-                let link = self.parts.view.load().tables().link(repository, &blob.digest);
-                if !link.is_ok_and(|link| link.is_some()) {
-                    self.read_blob(repository, blob, Sink::Nowhere).await?;
-                }
-            }
-            Ok(())
-        })
-        .await
-    }
-
-    /// Refuses an image that is too large, is not for Linux or lacks a layer, before its layers are downloaded.
-    async fn check_image(&self, repository: &Name) -> Result<(), ScanFailure> {
-        let size = self.manifest.named_blobs().fold(0u64, |sum, blob| sum.saturating_add(blob.size.0));
-        if size > self.parts.config.max_disk.0 {
-            return Err(failure(&ScanError::Disk(self.parts.config.max_disk), false));
-        }
-        let Some(config) = self.manifest.blobs.first() else { return Ok(()) };
-        let mut bytes = Vec::new();
-        self.read_blob(repository, config, Sink::Memory(&mut bytes)).await?;
-        let config: serde_json::Value = serde_json::from_slice(&bytes).unwrap_or_default();
-        if config["os"] == "windows" {
-            return Err(ScanFailure::new("UnsupportedImageError: Windows images are not supported.", false));
-        }
-        for Descriptor { digest, .. } in &self.manifest.foreign_layers {
-            if matches!(self.parts.view.load().tables().link(repository, digest), Ok(None)) {
-                let why = format!("The layer {digest} has `urls`, and is not in the repository. Upload it for a scan.");
-                return Err(ScanFailure::new(why, false));
-            }
-        }
-        Ok(())
-    }
-
-    /// Copies the image from one of `repositories` into the scanner's workspace, and returns its SBOM.
-    async fn make_sbom(&self, repositories: &[Name]) -> Result<Vec<u8>, ScanFailure> {
-        let of_image = |error: ScanError| self.failure(&error, error.is_local());
-        let workspace = self.workspace();
-        self.scanner.empty(workspace).await.map_err(of_image)?;
-        let mut copied = Ok(());
-        for repository in repositories {
-            copied = self.within_fetch_timeout(self.copy_layers(repository, workspace)).await;
-            if copied.is_ok() {
-                break;
-            }
-        }
-        copied?;
-        let (media_type, bytes) = (&self.manifest.media_type, &self.manifest_bytes);
-        workspace.add_manifest(&self.digest, media_type, bytes).await.map_err(of_image)?;
-        self.metrics.sboms.inc();
-        self.scanner.make_sbom(workspace).await.map_err(of_image)
-    }
-
-    async fn copy_layers(&self, repository: &Name, workspace: &Workspace) -> Result<(), ScanFailure> {
-        let blobs: BTreeMap<_, _> = self.manifest.named_blobs().map(|blob| (blob.digest, blob)).collect();
-        let copy = |blob| self.read_blob(repository, blob, Sink::Workspace(workspace));
-        let copies: Vec<_> = blobs.into_values().map(|blob| copy(blob).boxed()).collect();
-        stream::iter(copies).buffer_unordered(PARALLEL_COPIES).try_collect().await
-    }
-
-    async fn within_fetch_timeout(
-        &self,
-        work: impl Future<Output = Result<(), ScanFailure>>,
-    ) -> Result<(), ScanFailure> {
-        let timed_out = |_| Err(ScanFailure::new("The image's layers did not arrive within 30 minutes.", true));
-        tokio::time::timeout_at(self.started + FETCH_TIMEOUT, Box::pin(work)).await.unwrap_or_else(timed_out)
-    }
-
-    /// Reads a blob into `sink`. Starts over if it cannot be opened or breaks off.
-    async fn read_blob(&self, repository: &Name, blob: &Descriptor, mut sink: Sink<'_>) -> Result<(), ScanFailure> {
-        let mut attempts = 0;
-        loop {
-            let why = match self.parts.inputs.open_layer(repository, &blob.digest).await {
-                Ok(content) => {
-                    match sink
-                        .fill(&blob.digest, content)
-                        .await
-                        .map_err(|error| self.failure(&error, error.is_local()))?
-                    {
-                        Ok(()) => return Ok(()),
-                        Err(why) => why,
-                    }
-                }
-                Err(ServiceError::Limited { retry_after, .. })
-                    if self.started.elapsed() + retry_after < RATE_LIMIT_TIMEOUT =>
-                {
-                    tokio::time::sleep(retry_after.max(FETCH_RETRY.first)).await;
-                    continue;
-                }
-                Err(error) => causes(&error),
-            };
-            attempts += 1;
-            if attempts == MAX_FETCH_ATTEMPTS {
-                return Err(ScanFailure::new(format!("The blob {} could not be read: {why}.", blob.digest), true));
-            }
-            tokio::time::sleep(FETCH_RETRY.delay(attempts - 1)).await;
-        }
-    }
 }
 
-/// Where the content of a blob goes.
-enum Sink<'a> {
-    Nowhere,
-    /// Keeps about [`CONFIG_LIMIT`] bytes at most.
-    Memory(&'a mut Vec<u8>),
-    Workspace(&'a Workspace),
-}
-
-impl Sink<'_> {
-    /// Replaces the sink's content. The inner error means that `content` broke off.
-    async fn fill(&mut self, digest: &Digest, mut content: ByteStream) -> Result<Result<(), String>, ScanError> {
-        match self {
-            Self::Workspace(workspace) => return workspace.add_blob(digest, content).await,
-            Self::Memory(bytes) => bytes.clear(),
-            Self::Nowhere => {}
-        }
-        while let Some(chunk) = content.chunk().await {
-            match (chunk, &mut *self) {
-                (Err(error), _) => return Ok(Err(causes(&error))),
-                (Ok(chunk), Self::Memory(bytes)) if (bytes.len() as u64) < CONFIG_LIMIT.0 => bytes.extend(chunk),
-                _ => {}
-            }
-        }
-        Ok(Ok(()))
+/// Gives the findings the times at which the `old` report first had them, and a form that every node can read.
+fn for_storage(mut report: Report, old: Option<&Report>, view: &View) -> Report {
+    let old = old.iter().flat_map(|old| old.findings.iter().chain(old.suppressed.iter().map(|(finding, _)| finding)));
+    let first_seen: BTreeMap<_, _> = old.map(|old| (old.identity(), old.first_seen_at)).collect();
+    for finding in report.findings.iter_mut().chain(report.suppressed.iter_mut().map(|(finding, _)| finding)) {
+        finding.first_seen_at = first_seen.get(&finding.identity()).copied().unwrap_or(finding.first_seen_at);
     }
+    if !view.meta.has_scan_details() && report.findings.len() <= MAX_FINDINGS_WITH_TEXTS {
+        report.findings = report.findings.iter().map(|finding| report.with_texts(finding)).collect();
+        report.texts = Texts::default();
+    }
+    report
 }
 
-fn failure(error: &ScanError, is_temporary: bool) -> ScanFailure {
-    ScanFailure::new(format!("The scan failed: {error}."), is_temporary)
+/// Describes the image in each repository that shows its result, or that has just `proven` that it may.
+fn vex_images(view: &View, digest: &Digest, proven: &[Name]) -> Result<Vec<VexImage>, StoreError> {
+    let mut images = Vec::new();
+    for (name, scan) in view.tables().scans_of_manifest(digest)? {
+        if scan.has_result || proven.contains(&name) {
+            let (mut digests, mut names) = (view.tables().parent_lists(&name, digest)?, view.rules.spellings(&name));
+            digests.push(*digest);
+            names.extend(view.rules.origin_of(&name).map(|origin| origin.name));
+            images.push(VexImage { digests, names, is_gated: view.is_gated(&name) });
+        }
+    }
+    Ok(images)
 }
 
 fn not_stored(error: &dyn std::error::Error) -> ScanFailure {

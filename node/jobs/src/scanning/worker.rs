@@ -10,7 +10,13 @@ use flotilla_scanner::{DatabaseKind, Scanner};
 use flotilla_state::{Op, ScanFailure, ScanPriority, ScanTask, ScannerRecord, View};
 use tokio::time::Instant;
 
-use super::{ScanningParts, databases::DatabaseSource, metrics::Metrics, newest_database, task};
+use super::{
+    ScanningParts,
+    databases::DatabaseSource,
+    metrics::Metrics,
+    newest_database, scheduler,
+    task::{self, Claim, TaskEnd},
+};
 use crate::run_error::RunError;
 
 /// How often an idle worker looks for a new database and for the tasks of failed nodes.
@@ -37,13 +43,27 @@ struct Worker {
     /// `None` if Trivy is not installed, and the reason if it does not run.
     scanner: Option<Result<Scanner, String>>,
     looked_up_at: Option<Instant>,
-    sources: [DatabaseSource; 2],
+    vulnerabilities: DatabaseSource,
+    java: DatabaseSource,
+    /// Whether an image has needed the Java index. It is large, so it is not fetched before.
+    wants_java: bool,
+    /// When this node last looked for images with unchecked JARs, and whether it had the index then.
+    jars_sought: Option<(Instant, bool)>,
 }
 
 pub(super) async fn run(parts: Arc<ScanningParts>, metrics: Metrics) {
     let mut view = parts.view.clone();
-    let sources = [DatabaseKind::Vulnerabilities, DatabaseKind::Java].map(DatabaseSource::new);
-    let mut worker = Worker { parts, metrics, scanner: None, looked_up_at: None, sources };
+    let [vulnerabilities, java] = [DatabaseKind::Vulnerabilities, DatabaseKind::Java].map(DatabaseSource::new);
+    let mut worker = Worker {
+        parts,
+        metrics,
+        scanner: None,
+        looked_up_at: None,
+        vulnerabilities,
+        java,
+        wants_java: false,
+        jars_sought: None,
+    };
     if view.wait_until(|view| view.meta.scans_images()).await.is_none() {
         return;
     }
@@ -69,18 +89,10 @@ pub(super) async fn run(parts: Arc<ScanningParts>, metrics: Metrics) {
 impl Worker {
     /// Does the next piece of work. Returns whether there was any.
     async fn step(&mut self) -> Result<bool, RunError> {
-        self.look_up_trivy().await;
-        // Report first, because scans fail at once while the cluster knows of no scanner.
+        self.look_up_trivy().await?;
         self.report().await?;
+        self.refresh_databases().await?;
         let view = self.parts.view.load();
-        if let Some(Ok(scanner)) = &mut self.scanner
-            // Nothing is downloaded until scanning is used.
-            && !view.tables().image_scans(None, 1)?.is_empty()
-        {
-            for source in &mut self.sources {
-                source.refresh(&self.parts, scanner, view.tables().queued_scans()? > 0).await;
-            }
-        }
         self.report().await?;
         let Some((digest, task)) = self.next_task(&view)? else { return Ok(false) };
         drop(view);
@@ -92,10 +104,11 @@ impl Worker {
             _ if task.attempts >= MAX_ATTEMPTS => format!("The scan was interrupted {MAX_ATTEMPTS} times."),
             Some(Ok(scanner)) if scanner.database(DatabaseKind::Vulnerabilities).is_some() => {
                 parts.group.propose(Op::ClaimScan { digest, node: parts.node, attempts: task.attempts }).await?;
-                let outcome = task::run(parts, scanner, &self.metrics, digest, task.attempts + 1).await;
-                // If this fails, the next scan empties the workspace.
-                let _ = scanner.clean_up().await;
-                return outcome.map(|()| true);
+                return self.scan(Claim { digest, attempts: task.attempts + 1, has_jars: false }).await.map(|()| true);
+            }
+            // After a failure, only a source that has delivered a manifest is worth the wait.
+            Some(Ok(_)) if self.vulnerabilities.is_downloading() && self.vulnerabilities.tagged(parts).is_some() => {
+                return Ok(false);
             }
             _ => format!("There is no vulnerability database. {}", self.problem().unwrap_or_default()),
         };
@@ -105,9 +118,47 @@ impl Worker {
         Ok(true)
     }
 
-    async fn look_up_trivy(&mut self) {
+    async fn scan(&mut self, claim: Claim) -> Result<(), RunError> {
+        let Some(Ok(scanner)) = &mut self.scanner else { return Ok(()) };
+        let mut outcome = Box::pin(task::run(&self.parts, scanner, &self.metrics, claim)).await;
+        if let Ok(TaskEnd::NeedsJavaIndex) = outcome {
+            self.wants_java = true;
+            self.java.refresh(&self.parts, scanner, true).await;
+            outcome = Box::pin(task::run(&self.parts, scanner, &self.metrics, Claim { has_jars: true, ..claim })).await;
+        }
+        // If this fails, the next scan empties the workspace.
+        let _ = scanner.clean_up().await;
+        outcome.map(drop)
+    }
+
+    /// Installs newer databases, and queues the images with unchecked JARs once this node has the Java index.
+    async fn refresh_databases(&mut self) -> Result<(), RunError> {
+        let (parts, view) = (&self.parts, self.parts.view.load());
+        // Nothing is downloaded until scanning is used.
+        let is_used = view.documents.has_gates() || !view.tables().image_scans(None, 1)?.is_empty();
+        let (Some(Ok(scanner)), true) = (&mut self.scanner, is_used) else { return Ok(()) };
+        self.vulnerabilities.refresh(parts, scanner, view.tables().queued_scans()? > 0).await;
+        if self.wants_java || self.java.tagged(parts).is_some() {
+            self.java.refresh(parts, scanner, false).await;
+        }
+        let has_index = scanner.database(DatabaseKind::Java).is_some();
+        if self
+            .jars_sought
+            .is_none_or(|(at, had_index)| had_index != has_index || at.elapsed() >= scheduler::PASS_INTERVAL)
+        {
+            let images = scheduler::with_unchecked_jars(&parts.view.load()).await?;
+            self.wants_java |= !images.is_empty();
+            if has_index {
+                scheduler::queue(parts, images).await?;
+            }
+            self.jars_sought = Some((Instant::now(), has_index));
+        }
+        Ok(())
+    }
+
+    async fn look_up_trivy(&mut self) -> Result<(), RunError> {
         if self.looked_up_at.is_some_and(|at| at.elapsed() < LOOKUP_INTERVAL) {
-            return;
+            return Ok(());
         }
         let ScanningParts { host, config, dir, reserve, .. } = &*self.parts;
         let to_search = config.clone();
@@ -115,17 +166,23 @@ impl Worker {
             (None, _) => None,
             (Some(program), Some(Ok(scanner))) if scanner.runs(&program) => Some(Ok(scanner)),
             (Some(program), _) => {
+                // Report Trivy before checking it, because scans fail while the cluster knows of no scanner.
+                if self.parts.view.load().tables().scanners()?.is_empty() {
+                    let (node, scanner) = (self.parts.node, Some(ScannerRecord::default()));
+                    self.parts.group.propose(Op::PutScanner { node, scanner }).await?;
+                }
                 let opened = Box::pin(Scanner::open(host, config, program, dir, *reserve)).await;
                 Some(opened.map_err(|error| format!("Trivy does not run: {error}.")))
             }
         };
         self.looked_up_at = Some(Instant::now());
+        Ok(())
     }
 
     fn problem(&self) -> Option<String> {
         match self.scanner.as_ref()? {
             Ok(scanner) if !scanner.has_room() => Some("The disk has too little free space for scans.".to_owned()),
-            Ok(_) => self.sources.iter().find_map(|source| source.problem.clone()),
+            Ok(_) => self.vulnerabilities.problem.clone().or_else(|| self.java.problem.clone()),
             Err(problem) => Some(problem.clone()),
         }
     }

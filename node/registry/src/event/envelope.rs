@@ -138,7 +138,9 @@ impl Envelope {
         let detail = detail(registry, &event.what, event.at, &repository_arn);
         let resources = match &event.what {
             EventKind::PullThrough { .. } | EventKind::Replication { .. } | EventKind::Scan(_) => vec![repository_arn],
-            EventKind::Finding(finding) => vec![format!("{repository_arn}/{}", finding.digest)],
+            EventKind::Finding(finding) | EventKind::FindingGroup(finding, _) => {
+                vec![format!("{repository_arn}/{}", finding.digest)]
+            }
             _ => Vec::new(),
         };
         let envelope = Self::new(registry, number, event.at, event.what.detail_type(), resources, detail);
@@ -252,7 +254,8 @@ fn detail(registry: &RegistryIdentity, what: &EventKind, at: Timestamp, reposito
             })
         }
         EventKind::Scan(scan) => Detail::Scan(scan.detail(repository_arn)),
-        EventKind::Finding(finding) => Detail::Scan(finding.detail(registry, at)),
+        EventKind::Finding(finding) => Detail::Scan(finding.detail(&[], registry, at)),
+        EventKind::FindingGroup(finding, others) => Detail::Scan(finding.detail(others, registry, at)),
     }
 }
 

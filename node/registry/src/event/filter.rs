@@ -19,7 +19,7 @@ impl EventKind {
     fn reports(&self, severity: Severity) -> bool {
         match self {
             Self::Scan(scan) => scan.counts.get(severity) > 0,
-            Self::Finding(event) => event.finding.severity == severity,
+            Self::Finding(event) | Self::FindingGroup(event, _) => event.finding.severity == severity,
             _ => false,
         }
     }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::RegistryIdentity;
 use crate::{
     document::ScanType,
-    scan::{Finding, FindingContext, Severity, SeverityCounts, inspector_date},
+    scan::{Finding, FindingContext, Package, Severity, SeverityCounts, inspector_date},
 };
 
 /// `ECR Image Scan` or `Inspector2 Scan`: a requested scan has ended.
@@ -66,7 +66,7 @@ impl ScanEvent {
 
 impl FindingEvent {
     /// Returns the event's `detail`.
-    pub(super) fn detail(&self, registry: &RegistryIdentity, at: Timestamp) -> Value {
+    pub(super) fn detail(&self, others: &[Package], registry: &RegistryIdentity, at: Timestamp) -> Value {
         let context = FindingContext {
             account_id: &registry.account_id,
             region: &registry.region,
@@ -77,7 +77,7 @@ impl FindingEvent {
             pushed_at: self.pushed_at,
             scanned_at: at,
         };
-        let mut detail = context.to_json(&self.finding, inspector_date);
+        let mut detail = context.to_json(&self.finding, others, inspector_date);
         if self.is_closed {
             detail["status"] = "CLOSED".into();
         }

@@ -106,6 +106,11 @@ impl Actions {
         }
     }
 
+    /// Returns whether the element lists `action` itself, rather than a wildcard.
+    pub(super) fn name(&self, action: &str) -> bool {
+        !self.negated && self.patterns.iter().any(|pattern| pattern.eq_ignore_ascii_case(action.as_bytes()))
+    }
+
     pub(super) fn cover(&self, action: &str) -> bool {
         self.negated != self.patterns.iter().any(|pattern| matches(pattern, action.as_bytes(), true))
     }

@@ -2,9 +2,11 @@ use std::{cmp::Ordering, sync::Arc};
 
 use super::{
     Policy,
+    element::Actions,
     request::{Request, ResourceScope},
     statement::{Effect, Statement},
 };
+use crate::access::Action;
 
 /// The policies of one principal or resource, with their statements indexed by action.
 #[derive(Clone, Debug, Default)]
@@ -85,8 +87,11 @@ impl Policies {
         all.find_map(|(StatementRef(p, s), known)| {
             let (name, policy) = self.policies.get(*p)?;
             let statement = policy.statements.get(*s)?;
+            let must_be_named =
+                statement.effect == Effect::Allow && request.action.eq_ignore_ascii_case(Action::BYPASS_GATE.0);
+            let covers = if must_be_named { Actions::name } else { Actions::cover };
             let decides =
-                (known || statement.actions.cover(request.action)) && statement.decides(request, scope, cacheable);
+                (known || covers(&statement.actions, request.action)) && statement.decides(request, scope, cacheable);
             decides.then(|| DecidingStatement { policy: name.clone(), statement: statement.name.clone() })
         })
     }

@@ -4,7 +4,7 @@ use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use serde_json::{Value, json};
 
-use super::{Cvss, Finding};
+use super::{Cvss, Finding, Package};
 use crate::document::ScanType;
 
 /// The image to which a finding belongs.
@@ -25,16 +25,24 @@ impl FindingContext<'_> {
         format!("arn:aws:ecr:{}:{}:repository/{}/{}", self.region, self.account_id, self.repository, self.digest)
     }
 
-    /// Returns the finding as in `DescribeImageScanFindings`. `date` formats its times. Unknown members are left out.
-    pub fn to_json(&self, finding: &Finding, date: fn(Timestamp) -> Value) -> Value {
-        let Finding { id, package, .. } = finding;
+    /// Returns the finding as in `DescribeImageScanFindings`. `others` are the packages of the findings that are
+    /// grouped with it, and `date` formats its times. Unknown members are left out.
+    pub fn to_json(&self, finding: &Finding, others: &[Package], date: fn(Timestamp) -> Value) -> Value {
+        let (id, packages) = (&finding.id, || [&finding.package].into_iter().chain(others));
         let severity = finding.severity.name(ScanType::Enhanced);
         let source = finding.source.to_uppercase();
-        let (epoch, version, release) = match package.manager.as_str() {
-            "OS" => split_version(&package.version),
-            _ => (0, package.version.as_str(), None),
+        let advise =
+            |package: &Package| Some(format!("Upgrade {} to {}.", package.name, package.fixed_version.as_ref()?));
+        let advice: Vec<String> = packages().filter_map(advise).collect();
+        let (fix_available, advice) = match advice.len() {
+            0 => ("NO", "None Provided".to_owned()),
+            count => (if count > others.len() { "YES" } else { "PARTIAL" }, advice.join(" ")),
         };
-        let advice = package.fixed_version.as_ref().map(|fixed| format!("Upgrade {} to {fixed}.", package.name));
+        let other_names = match others {
+            [] => String::new(),
+            [second] => format!(", {}", second.name),
+            [second, rest @ ..] => format!(", {} and {} more", second.name, rest.len()),
+        };
         let rating = |cvss: &Cvss| {
             let source = cvss.source.to_uppercase();
             json!({"baseScore": cvss.score(), "scoringVector": cvss.vector, "source": source, "version": cvss.version})
@@ -51,7 +59,7 @@ impl FindingContext<'_> {
             "findingArn": self.finding_arn(finding),
             "type": "PACKAGE_VULNERABILITY",
             "status": "ACTIVE",
-            "title": format!("{id} - {}", package.name),
+            "title": format!("{id} - {}{other_names}", finding.package.name),
             "description": finding.description,
             "severity": severity,
             "score": finding.cvss.first().map(Cvss::score),
@@ -59,8 +67,8 @@ impl FindingContext<'_> {
             "firstObservedAt": date(finding.first_seen_at),
             "lastObservedAt": date(self.scanned_at),
             "updatedAt": date(self.scanned_at),
-            "fixAvailable": if advice.is_some() { "YES" } else { "NO" },
-            "remediation": {"recommendation": {"text": advice.as_deref().unwrap_or("None Provided")}},
+            "fixAvailable": fix_available,
+            "remediation": {"recommendation": {"text": advice}},
             "packageVulnerabilityDetails": {
                 "vulnerabilityId": id,
                 "source": source,
@@ -71,17 +79,7 @@ impl FindingContext<'_> {
                 "referenceUrls": finding.references,
                 "relatedVulnerabilities": [],
                 "cvss": finding.cvss.iter().map(rating).collect::<Vec<_>>(),
-                "vulnerablePackages": [{
-                    "name": package.name,
-                    "version": version,
-                    "epoch": epoch,
-                    "release": release,
-                    "arch": package.arch.as_deref().map(str::to_uppercase),
-                    "packageManager": package.manager,
-                    "filePath": package.path,
-                    "sourceLayerHash": package.layer,
-                    "fixedInVersion": package.fixed_version.as_deref().unwrap_or("NotAvailable"),
-                }],
+                "vulnerablePackages": packages().map(package_json).collect::<Vec<_>>(),
             },
             "resources": [{
                 "id": self.resource_id(),
@@ -90,7 +88,7 @@ impl FindingContext<'_> {
                 "details": {"awsEcrContainerImage": {
                     "imageHash": self.digest.to_string(),
                     "imageTags": self.tags.iter().map(Tag::as_str).collect::<Vec<_>>(),
-                    "platform": self.os.map(|os| os.to_uppercase().replace([' ', '.'], "_")),
+                    "platform": self.os.map(platform),
                     "pushedAt": date(self.pushed_at),
                     "registry": self.account_id,
                     "repositoryName": self.repository.as_str(),
@@ -107,6 +105,41 @@ impl FindingContext<'_> {
         let hash = blake3::hash(identity.to_string().as_bytes()).to_hex();
         format!("arn:aws:inspector2:{}:{}:finding/{}", self.region, self.account_id, &hash[..32])
     }
+}
+
+fn package_json(package: &Package) -> Value {
+    let (epoch, version, release) = match package.manager.as_str() {
+        "OS" => split_version(&package.version),
+        _ => (0, package.version.as_str(), None),
+    };
+    json!({
+        "name": package.name,
+        "version": version,
+        "epoch": epoch,
+        "release": release,
+        "arch": package.arch.as_deref().map(str::to_uppercase),
+        "packageManager": package.manager,
+        "filePath": package.path,
+        "sourceLayerHash": package.layer,
+        "fixedInVersion": package.fixed_version.as_deref().unwrap_or("NotAvailable"),
+    })
+}
+
+/// Converts Trivy's name for an operating system to Inspector's, which has only the numbers that select advisories.
+fn platform(os: &str) -> String {
+    let (family, release) = os.split_once(' ').unwrap_or((os, ""));
+    let (name, numbers) = match family {
+        "alpine" => ("alpine linux", 2),
+        "amazon" => ("amazon linux", 1),
+        "oracle" => ("oracle linux", 1),
+        "redhat" => ("rhel", 1),
+        "alma" => ("almalinux", 1),
+        "debian" | "centos" | "rocky" | "photon" => (family, 1),
+        "wolfi" | "chainguard" | "opensuse-tumbleweed" => (family, 0),
+        _ => (family, 2),
+    };
+    let parts = release.split(['.', ' ', '-', '_']).filter(|part| !part.is_empty()).take(numbers);
+    name.split([' ', '-', '.']).chain(parts).collect::<Vec<_>>().join("_").to_uppercase()
 }
 
 /// Splits a version of the form `[EPOCH:]VERSION[-RELEASE]`, which dpkg, rpm and apk share.
@@ -140,6 +173,20 @@ pub fn inspector_date(at: Timestamp) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_platform_has_no_patch_level() {
+        for (os, expected) in [
+            ("debian 12.5", "DEBIAN_12"),
+            ("alpine 3.18.2", "ALPINE_LINUX_3_18"),
+            ("amazon 2 (Karoo)", "AMAZON_LINUX_2"),
+            ("amazon 2023.6.20241121 (Amazon Linux)", "AMAZON_LINUX_2023"),
+            ("ubuntu 20.04-ESM", "UBUNTU_20_04"),
+            ("wolfi 20230201", "WOLFI"),
+        ] {
+            assert_eq!(platform(os), expected);
+        }
+    }
 
     #[test]
     fn dates_and_versions_have_inspectors_form() {

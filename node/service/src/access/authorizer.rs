@@ -117,6 +117,13 @@ impl Authorizer<'_> {
         })
     }
 
+    /// Returns whether a policy exempts the caller from the repository's gates. Even root needs one.
+    pub(crate) fn bypasses_gates(&self, repository: &Name) -> Result<bool, StoreError> {
+        let on = Resource::Repository(repository.clone());
+        let evaluation = self.evaluate_cached(&[Action::BYPASS_GATE], &on, &NO_TAGS)?;
+        Ok(matches!(evaluation.decisions[..], [PolicyDecision::Allowed(_)]))
+    }
+
     /// Returns whether `action` is allowed on `key`, whose policy may not be stored yet.
     pub(crate) fn is_allowed_on_key(&self, action: Action, key: &KmsKey) -> Result<bool, StoreError> {
         let on = Resource::Key { reference: key.name.clone(), is_via_ecr: false };

@@ -42,7 +42,7 @@ pub(crate) struct PolicyEngine {
 }
 
 impl PolicyEngine {
-    pub(super) fn new(clock: Clock, entropy: &Entropy, view: Published<View>, anonymous: Anonymous) -> Self {
+    pub(crate) fn new(clock: Clock, entropy: &Entropy, view: Published<View>, anonymous: Anonymous) -> Self {
         let policy_cache = PolicyCache::new(&view.load());
         let (robots, evaluations) = (TtlCache::new(MAX_CACHED_ROBOTS), TtlCache::new(MAX_CACHED_EVALUATIONS));
         Self { clock, view, anonymous, robots, policy_cache, evaluations, hash_key: entropy.bytes() }

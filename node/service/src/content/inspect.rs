@@ -52,6 +52,8 @@ pub struct InspectedImage {
     pub is_truncated: bool,
     /// Why pulls of the image are refused, if a block or a scan gate refuses them.
     pub refusal: Option<String>,
+    /// Why a gate that only reports would refuse them.
+    pub gate_report: Option<String>,
 }
 
 pub struct InspectedChild {
@@ -102,9 +104,15 @@ impl Inspector {
         let manifest = Manifest::parse(Some(&record.media_type.0), &bytes)
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
         let (mut blobs, children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
+        let decision = self.pull.gates.decide(repository, digest).await?;
+        let refusal = match self.pull.blocks().check(&view, repository, None, Some(digest)) {
+            Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
+            checked => checked.map(|()| decision.refusal.map(|objection| objection.reason))?,
+        };
         let mut image = InspectedImage {
             is_truncated: blobs.len().max(children.len()) > MAX_ENTRIES,
-            refusal: self.refusal(&view, repository, digest).await?,
+            refusal,
+            gate_report: decision.report.map(|objection| objection.reason),
             ..InspectedImage::default()
         };
         if let Ok(Annotated { annotations }) = serde_json::from_slice(&bytes) {
@@ -140,19 +148,6 @@ impl Inspector {
             image.blobs.push((blob, names));
         }
         Ok(image)
-    }
-
-    async fn refusal(&self, view: &View, repository: &Name, digest: &Digest) -> Result<Option<String>, ServiceError> {
-        let checked = match self.pull.blocks().check(view, repository, None, Some(digest)) {
-            Ok(()) => self.pull.check_gates(&self.pull.target(repository), digest).await,
-            blocked => blocked,
-        };
-        match checked {
-            Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Vulnerable(_))) => {
-                Ok(Some(refusal.to_string()))
-            }
-            other => other.map(|()| None),
-        }
     }
 
     /// Returns the names of the nodes that store each blob, without the blobs that no reachable node stores.

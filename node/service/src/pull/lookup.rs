@@ -41,11 +41,11 @@ impl Pull {
     ) -> Result<ServedManifest, ServiceError> {
         // An image that only the alias has must still be pushed to this repository.
         let target = &Target { alias: target.alias.clone().filter(|_| lookup == Lookup::Subject), ..target.clone() };
-        let pulled = self.manifest(permit, target, reference);
+        let pulled = self.manifest_within(permit, target, reference, Duration::ZERO);
         let ignores_upstream = lookup != Lookup::Subject && target.rule().is_some();
         let pulled = if ignores_upstream { timeout(UPSTREAM_WAIT, pulled).await.ok() } else { Some(pulled.await) };
         let refusal = match pulled {
-            Some(Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Vulnerable(_)))) => Some(refusal),
+            Some(Err(refusal @ (ServiceError::Blocked { .. } | ServiceError::Gated(_)))) => Some(refusal),
             Some(Err(error))
                 if ignores_upstream && (is_outage(&error) || matches!(error, ServiceError::Filtered { .. })) =>
             {

@@ -120,7 +120,7 @@ impl Metrics {
                 ServiceError::Denied { .. }
                 | ServiceError::Filtered { .. }
                 | ServiceError::Blocked { .. }
-                | ServiceError::Vulnerable(_)
+                | ServiceError::Gated(_)
                 | ServiceError::KeyUnusable(_),
             ) => "denied",
             Err(_) => "error",

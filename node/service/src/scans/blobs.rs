@@ -1,4 +1,4 @@
-//! Writes and reads SBOMs and reports. Both are JSON, compressed with gzip and stored as durable blobs.
+//! Writes and reads SBOMs, analyses and reports. All are compressed with gzip and stored as durable blobs.
 
 use std::{
     io::{self, Write},
@@ -10,10 +10,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use flotilla_base::{ByteLen, NodeId, text};
 use flotilla_oci::{Algorithm, Digest};
-use flotilla_registry::{
-    kms::PublicKey,
-    scan::{Finding, Report},
-};
+use flotilla_registry::{kms::PublicKey, scan::Report};
 use flotilla_runtime::{Blocking, TtlCache};
 use flotilla_state::ScanBlob;
 use flotilla_storage::BlobStore;
@@ -23,8 +20,10 @@ use tokio::sync::Semaphore;
 
 use crate::{Parts, PushError, ServiceError};
 
-/// Maximum size of an SBOM or a report before compression.
-const JSON_LIMIT: ByteLen = ByteLen::mib(128);
+/// Maximum size of an SBOM or an analysis before compression.
+const CONTENT_LIMIT: ByteLen = ByteLen::mib(128);
+
+const DECODING: &str = "decoding a scan's result";
 
 /// Number of parsed reports that are kept, so that a client can page through one without it being parsed each time.
 const CACHED_REPORTS: usize = 8;
@@ -53,20 +52,40 @@ impl ScanBlobs {
         }
     }
 
-    /// Compresses `json`, and stores it on two nodes, encrypted for `recipients`. Returns the blob and those nodes.
+    /// Compresses `content`, and stores it on two nodes, encrypted for `recipients`. Returns the blob and those nodes.
     ///
     /// # Errors
     /// A [`PushError`] if the disk is full or fails, or if no second node stores a copy.
     pub async fn write(
         &self,
-        json: Vec<u8>,
+        content: Vec<u8>,
         recipients: Vec<PublicKey>,
     ) -> Result<(ScanBlob, Vec<NodeId>), ServiceError> {
         let compress = move || {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-            encoder.write_all(&json).and_then(|()| encoder.finish()).ok()
+            encoder.write_all(&content).and_then(|()| encoder.finish())
         };
-        let bytes = self.blocking.run(compress).await.ok_or(ServiceError::Unexpected("compressing a scan's result"))?;
+        self.store(self.blocking.run(compress).await, recipients).await
+    }
+
+    /// Like [`ScanBlobs::write`], for a report.
+    ///
+    /// # Errors
+    /// As [`ScanBlobs::write`].
+    pub async fn write_report(
+        &self,
+        report: Arc<Report>,
+        recipients: Vec<PublicKey>,
+    ) -> Result<(ScanBlob, Vec<NodeId>), ServiceError> {
+        self.store(self.blocking.run(move || report.encode()).await, recipients).await
+    }
+
+    async fn store(
+        &self,
+        compressed: io::Result<Vec<u8>>,
+        recipients: Vec<PublicKey>,
+    ) -> Result<(ScanBlob, Vec<NodeId>), ServiceError> {
+        let bytes = compressed.map_err(|_| ServiceError::Unexpected("compressing a scan's result"))?;
         let digest = Digest::from_hash(Algorithm::Sha256, digest(&SHA256, &bytes).as_ref());
         let digest = digest.map_err(|_| ServiceError::Unexpected("hashing a scan's result"))?;
         let store = async {
@@ -83,48 +102,40 @@ impl ScanBlobs {
     ///
     /// # Errors
     /// Fails if no reachable node has the blob.
-    pub async fn json(&self, blob: &ScanBlob) -> Result<Vec<u8>, ServiceError> {
-        self.decode(blob, Ok).await
+    pub async fn content(&self, blob: &ScanBlob) -> Result<Vec<u8>, ServiceError> {
+        let compressed = self.read(blob).await?;
+        let content = self.blocking.run(move || text::read_bytes(GzDecoder::new(&compressed[..]), CONTENT_LIMIT)).await;
+        content.map_err(|_| ServiceError::Unexpected(DECODING))
     }
 
     /// Returns the report in a blob.
     ///
     /// # Errors
-    /// As [`ScanBlobs::json`].
+    /// As [`ScanBlobs::content`].
     pub async fn report(&self, blob: &ScanBlob) -> Result<Arc<Report>, ServiceError> {
-        if let Some(report) = self.reports.get(&blob.digest) {
-            return Ok(report);
-        }
-        let report = Arc::new(self.decode(blob, |json| Ok(Report::parse(&json)?)).await?);
-        self.reports.put(blob.digest, report.clone(), CACHE_TTL);
-        Ok(report)
+        self.report_if_it_mentions(blob, None).await?.ok_or(ServiceError::Unexpected(DECODING))
     }
 
-    /// Returns the findings of the vulnerability `id` in a report.
-    ///
-    /// # Errors
-    /// As [`ScanBlobs::json`].
-    pub(super) async fn findings_of(&self, blob: &ScanBlob, id: &str) -> Result<Vec<Finding>, ServiceError> {
-        let mut report = self.reports.get(&blob.digest);
-        if report.is_none() {
-            let id = id.to_owned();
-            report = self.decode(blob, move |json| Ok(Report::parse_if_it_mentions(&json, &id)?)).await?.map(Arc::new);
-            report.iter().for_each(|report| self.reports.put(blob.digest, report.clone(), CACHE_TTL));
-        }
-        let findings = report.iter().flat_map(|report| &report.findings);
-        Ok(findings.filter(|finding| finding.id.eq_ignore_ascii_case(id)).cloned().collect())
-    }
-
-    /// Decompresses a blob and passes it to `parse`, on a thread for blocking work.
-    async fn decode<T: Send + 'static>(
+    /// Like [`ScanBlobs::report`], but may return `None` for a report without the vulnerability `id`.
+    pub(super) async fn report_if_it_mentions(
         &self,
         blob: &ScanBlob,
-        parse: impl FnOnce(Vec<u8>) -> io::Result<T> + Send + 'static,
-    ) -> Result<T, ServiceError> {
-        let compressed = self.read(blob).await?;
-        let _slot = self.reads.acquire().await;
-        let decode = move || parse(text::read_bytes(GzDecoder::new(&compressed[..]), JSON_LIMIT)?);
-        self.blocking.run(decode).await.map_err(|_| ServiceError::Unexpected("decoding a scan's result"))
+        id: Option<String>,
+    ) -> Result<Option<Arc<Report>>, ServiceError> {
+        if let Some(report) = self.reports.get(&blob.digest) {
+            return Ok(Some(report));
+        }
+        let _slot = tokio::time::timeout(READ_TIMEOUT, self.reads.acquire())
+            .await
+            .map_err(|_| ServiceError::Busy { retry_after: None })?;
+        // All pulls that have waited for a scan ask for its report at once.
+        if let Some(report) = self.reports.get(&blob.digest) {
+            return Ok(Some(report));
+        }
+        let bytes = self.read(blob).await?;
+        let report = self.blocking.run(move || Report::decode(&bytes, id.as_deref())).await;
+        let report = report.map_err(|_| ServiceError::Unexpected(DECODING))?.map(Arc::new);
+        Ok(report.inspect(|report| self.reports.put(blob.digest, report.clone(), CACHE_TTL)))
     }
 
     /// Returns a blob as it is stored, from this node or another.

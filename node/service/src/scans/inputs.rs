@@ -14,14 +14,15 @@ use flotilla_state::{Op, View};
 
 use super::blobs::ScanBlobs;
 use crate::{
-    CacheRuleOptionsUpdate, Caller, DataKeys, NewCacheRule, Parts, Permit, Pull, Rules, ServiceError,
+    CacheRuleOptionsUpdate, Caller, DataKeys, Freshness, NewCacheRule, Parts, Permit, Pull, Rules, ServiceError,
     proposer::Proposer,
 };
 
 /// The prefix of the repositories that hold Trivy's databases, and of the cache rule that fills them.
 pub const DATABASE_PREFIX: &str = "flotilla-scanning";
 
-const UPSTREAM: &str = "public.ecr.aws";
+/// The prefix and the upstream of each cache rule for the databases. The second is used when the first fails.
+const SOURCES: [(&str, &str); 2] = [(DATABASE_PREFIX, "public.ecr.aws"), ("flotilla-scanning/fallback", "ghcr.io")];
 const UPSTREAM_NAMESPACE: &str = "aquasecurity";
 const REVALIDATE_AFTER: Duration = Duration::from_secs(3600);
 
@@ -73,16 +74,31 @@ impl ScanInputs {
         Ok(Box::pin(self.pull.prefetch_blob(caller, &self.pull.target(repository), digest)).await?.into_stream())
     }
 
+    /// Returns the repositories to try for a database's `artifact`, in order. There is no second one if the operator has
+    /// chosen the source.
+    pub fn database_sources(&self, artifact: &str) -> Vec<Name> {
+        let view = self.view.load();
+        let mut sources: Vec<Name> =
+            SOURCES.iter().flat_map(|(prefix, _)| format!("{prefix}/{artifact}").parse()).collect();
+        let rule = sources.first().and_then(|first| view.rules.rule_of(first));
+        if !rule.is_some_and(|rule| {
+            (rule.prefix.as_str(), rule.upstream_host.as_str()) == SOURCES[0] && !view.is_offline(&rule.prefix)
+        }) {
+            sources.truncate(1);
+        }
+        sources
+    }
+
     /// Returns the digest of the archive in a database's artifact. The tag is checked against its upstream if that is
-    /// due.
+    /// due, and is stale if that fails.
     ///
     /// # Errors
     /// As [`Pull::manifest`], and `NotNow` if the artifact does not have exactly one layer.
-    pub async fn find_database(&self, repository: &Name, tag: &Tag) -> Result<Digest, ServiceError> {
+    pub async fn find_database(&self, repository: &Name, tag: &Tag) -> Result<(Digest, Freshness), ServiceError> {
         self.create_rule_if_needed(repository).await?;
         let served = Box::pin(self.pull.resolve_tag(&self.system, repository, tag)).await?;
         match Manifest::parse(Some(&served.media_type.0), &served.bytes).map(|manifest| manifest.blobs).as_deref() {
-            Ok([_config, layer]) => Ok(layer.digest),
+            Ok([_config, layer]) => Ok((layer.digest, served.freshness)),
             _ => Err(ServiceError::NotNow("the artifact does not have exactly one layer".to_owned())),
         }
     }
@@ -90,9 +106,13 @@ impl ScanInputs {
     /// Creates the cache rule for the databases. An operator who wants another source, or none, creates a rule with the
     /// same prefix or the repository itself.
     async fn create_rule_if_needed(&self, repository: &Name) -> Result<(), ServiceError> {
-        let prefix: Prefix = DATABASE_PREFIX.parse().map_err(|_| ServiceError::Unexpected("parsing a constant"))?;
+        let (prefix, upstream) = SOURCES[usize::from(repository.as_str().starts_with(SOURCES[1].0))];
+        let prefix: Prefix = prefix.parse().map_err(|_| ServiceError::Unexpected("parsing a constant"))?;
         let view = self.view.load();
-        let has_source = view.rules.get(&prefix).is_some() || view.tables().repository(repository)?.is_some();
+        // A site that pushes the vulnerability database wants no rule for the Java index either.
+        let database =
+            format!("{prefix}/trivy-db").parse().map_err(|_| ServiceError::Unexpected("parsing a constant"))?;
+        let has_source = view.rules.get(&prefix).is_some() || view.tables().repository(&database)?.is_some();
         if has_source || view.settings.is_offline() {
             return Ok(());
         }
@@ -103,7 +123,7 @@ impl ScanInputs {
         };
         let rule = NewCacheRule {
             prefix,
-            upstream_url: UPSTREAM.to_owned(),
+            upstream_url: upstream.to_owned(),
             upstream_registry: None,
             upstream_prefix: Some(UPSTREAM_NAMESPACE.to_owned()),
             credential_arn: None,

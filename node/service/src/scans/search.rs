@@ -1,12 +1,12 @@
 //! Finds the images that have a given vulnerability. There is no index, so this reads the reports.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::{Digest, Name, Tag};
 use flotilla_registry::{
     document::ScanType,
-    scan::{Finding, Severity},
+    scan::{Finding, Report, Severity},
 };
 use tokio::time::Instant;
 
@@ -25,6 +25,9 @@ pub struct AffectedByVulnerability {
     pub digest: Digest,
     pub tags: Vec<Tag>,
     pub last_pulled_at: Option<Timestamp>,
+    /// As in [`Report`], like `os`.
+    pub platform: Option<String>,
+    pub os: Option<String>,
     pub findings: Vec<Finding>,
 }
 
@@ -55,7 +58,7 @@ impl Scans {
         let scans = view.tables().image_scans(after.as_ref(), PAGE_SIZE)?;
         let (mut page, is_last) = (SearchPage::default(), scans.len() < PAGE_SIZE);
         // The repositories of one manifest follow each other, and share its report.
-        let mut latest: Option<(Digest, Option<Vec<Finding>>)> = None;
+        let mut latest: Option<(Digest, Option<Arc<Report>>)> = None;
         for (digest, repository, scan) in scans {
             if Instant::now() > deadline && page.next.is_some() {
                 return Ok(page);
@@ -67,23 +70,35 @@ impl Scans {
                 continue;
             }
             let result = view.tables().scan(&digest)?.and_then(|record| record.result).filter(|_| scan.has_result);
-            let is_checked = result.as_ref().is_some_and(|result| result.unsupported(ScanType::Enhanced).is_none());
+            let is_checked = result.as_ref().is_some_and(|result| result.gap(ScanType::Enhanced).is_none());
             let is_open = self.keys.check_repository(&repository).await.is_ok();
-            let findings = match (result.filter(|_| is_open), &latest) {
+            let report = match (result.filter(|_| is_open), &latest) {
                 (None, _) => None,
-                (Some(_), Some((known, findings))) if *known == digest => findings.clone(),
-                (Some(result), _) if result.all_counts.at_least(Severity::Undefined) == 0 => Some(Vec::new()),
+                (Some(_), Some((known, report))) if *known == digest => report.clone(),
+                (Some(result), _) if result.all_counts.at_least(Severity::Undefined) == 0 => Some(Arc::default()),
                 (Some(result), _) => {
-                    let findings = self.blobs.findings_of(&result.report, id).await.ok();
-                    latest.insert((digest, findings)).1.clone()
+                    let report = self.blobs.report_if_it_mentions(&result.report, Some(id.to_owned())).await;
+                    latest.insert((digest, report.ok().map(Option::unwrap_or_default))).1.clone()
                 }
             };
-            let is_known = is_checked && scan.failure.is_none() && findings.is_some();
+            let is_known = is_checked && scan.failure.is_none() && report.is_some();
             *(if is_known { &mut page.searched } else { &mut page.unknown }) += 1;
-            if let Some(findings) = findings.filter(|findings| !findings.is_empty()) {
+            let Some(report) = report else { continue };
+            let findings: Vec<_> =
+                report.findings.iter().filter(|found| found.id.eq_ignore_ascii_case(id)).cloned().collect();
+            if !findings.is_empty() {
+                let (platform, os) = (report.platform.clone(), report.os.clone());
                 let tags = view.tables().known_tags(&repository, &digest)?;
                 let last_pulled_at = view.tables().last_pull(&repository, &image)?;
-                page.images.push(AffectedByVulnerability { repository, digest, tags, last_pulled_at, findings });
+                page.images.push(AffectedByVulnerability {
+                    repository,
+                    digest,
+                    tags,
+                    last_pulled_at,
+                    platform,
+                    os,
+                    findings,
+                });
             }
         }
         Ok(SearchPage { next: page.next.filter(|_| !is_last), ..page })

@@ -18,7 +18,7 @@ use super::missing_scanner;
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(4 * 60);
 
 /// Maximum number of manifests that are read for one index.
-const MAX_MANIFESTS: usize = 256;
+pub(crate) const MAX_MANIFESTS: usize = 256;
 
 /// The state of a scan. An index has the first of these that one of its images has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -88,6 +88,8 @@ struct Context<'a> {
     repository: &'a Name,
     scan_type: ScanType,
     frequency: ScanFrequency,
+    /// Whether every image gets a scan sooner or later, because of continuous scanning or a gate.
+    scans_all: bool,
 }
 
 pub(super) fn of(
@@ -100,7 +102,8 @@ pub(super) fn of(
     let scanning = view.documents.only::<Scanning>().unwrap_or(&default);
     let scan_on_push = view.tables().repository(repository)?.is_some_and(|stored| stored.settings.scan_on_push);
     let frequency = scanning.frequency_for(repository, scan_on_push).0;
-    let context = Context { view, repository, scan_type: scanning.scan_type, frequency };
+    let scans_all = frequency == ScanFrequency::Continuous || view.is_gated(repository);
+    let context = Context { view, repository, scan_type: scanning.scan_type, frequency, scans_all };
     let status = if image.media_type.is_index() { context.of_index(image, now)? } else { context.of_image(image)? };
     if status.is_some() && view.tables().archive(repository, &image.digest)?.is_some_and(|record| record.archived) {
         return Ok(Some(context.status(ScanState::Archived, "The image is archived.")));
@@ -145,12 +148,15 @@ impl Context<'_> {
             Coverage::LanguagesOnly => " No operating system was found, so only language packages were checked.",
             _ => "",
         };
-        self.status(state, format!("{text}{caveat}"))
+        let is_outdated = self.view.meta.has_scan_details() && result.details.is_none();
+        let outdated = is_outdated.then(|| "It is from before an upgrade, and will be repeated.".to_owned());
+        let gap = result.gap(self.scan_type).or(outdated).map_or_else(String::new, |gap| format!(" {gap}"));
+        self.status(state, format!("{text}{caveat}{gap}"))
     }
 
     /// Returns the status of an image whose scan the settings call for, although none is recorded.
     fn without_request(&self, image: &ImageRecord) -> Result<Option<ScanStatus>, StoreError> {
-        if self.frequency == ScanFrequency::Manual {
+        if self.frequency == ScanFrequency::Manual && !self.scans_all {
             return Ok(None);
         }
         if let Some(media_type) = self.view.tables().parsed_manifest(image)?.as_ref().and_then(unscannable_type) {
@@ -159,7 +165,7 @@ impl Context<'_> {
         }
         Ok(match missing_scanner(self.view)? {
             Some(why) => Some(self.status(ScanState::Failed, why)),
-            None => (self.frequency == ScanFrequency::Continuous).then(|| ScanStatus::unfinished(self.scan_type)),
+            None => self.scans_all.then(|| ScanStatus::unfinished(self.scan_type)),
         })
     }
 
@@ -167,7 +173,7 @@ impl Context<'_> {
         let scan = self.view.tables().image_scan(self.repository, &index.digest)?;
         let requested_at = match scan.and_then(|scan| scan.requested_at(self.scan_type)) {
             Some(requested_at) => requested_at,
-            None if self.frequency == ScanFrequency::Continuous => index.pushed_at,
+            None if self.scans_all => index.pushed_at,
             None => return self.without_request(index),
         };
         let Some((images, is_whole)) = self.images_of(index)? else {
@@ -178,7 +184,8 @@ impl Context<'_> {
         for image in &images {
             statuses.extend(self.of_image(image)?.map(|status| (image.digest, status)));
         }
-        let Some((digest, worst)) = statuses.iter().min_by_key(|(_, status)| status.state) else {
+        let has_gap = |status: &ScanStatus| status.results.iter().any(|(_, it)| it.gap(self.scan_type).is_some());
+        let Some((digest, worst)) = statuses.iter().min_by_key(|(_, status)| (status.state, !has_gap(status))) else {
             return Ok(Some(match missing_scanner(self.view)? {
                 Some(why) => self.status(ScanState::Failed, why),
                 None if is_whole => {

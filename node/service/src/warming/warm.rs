@@ -138,7 +138,8 @@ impl Warm {
         let target = &target;
         let deadline = Instant::now() + TIME_PER_CALL;
         let mut warmed = WarmProgress::default();
-        let Some(image) = none_if_delayed(self.pull.manifest(permit, target, reference).await)? else {
+        let Some(image) = none_if_delayed(self.pull.manifest_within(permit, target, reference, Duration::ZERO).await)?
+        else {
             return Ok(WarmProgress { is_delayed: true, ..warmed });
         };
         warmed.digest = Some(image.digest);
@@ -188,7 +189,7 @@ impl Warm {
                 return Err(ServiceError::Invalid { member: "image", why });
             }
             let Some(next) = waiting.pop() else { return Ok(()) };
-            image = self.pull.manifest(permit, target, &Reference::Digest(next)).await?;
+            image = self.pull.manifest_within(permit, target, &Reference::Digest(next), Duration::ZERO).await?;
         }
     }
 
@@ -342,6 +343,7 @@ fn of_platforms(image: &ServedManifest, platforms: &[Platform]) -> Result<Option
 fn none_if_delayed<T>(outcome: Result<T, ServiceError>) -> Result<Option<T>, ServiceError> {
     match outcome {
         Ok(value) => Ok(Some(value)),
+        Err(ServiceError::Gated(objection)) if objection.kind == crate::ObjectionKind::Pending => Ok(None),
         Err(ServiceError::Busy { .. } | ServiceError::Limited { .. } | ServiceError::Unavailable { .. }) => Ok(None),
         Err(error) => Err(error),
     }

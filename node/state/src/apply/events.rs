@@ -27,7 +27,7 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         let EventRange { first, next } = self.tables().event_range()?;
-        let is_finding = matches!(what, EventKind::Finding(_));
+        let is_finding = matches!(what, EventKind::Finding(_) | EventKind::FindingGroup(..));
         let stored: Option<EventCounts> = self.tables().row(META, KEY_EVENT_COUNTS)?;
         let mut counts = stored.unwrap_or(EventCounts { findings: 0, others: next - first });
         self.put(EVENTS, number_key(next), &Event { at: self.meta.time, what })?;

@@ -7,7 +7,7 @@ use flotilla_oci::Name;
 use flotilla_registry::{
     Prefix, Quota, Refusal, Repository,
     cache_rule::CacheRule,
-    document::{DocumentId, LifecyclePreview, ScanGate},
+    document::{DocumentId, LifecyclePreview},
     repository::RepositorySettings,
     template::Scenario,
 };
@@ -104,7 +104,7 @@ impl Applier<'_, '_> {
         self.remove(LIFECYCLE_RUNS, name.as_str().as_bytes().to_vec())?;
         self.remove(PULL_COUNTS, name.as_str().as_bytes().to_vec())?;
         self.forget_document(&DocumentId::of::<LifecyclePreview>(name.as_str()))?;
-        self.forget_document(&DocumentId::of::<ScanGate>(name.as_str()))?;
+        self.forget_gate(&name)?;
         self.counters.repositories = self.counters.repositories.saturating_sub(1);
         Ok(Outcome::Repository(Box::new(repository)))
     }

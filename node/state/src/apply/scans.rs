@@ -18,11 +18,11 @@ use flotilla_registry::{
 
 use super::{Applier, OpError, blobs::add_copies, collection::check_batch_size, images::distinct};
 use crate::{
-    FinishScan, ImageScan, MAX_SCANNED_IMAGES, Outcome, PendingScan, Placement, ScanFailure, ScanPriority, ScanRecord,
-    ScanResult, ScanTask, ScannerRecord,
+    FinishScan, ImageScan, MAX_SCANNED_IMAGES, Outcome, PendingScan, Placement, ScanDetails, ScanFailure, ScanFiles,
+    ScanPriority, ScanRecord, ScanResult, ScanTask, ScannerRecord,
     format::{
-        IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_KEYS, SCAN_QUEUE, SCANNERS, SCANS, image_scan_key, node_key,
-        scan_queue_key,
+        IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_DETAILS, SCAN_KEYS, SCAN_QUEUE, SCANNERS, SCANS, image_scan_key,
+        node_key, scan_queue_key,
     },
 };
 
@@ -33,7 +33,7 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 const MAX_MANIFESTS: usize = 256;
 
 impl Applier<'_, '_> {
-    /// Requests the scan of a pushed, imported or restored image, if the repository scans on push.
+    /// Requests the scan of a pushed, imported or restored image, if the repository scans on push or has a gate.
     ///
     /// A pull imports an index before its children. So a child is also scanned if the scan of an index that lists it
     /// was requested.
@@ -42,7 +42,8 @@ impl Applier<'_, '_> {
             return Ok(());
         }
         let scanning = self.scanning()?;
-        let mut is_wanted = self.scan_frequency(&scanning, name)? != ScanFrequency::Manual;
+        let mut is_wanted =
+            self.scan_frequency(&scanning, name)? != ScanFrequency::Manual || self.may_be_gated(name)?;
         for list in if is_wanted { Vec::new() } else { self.tables().parent_lists(name, digest)? } {
             let scan = self.tables().image_scan(name, &list)?;
             is_wanted |= scan.is_some_and(|scan| scan.requested_at(scanning.scan_type).is_some());
@@ -88,7 +89,8 @@ impl Applier<'_, '_> {
                 continue;
             }
             scan.pending = Some(PendingScan::Requested(scan_type));
-            if self.tables().scanners()?.is_empty() {
+            // From level 12 on, the leader fails such a scan, after a starting node has had time to report its Trivy.
+            if !self.meta.has_scan_details() && self.tables().scanners()?.is_empty() {
                 let reason = format!("No node has Trivy, so the image was not scanned. {INSTALL_HINT}");
                 scan.database = None;
                 self.end_image_scan(name, &digest, scan, Err(ScanFailure::new(reason, true)))?;
@@ -99,22 +101,26 @@ impl Applier<'_, '_> {
         Ok(requested)
     }
 
-    /// Queues images behind all requested scans, most recently used first.
-    pub(super) fn rescan_images(&mut self, images: Vec<(Name, Digest)>) -> Result<Outcome, OpError> {
+    /// Queues images behind all requested scans, most recently used first. Urgent ones count as requested.
+    pub(super) fn rescan_images(&mut self, images: Vec<(Name, Digest)>, is_urgent: bool) -> Result<Outcome, OpError> {
         check_batch_size("images", images.len(), MAX_SCANNED_IMAGES)?;
         let scan_type = self.scanning()?.scan_type;
         for (name, digest) in images {
             let Some(image) = self.tables().image(&name, &digest)? else { continue };
             let mut scan = self.tables().image_scan(&name, &digest)?.unwrap_or_default();
             let is_scannable = !image.media_type.is_index() && self.scannable_manifest(&name, &digest)?.is_some();
-            if !is_scannable || scan.pending.is_some() {
+            if !is_scannable || scan.pending.is_some() && !is_urgent {
                 continue;
             }
             let is_first = !scan.has_result || scan.requested_at(scan_type).is_none();
-            scan.pending = Some(if is_first { PendingScan::Requested(scan_type) } else { PendingScan::Rematch });
+            scan.pending.get_or_insert(if is_first { PendingScan::Requested(scan_type) } else { PendingScan::Rematch });
             scan.requested_at[scan_type as usize].get_or_insert(self.meta.time);
             let used_at = self.tables().last_pull(&name, &image)?.unwrap_or_default().max(image.pushed_at);
-            self.queue_scan(&name, &digest, &scan, ScanPriority::Background(u64::MAX - used_at.0))?;
+            let priority = match is_urgent {
+                true => ScanPriority::Requested(self.meta.time),
+                false => ScanPriority::Background(u64::MAX - used_at.0),
+            };
+            self.queue_scan(&name, &digest, &scan, priority)?;
         }
         Ok(Outcome::Done)
     }
@@ -127,12 +133,12 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    pub(super) fn finish_scan(&mut self, finish: FinishScan) -> Result<Outcome, OpError> {
+    pub(super) fn finish_scan(&mut self, finish: FinishScan, details: Option<ScanDetails>) -> Result<Outcome, OpError> {
         let FinishScan { digest, attempts, database, result, home, copies, repositories } = finish;
         check_batch_size("repositories", repositories.len(), MAX_SCANNED_IMAGES)?;
         let (mut record, task) = self.task_at(&digest, attempts)?;
         let previous = record.result.clone();
-        if let Some(result) = result {
+        if let Some(result) = result.map(|result| ScanResult { details, ..result }) {
             self.retain_result(&digest, &result, home, &copies)?;
             record.result = Some(result);
         }
@@ -152,6 +158,18 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
+    pub(super) fn add_scan_files(&mut self, files: ScanFiles) -> Result<Outcome, OpError> {
+        let ScanFiles { digest, completed_at, sbom, analysis, home, copies } = files;
+        let record = self.tables().scan(&digest)?.unwrap_or_default();
+        let old = record.result.filter(|result| result.completed_at == completed_at).ok_or(Refusal::Moved)?;
+        let details = ScanDetails { analysis: Some(analysis), ..old.details.ok_or(Refusal::Moved)? };
+        let new = ScanResult { sbom, details: Some(details), ..old.clone() };
+        self.retain_result(&digest, &new, home, &copies)?;
+        self.move_scan_links(&digest, Some(&old), Some(&new))?;
+        self.put_scan(&digest, ScanRecord { result: Some(new), task: record.task })?;
+        Ok(Outcome::Done)
+    }
+
     pub(super) fn put_scanner(&mut self, node: NodeId, scanner: Option<ScannerRecord>) -> Result<Outcome, OpError> {
         for gone in self.tables().nodes()?.into_iter().filter(|record| record.state.is_gone()) {
             self.remove(SCANNERS, node_key(gone.id))?;
@@ -163,7 +181,7 @@ impl Applier<'_, '_> {
         Ok(Outcome::Done)
     }
 
-    /// Deletes the scan of an image that is being deleted. The SBOM and the report go with the last such image.
+    /// Deletes the scan of an image that is being deleted. The result's blobs go with the last such image.
     pub(super) fn forget_scan(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         self.remove(IMAGE_SCANS, image_scan_key(digest, name))?;
         let Some(mut record) = self.tables().scan(digest)? else { return Ok(()) };
@@ -172,15 +190,16 @@ impl Applier<'_, '_> {
             record.task = None;
         }
         let previous = record.result.clone();
+        previous.iter().try_for_each(|result| self.remember_counts(name, digest, result))?;
         record.result.take_if(|_| others.is_empty());
         self.move_scan_links(digest, previous.as_ref(), record.result.as_ref())?;
         self.put_scan(digest, record)
     }
 
-    /// Makes `region` keep the SBOM and the report of an image that is replicated to it.
+    /// Makes `region` keep the scan's blobs of an image that is replicated to it.
     pub(super) fn add_scan_home(&mut self, digest: &Digest, region: &str) -> Result<(), StoreError> {
         let Some(result) = self.tables().scan(digest)?.and_then(|record| record.result) else { return Ok(()) };
-        for blob in [result.sbom, result.report] {
+        for blob in result.blobs() {
             self.change_blob(&blob.digest, |blob| blob.add_home(region))?;
         }
         Ok(())
@@ -201,7 +220,7 @@ impl Applier<'_, '_> {
             let config = config.map(|config| self.tables().blob(&config.digest)).transpose()?.flatten();
             homes.extend(config.into_iter().flat_map(|config| config.homes));
         }
-        for stored in [result.sbom, result.report] {
+        for stored in result.blobs() {
             let copies = copies.iter().find(|(digest, _)| *digest == stored.digest).map(|(_, nodes)| nodes.clone());
             // A blob that was not written again needs no copy in the region that merely read it.
             let homes = if copies.is_some() { &homes[..] } else { &homes[1..] };
@@ -236,7 +255,7 @@ impl Applier<'_, '_> {
         let new_keys = Vec::from_iter(holders.map(|(name, _)| self.key_of(name)).collect::<Result<BTreeSet<_>, _>>()?);
         let old_keys = self.tables().row(SCAN_KEYS, &digest.key())?.unwrap_or_else(|| vec![None]);
         for (result, keys, change) in [(new, &new_keys, 1), (old, &old_keys, -1)] {
-            for blob in result.into_iter().flat_map(|result| [result.sbom, result.report]) {
+            for blob in result.into_iter().flat_map(ScanResult::blobs) {
                 keys.iter().try_for_each(|key| self.count_link_with_key(*key, &blob.digest, change))?;
             }
         }
@@ -296,6 +315,11 @@ impl Applier<'_, '_> {
             queued = queued.saturating_add(1);
         }
         self.put(META, KEY_QUEUED_SCANS.to_vec(), &queued)?;
+        match record.result.as_ref().and_then(|result| result.details) {
+            Some(details) => self.put(SCAN_DETAILS, digest.key(), &details)?,
+            None if self.meta.has_scan_details() => self.remove(SCAN_DETAILS, digest.key())?,
+            None => {}
+        }
         if record == ScanRecord::default() {
             return self.remove(SCANS, digest.key());
         }

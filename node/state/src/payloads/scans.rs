@@ -4,7 +4,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     document::ScanType,
-    scan::{Coverage, SeverityCounts},
+    scan::{Coverage, MAX_FINDINGS, SeverityCounts},
 };
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,7 @@ pub struct ScanRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanResult {
+    /// Equal to `report` until the [`ScanFiles`] are added; see [`ScanResult::sbom`].
     pub sbom: ScanBlob,
     /// The version of Trivy that made the SBOM, and whether it had the Java index.
     pub sbom_maker: String,
@@ -40,7 +41,39 @@ pub struct ScanResult {
     /// The findings in packages of the operating system.
     pub os_counts: SeverityCounts,
     pub all_counts: SeverityCounts,
+    /// `None` for a result from below level 12. The details have their own row, and their own place in an operation.
+    #[serde(skip)]
+    pub details: Option<ScanDetails>,
 }
+
+/// The parts of a [`ScanResult`] that level 12 added.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanDetails {
+    /// The image's *analysis*: its config, and what Trivy found in its layers. A later scan reads it instead of them.
+    pub analysis: Option<ScanBlob>,
+    /// Whether the image has JARs, and the node had no Java index.
+    pub has_unchecked_jars: bool,
+    /// Whether Trivy found more than [`MAX_FINDINGS`] findings.
+    pub is_truncated: bool,
+    /// The version of the VEX documents that were applied; `None` if Trivy found nothing that they could suppress.
+    pub vex_version: Option<(u64, u64)>,
+}
+
+/// The blobs that a node stores after it has recorded a result, so that no pull waits for them.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanFiles {
+    pub digest: Digest,
+    /// The result's `completed_at`. The operation is refused if another result has replaced that one.
+    pub completed_at: Timestamp,
+    pub sbom: ScanBlob,
+    pub analysis: ScanBlob,
+    /// As in [`FinishScan`], like `copies`.
+    pub home: String,
+    pub copies: Vec<(Digest, Vec<NodeId>)>,
+}
+
+/// A manifest that was deleted behind a gate, and its counts in the order of [`ScanType::ALL`].
+pub(crate) type FormerCounts = (Digest, [SeverityCounts; 2]);
 
 /// A blob that a scan wrote. No repository is linked to it, so it cannot be pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -128,6 +161,31 @@ pub struct FinishScan {
 }
 
 impl ScanResult {
+    pub fn sbom(&self) -> Option<ScanBlob> {
+        (self.sbom != self.report).then_some(self.sbom)
+    }
+
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = ScanBlob> {
+        [self.sbom, self.report].into_iter().chain(self.details.and_then(|details| details.analysis))
+    }
+
+    /// Returns whether a scan of this type has missed JARs. Basic scanning does not cover them anyway.
+    pub fn lacks_jars(&self, scan_type: ScanType) -> bool {
+        scan_type == ScanType::Enhanced && self.details.is_some_and(|details| details.has_unchecked_jars)
+    }
+
+    /// Returns a sentence that names what a scan of this type should have checked, but has not.
+    pub fn gap(&self, scan_type: ScanType) -> Option<String> {
+        Some(match &self.coverage {
+            _ if self.lacks_jars(scan_type) => "Its JARs went unchecked, because the Java index is missing.".to_owned(),
+            _ if self.details.is_some_and(|details| details.is_truncated) => {
+                format!("Only its {MAX_FINDINGS} most severe findings were kept.")
+            }
+            Coverage::Unsupported(detail) => format!("Its operating system's packages went unchecked. {detail}"),
+            _ => return None,
+        })
+    }
+
     pub fn counts(&self, scan_type: ScanType) -> SeverityCounts {
         match scan_type {
             ScanType::Basic => self.os_counts,
@@ -138,6 +196,8 @@ impl ScanResult {
     /// Returns why the result does not count as a complete scan of this type.
     pub fn unsupported(&self, scan_type: ScanType) -> Option<String> {
         let detail = match (&self.coverage, scan_type) {
+            // Clients read the findings only of a complete scan, and a scan that has some cannot be taken for clean.
+            _ if self.details.is_some() && self.counts(scan_type) != SeverityCounts::default() => return None,
             (Coverage::Unsupported(detail), _) => detail,
             (Coverage::LanguagesOnly, ScanType::Basic) => "The image has no operating system.",
             _ => return None,
@@ -152,9 +212,10 @@ impl ImageScan {
     }
 
     /// Returns whether the image must be scanned again, given that the newest database was built at `newest`.
-    pub fn is_due(&self, is_continuous: bool, newest: Option<Timestamp>) -> bool {
-        let is_new = is_continuous && self.requested_at(ScanType::Enhanced).is_none();
-        let follows_database = self.failure.as_ref().map_or(is_continuous, |failure| failure.is_temporary);
+    /// `continuous` is the scan type, if a rule or a gate requires that the image always has a current scan.
+    pub fn is_due(&self, continuous: Option<ScanType>, newest: Option<Timestamp>) -> bool {
+        let is_new = continuous.is_some_and(|scan_type| self.requested_at(scan_type).is_none());
+        let follows_database = self.failure.as_ref().map_or(continuous.is_some(), |failure| failure.is_temporary);
         let is_retried = self.failure.is_some() && self.failures < MAX_FAILURES;
         self.pending.is_none() && (is_new || is_retried || follows_database && self.database < newest)
     }

@@ -5,15 +5,16 @@ use flotilla_base::{
     store::{PAGE_ROWS, StoreError},
 };
 use flotilla_oci::{Digest, Name, Tag};
-use flotilla_registry::image::ImageRecord;
+use flotilla_registry::{document::ScanType, image::ImageRecord, scan::SeverityCounts};
 
 use super::Tables;
 use crate::{
-    ImageScan, ScanRecord, ScannerRecord,
+    ImageScan, ScanDetails, ScanRecord, ScannerRecord,
     format::{
-        IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_QUEUE, SCANNERS, SCANS, corrupt, decode_row, image_scan_key,
-        read_image_scan_key,
+        FORMER_COUNTS, IMAGE_SCANS, KEY_QUEUED_SCANS, META, SCAN_DETAILS, SCAN_QUEUE, SCANNERS, SCANS, corrupt,
+        decode_row, former_counts_key, image_scan_key, read_image_scan_key,
     },
+    payloads::scans::FormerCounts,
 };
 
 /// Maximum number of tags that are reported with a scan.
@@ -21,7 +22,21 @@ const MAX_REPORTED_TAGS: usize = 50;
 
 impl Tables<'_> {
     pub fn scan(&self, digest: &Digest) -> Result<Option<ScanRecord>, StoreError> {
-        self.row(SCANS, &digest.key())
+        let mut record: Option<ScanRecord> = self.row(SCANS, &digest.key())?;
+        if let Some(ScanRecord { result: Some(result), .. }) = &mut record {
+            result.details = self.scan_details(digest)?;
+        }
+        Ok(record)
+    }
+
+    pub fn scan_details(&self, digest: &Digest) -> Result<Option<ScanDetails>, StoreError> {
+        self.row(SCAN_DETAILS, &digest.key())
+    }
+
+    /// Returns the counts that a manifest had when it was deleted behind a gate, if they are still remembered.
+    pub fn former_counts(&self, digest: &Digest, scan_type: ScanType) -> Result<Option<SeverityCounts>, StoreError> {
+        let row: Vec<FormerCounts> = self.row(FORMER_COUNTS, &former_counts_key(digest))?.unwrap_or_default();
+        Ok(row.into_iter().find(|(of, _)| of == digest).map(|(_, counts)| counts[scan_type as usize]))
     }
 
     pub fn image_scan(&self, repository: &Name, digest: &Digest) -> Result<Option<ImageScan>, StoreError> {

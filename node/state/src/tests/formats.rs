@@ -3,6 +3,7 @@
 //!
 //! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
+mod gates;
 mod keys;
 mod samples;
 mod scans;
@@ -23,6 +24,7 @@ use flotilla_registry::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
+    gates::{gate_ops, gate_records},
     keys::{count_pulls, key_records},
     samples::*,
     scans::{scan_ops, scan_records},
@@ -266,6 +268,7 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record("used-token-count", &300u64);
     fixtures.record("traffic", &TRAFFIC_SAMPLE);
     console_ops().iter().for_each(|op| fixtures.operation(op));
+    gate_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "what is written now:\n{text}");
 }
@@ -306,7 +309,7 @@ fn console_ops() -> Vec<Op> {
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
-    let newest = [scan_ops(), vec![count_pulls()], console_ops()].concat();
+    let newest = [scan_ops(), vec![count_pulls()], console_ops(), gate_ops()].concat();
     let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
@@ -319,7 +322,8 @@ fn operations_keep_their_numbers() {
             70..72 => 6,
             72..78 => 8,
             78 => 9,
-            _ => 10,
+            79..81 => 10,
+            _ => 12,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }
@@ -342,6 +346,7 @@ fn key_encodings_are_unchanged() {
         (deletion_key(Timestamp(1), &repo, &d), format!("0000000000000001612f6200{digest}")),
         (image_scan_key(&d, &repo), format!("{digest}00612f62")),
         (scan_queue_key(crate::ScanPriority::Background(2), &d), format!("010000000000000002{digest}")),
+        (former_counts_key(&d), "01dddd".to_owned()),
         (blob_host_key(&d, "a.b"), format!("{digest}612e62")),
         (part_key(&d, 258), format!("{digest}0102")),
         (deletions_key(&repo, &tag("v1")), "e64c".to_owned()),
@@ -363,7 +368,7 @@ fn key_encodings_are_unchanged() {
 #[test]
 fn tables_are_numbered_without_gaps() {
     let numbers: Vec<u8> = TABLES.iter().map(|table| table.0).collect();
-    assert_eq!(numbers, (0..63).collect::<Vec<u8>>());
+    assert_eq!(numbers, (0..65).collect::<Vec<u8>>());
 }
 
 #[test]

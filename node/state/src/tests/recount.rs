@@ -185,13 +185,14 @@ fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>)
         assert!(tables.image(&name, &digest).unwrap().is_some(), "{digest} has a scan, and no image");
         assert!(scan.pending.is_none() || tables.scan(&digest).unwrap().unwrap().task.is_some());
     }
-    for (key, row) in replica.rows(SCANS) {
-        let (digest, record) = (read_digest(SCANS, &key).unwrap(), decode_row::<ScanRecord>(SCANS, &row).unwrap());
+    for (key, _) in replica.rows(SCANS) {
+        let digest = read_digest(SCANS, &key).unwrap();
+        let record: ScanRecord = tables.scan(&digest).unwrap().unwrap();
         let scans = tables.scans_of_manifest(&digest).unwrap();
         assert!(!scans.is_empty(), "no repository has asked for the scan of {digest}");
         assert_eq!(record.task.is_some(), scans.iter().any(|(_, scan)| scan.pending.is_some()));
         queue.extend(record.task.map(|task| scan_queue_key(task.priority, &digest)));
-        for blob in record.result.iter().flat_map(|result| [result.sbom, result.report]) {
+        for blob in record.result.iter().flat_map(|result| result.blobs()) {
             blobs.entry(blob.digest).or_default().2 += scan_keys(replica, &digest).len() as u64;
         }
     }
@@ -231,7 +232,7 @@ fn check_key_shares(replica: &Replica) {
         let digest = read_digest(SCAN_KEYS, &row_key).unwrap();
         let result = tables.scan(&digest).unwrap().unwrap().result.unwrap();
         for key in scan_keys(replica, &digest) {
-            [&result.sbom, &result.report].into_iter().for_each(|blob| add(key, blob.digest, true));
+            result.blobs().for_each(|blob| add(key, blob.digest, true));
         }
     }
     let stored = replica.rows(BLOB_KEYS).into_iter().flat_map(|(key, row)| {

@@ -4,13 +4,14 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_registry::{
     Refusal,
+    document::{Gate, ScanGate, ScanType},
     image::ImageId,
     repository::RepositorySettings,
-    scan::{Coverage, SeverityCounts},
+    scan::{Coverage, Severity, SeverityCounts},
 };
 
 use super::recount;
-use crate::{FinishScan, Op, Reply, ScanBlob, ScanResult, ScannerRecord, UsageReport, tests::support::*};
+use crate::{FinishScan, Op, Reply, ScanBlob, ScanFiles, ScanResult, ScannerRecord, UsageReport, tests::support::*};
 
 /// Returns a result whose SBOM is blob 100 and whose report is the blob `report`.
 pub(super) fn result(report: u8) -> ScanResult {
@@ -23,6 +24,7 @@ pub(super) fn result(report: u8) -> ScanResult {
         coverage: Coverage::EndOfLife,
         os_counts: SeverityCounts([0, 0, 0, 0, 1]),
         all_counts: SeverityCounts([0, 0, 0, 2, 1]),
+        details: None,
     }
 }
 
@@ -128,4 +130,55 @@ fn the_request_for_an_index_covers_the_images_that_are_imported_later() {
     world.pull("hub/a", None, &late);
     world.pull("hub/a", None, &other);
     assert_eq!(queue(&world), [early.digest, late.digest]);
+}
+
+/// Ends a scan as a node does from level 12 on: with the report 101, and without an SBOM.
+pub(super) fn finish_with_details(digest: Digest, repository: &str) -> Op {
+    let result = ScanResult { sbom: result(101).report, ..result(101) };
+    let Op::FinishScan(finish) = finish(digest, 0, Some(result), &[repository]) else { unreachable!() };
+    Op::FinishScanWithDetails(finish, Box::default())
+}
+
+/// Adds the SBOM 100 and the analysis 102.
+pub(super) fn add_files(digest: Digest, completed_at: Timestamp) -> Op {
+    let ScanResult { sbom, report: analysis, .. } = result(102);
+    let copies = [sbom, analysis].map(|blob| (blob.digest, vec![NodeId(1)])).into();
+    Op::AddScanFiles(Box::new(ScanFiles { digest, completed_at, sbom, analysis, home: "local".into(), copies }))
+}
+
+#[test]
+fn the_files_that_follow_a_result_are_replicated_and_deleted_with_it() {
+    let (mut world, app) = (world(), image(&[1], None));
+    world.ok(replicate(0, "hub/a", &["far"]));
+    world.pull("hub/a", Some("v1"), &app);
+    run(&mut world, finish_with_details(app.digest, "hub/a")).unwrap();
+    assert_eq!(run(&mut world, add_files(app.digest, Timestamp(1))), Err(Refusal::Moved));
+    run(&mut world, add_files(app.digest, START)).unwrap();
+    let records = |world: &World| [100, 101, 102].map(|byte| world.tables().blob(&blob(byte)).unwrap().unwrap());
+    assert!(records(&world).iter().all(|it| it.is_referenced() && it.is_durable() && it.homes == ["local", "far"]));
+    run(&mut world, Op::DeleteRepository { name: name("hub/a"), force: true }).unwrap();
+    assert!(records(&world).iter().all(|record| !record.is_referenced()));
+    assert_eq!(world.tables().scan_details(&app.digest).unwrap(), None);
+    assert_eq!(run(&mut world, add_files(app.digest, START)), Err(Refusal::Moved));
+}
+
+#[test]
+fn a_gate_queues_imports_under_both_spellings_and_remembers_the_counts_of_deleted_images() {
+    let mut world = World::new();
+    let gate = ScanGate { repository: name("hub/library/a"), severity: Severity::High, accepted: [].into() };
+    world.ok(Op::PutDocument { expect_revision: 0, document: Box::new(Gate::from(&gate).into()) });
+    let [gated, first, second] = [1, 2, 3].map(|layer| image(&[layer], None));
+    for (repository, image) in [("hub/a", &gated), ("hub/b", &first), ("hub/b", &second)] {
+        world.now = Timestamp(world.now.0 + MINUTE);
+        world.pull(repository, None, image);
+    }
+    assert_eq!(queue(&world), [gated.digest]);
+    world.ok(finish_with_details(gated.digest, "hub/a"));
+    run(&mut world, Op::DeleteRepository { name: name("hub/a"), force: true }).unwrap();
+    assert_eq!(world.tables().former_counts(&gated.digest, ScanType::Enhanced).unwrap(), Some(result(1).all_counts));
+
+    world.ok(Op::RescanImages([&first, &second].map(|image| (name("hub/b"), image.digest)).into()));
+    assert_eq!(queue(&world), [second.digest, first.digest]);
+    run(&mut world, Op::ExpediteScan { repository: name("hub/b"), digest: first.digest }).unwrap();
+    assert_eq!(queue(&world), [first.digest, second.digest]);
 }

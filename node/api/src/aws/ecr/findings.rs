@@ -1,13 +1,11 @@
 //! Starts the scan of an image, and returns its findings.
 
-use std::cmp::Reverse;
-
 use flotilla_aws::{ErrorCode, Operation, ecr::*};
 use flotilla_registry::{
     document::ScanType,
-    scan::{Finding, FindingContext, Severity},
+    scan::{FindingContext, FindingKey},
 };
-use flotilla_service::{NotStarted, ScanStatus, ScannedImage};
+use flotilla_service::{ImageFinding, ImageFindings, NotStarted, ScanStatus};
 
 use super::usage::FoundImage;
 use crate::aws::{
@@ -75,19 +73,22 @@ async fn findings(
     let found = call.services().scans.findings(call.permit, &image.repository, &image.digest).await?;
     let found = found.ok_or_else(|| scan_not_found(&image, &asked))?;
     let (scan_type, mut listed) = (found.status.scan_type, found.list());
-    let next_token = keep_page::<DescribeImageScanFindings>(call, &page, &mut listed)?;
+    // A basic finding has no status, so a client would take a suppressed one for an active one.
+    listed.retain(|listed| scan_type == ScanType::Enhanced || listed.suppressed_by.is_none());
+    let mut groups = found.groups(&listed);
+    let next_token = keep_page::<DescribeImageScanFindings>(call, &page, &mut groups)?;
     let results = || found.images.iter().map(|image| &image.result);
     let mut findings = ImageScanFindings {
-        finding_severity_counts: found.counts().by_name(scan_type),
+        finding_severity_counts: found.counts(&listed).by_name(scan_type),
         image_scan_completed_at: results().map(|result| result.completed_at).max().map(|at| at.seconds()),
         vulnerability_source_updated_at: results().map(|result| result.database).min().map(|at| at.seconds()),
         ..ImageScanFindings::default()
     };
     match scan_type {
-        ScanType::Basic => findings.findings = listed.iter().map(|(finding, _)| basic_shape(finding)).collect(),
+        ScanType::Basic => findings.findings = groups.iter().map(|group| basic_shape(&found, &group[0])).collect(),
         ScanType::Enhanced => {
             let region = call.region();
-            let shapes = listed.iter().map(|(finding, scanned)| enhanced_shape(&image, &region, scanned, finding));
+            let shapes = groups.iter().map(|group| enhanced_shape(&image, &region, &found, group));
             findings.enhanced_findings = Some(shapes.collect());
         }
     }
@@ -103,20 +104,23 @@ async fn findings(
     })
 }
 
-/// Reduces `listed` to the findings of `page`, and returns the next page's token if there are more.
+/// Reduces `groups` to those of `page`, and returns the next page's token if there are more.
 pub(in crate::aws) fn keep_page<O: Operation>(
     call: Call<'_>,
     page: &Page,
-    listed: &mut Vec<(&Finding, &ScannedImage)>,
+    groups: &mut Vec<&[ImageFinding<'_>]>,
 ) -> Result<Option<String>, Failure> {
     // A token holds a finding's sort key, so that paging stays correct when a new database adds findings meanwhile.
-    if let Some(after) = &page.after {
-        let (severity, (id, name, version, path)): (Severity, (String, String, String, Option<String>)) =
-            serde_json::from_str(after).map_err(|_| invalid_token())?;
-        listed.retain(|(finding, _)| finding.key() > (Reverse(severity), (&id, &name, &version, path.as_deref())));
+    fn key<'a>(group: &[ImageFinding<'a>]) -> (bool, FindingKey<&'a str>) {
+        (group[0].suppressed_by.is_some(), group[0].finding.key())
     }
-    let key = |(finding, _): &(&Finding, _)| serde_json::json!([finding.severity, finding.identity()]).to_string();
-    Ok(page.truncate::<O, _>(call, listed, key)?)
+    if let Some(after) = &page.after {
+        let (is_suppressed, (severity, id, path, name, version, arch)): (bool, FindingKey<String>) =
+            serde_json::from_str(after).map_err(|_| invalid_token())?;
+        let after = (is_suppressed, (severity, &*id, path.as_deref(), &*name, &*version, arch.as_deref()));
+        groups.retain(|group| key(group) > after);
+    }
+    Ok(page.truncate::<O, _>(call, groups, |group| serde_json::json!(key(group)).to_string())?)
 }
 
 pub(in crate::aws) fn scan_not_found(image: &FoundImage, asked: &ImageIdentifier) -> AwsError {
@@ -131,7 +135,8 @@ pub(in crate::aws) fn scan_not_found(image: &FoundImage, asked: &ImageIdentifier
     AwsError::new(ErrorCode("ScanNotFoundException"), text)
 }
 
-fn basic_shape(finding: &Finding) -> ImageScanFinding {
+fn basic_shape(found: &ImageFindings, listed: &ImageFinding<'_>) -> ImageScanFinding {
+    let finding = listed.image.report.with_texts(listed.finding);
     let package = &finding.package;
     let mut attributes = Vec::new();
     let mut add = |key: String, value: &str| {
@@ -148,16 +153,23 @@ fn basic_shape(finding: &Finding) -> ImageScanFinding {
     add("package_version".to_owned(), &package.version);
     add("installed_package_name".to_owned(), &package.name);
     add("fixed_version".to_owned(), package.fixed_version.as_deref().unwrap_or_default());
+    add("exemption".to_owned(), &found.exemption(listed).unwrap_or_default());
     ImageScanFinding {
-        name: finding.id.clone(),
+        name: finding.id,
         severity: finding.severity.name(ScanType::Basic).to_owned(),
         attributes,
-        description: Some(finding.description.clone()),
-        uri: finding.url.clone(),
+        description: Some(finding.description),
+        uri: finding.url,
     }
 }
 
-fn enhanced_shape(image: &FoundImage, region: &str, scanned: &ScannedImage, finding: &Finding) -> serde_json::Value {
+fn enhanced_shape(
+    image: &FoundImage,
+    region: &str,
+    found: &ImageFindings,
+    group: &[ImageFinding<'_>],
+) -> serde_json::Value {
+    let ImageFinding { finding, image: scanned, .. } = group[0];
     let context = FindingContext {
         account_id: &image.registry_id,
         region,
@@ -168,5 +180,12 @@ fn enhanced_shape(image: &FoundImage, region: &str, scanned: &ScannedImage, find
         pushed_at: scanned.record.pushed_at,
         scanned_at: scanned.result.completed_at,
     };
-    context.to_json(finding, |at| at.seconds().into())
+    let others: Vec<_> = group[1..].iter().map(|other| other.finding.package.clone()).collect();
+    let mut json = context.to_json(&scanned.report.with_texts(finding), &others, |at| at.seconds().into());
+    if let Some([exemption, ..]) = group.iter().map(|it| found.exemption(it)).collect::<Option<Vec<_>>>().as_deref() {
+        // The AWS clients drop members that their model lacks, so the reason takes the place of the advice.
+        json["status"] = "SUPPRESSED".into();
+        json["remediation"]["recommendation"]["text"] = exemption.as_str().into();
+    }
+    json
 }

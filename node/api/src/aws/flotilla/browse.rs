@@ -74,6 +74,7 @@ impl Handle for DescribeImageContent {
             truncated: image.is_truncated,
             platform: image.platform.map(|platform| platform.to_string()),
             refusal: image.refusal,
+            gate_report: image.gate_report,
         })
     }
 }

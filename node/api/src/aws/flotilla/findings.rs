@@ -16,7 +16,7 @@ use flotilla_registry::{
     document::ScanType,
     scan::{Cvss, Finding, Severity, SeverityCounts},
 };
-use flotilla_service::ScanSummary;
+use flotilla_service::{ImageFinding, ImageFindings, ScanSummary};
 
 use super::scans::{position_token, read_position};
 use crate::aws::{
@@ -43,20 +43,20 @@ impl Handle for ListFindings {
         let found = call.services().scans.findings(call.permit, &image.repository, &image.digest).await?;
         let found = found.ok_or_else(|| scan_not_found(&image, &image.id))?;
         let mut listed = found.list();
-        let counts = SeverityCounts::of(listed.iter().map(|(finding, _)| *finding));
+        let counts = found.counts(&listed);
         let text = input.text.unwrap_or_default().to_lowercase();
-        listed.retain(|(Finding { id, severity, package, .. }, _)| {
+        listed.retain(|ImageFinding { finding: Finding { id, severity, package, .. }, .. }| {
             passes(input.severity.as_deref(), *severity)
                 && (!input.fixable_only || package.fixed_version.is_some())
                 && [id, &package.name].iter().any(|field| field.to_lowercase().contains(&text))
         });
-        let matching = listed.len() as u64;
-        let next_token = keep_page::<Self>(call, &page, &mut listed)?;
+        let (matching, mut entries) = (listed.len() as u64, listed.chunks(1).collect());
+        let next_token = keep_page::<Self>(call, &page, &mut entries)?;
         Ok(ListFindingsOutput {
             image_scan_status: status_shape(&found.status),
             severity_counts: counts.by_name(ScanType::Basic),
             matching,
-            findings: listed.iter().map(|(finding, _)| finding_shape(finding)).collect(),
+            findings: entries.iter().map(|entry| finding_shape(&found, &entry[0])).collect(),
             completed_at: found.images.iter().map(|image| image.result.completed_at).max().map(|at| at.seconds()),
             next_token,
         })
@@ -96,16 +96,19 @@ fn passes(filter: Option<&str>, severity: Severity) -> bool {
     filter.is_none_or(|name| name == severity.name(ScanType::Basic))
 }
 
-fn finding_shape(finding: &Finding) -> ListedFinding {
+fn finding_shape(found: &ImageFindings, listed: &ImageFinding<'_>) -> ListedFinding {
+    let finding = listed.finding;
     ListedFinding {
         vulnerability_id: finding.id.clone(),
         severity: finding.severity.name(ScanType::Basic).to_owned(),
-        description: finding.description.clone(),
+        description: listed.image.report.with_texts(finding).description,
         package_name: finding.package.name.clone(),
         package_version: finding.package.version.clone(),
         fixed_in_version: finding.package.fixed_version.clone(),
         score: finding.cvss.first().map(Cvss::score),
         url: finding.url.clone(),
+        file_path: finding.package.path.clone(),
+        exemption: found.exemption(listed),
     }
 }
 

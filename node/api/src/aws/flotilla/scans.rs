@@ -1,4 +1,4 @@
-//! SBOMs, the search for a vulnerability, scan gates, and the state of scanning.
+//! SBOMs, the search for a vulnerability, and the state of scanning.
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use flotilla_aws::{
@@ -10,24 +10,15 @@ use flotilla_aws::{
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     access::{Action, Resource},
-    document::{self, ScanType},
-    scan::Severity,
+    document::ScanType,
 };
 use flotilla_service::{AffectedByVulnerability, ScanningOverview};
 
 use crate::aws::{
-    Call, Failure, Handle, OpenTo, calls,
+    Call, Failure, Handle, OpenTo,
     page::{Page, invalid_token, token},
-    repository, repository_resource,
+    repository_resource,
 };
-
-calls! {
-    "flotilla" registry {} repository {
-        PutScanGate: put_gate,
-        GetScanGate: get_gate,
-        DeleteScanGate: delete_gate,
-    }
-}
 
 impl Handle for GetImageSbom {
     const ACTION: Action = Action("flotilla:GetImageSbom");
@@ -92,6 +83,7 @@ fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {
         name: finding.package.name,
         version: finding.package.version,
         fixed_in_version: finding.package.fixed_version,
+        file_path: finding.package.path,
     });
     VulnerableImage {
         repository_name: image.repository.to_string(),
@@ -99,35 +91,10 @@ fn image_shape(image: AffectedByVulnerability) -> VulnerableImage {
         image_tags: image.tags.iter().map(ToString::to_string).collect(),
         severity: severity.name(ScanType::Basic).to_owned(),
         packages: packages.collect(),
+        platform: image.platform,
+        operating_system: image.os,
         last_recorded_pull_time: image.last_pulled_at.map(|at| at.seconds()),
     }
-}
-
-fn gate_shape(gate: document::ScanGate) -> ScanGate {
-    ScanGate {
-        repository_name: gate.repository.to_string(),
-        severity: gate.severity.name(ScanType::Basic).to_owned(),
-        accepted_vulnerabilities: gate.accepted.into_iter().collect(),
-    }
-}
-
-async fn put_gate(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
-    let gate = document::ScanGate {
-        repository: repository("repositoryName", &input.repository_name)?,
-        severity: Severity::from_name(&input.severity).unwrap_or_default(),
-        accepted: input.accepted_vulnerabilities.iter().map(|id| id.to_uppercase()).collect(),
-    };
-    call.services().configuration.put(call.permit, gate.clone()).await?;
-    Ok(gate_shape(gate))
-}
-
-async fn get_gate(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
-    call.services().repositories.get(call.permit, &repository("repositoryName", &input.repository_name)?).await?;
-    Ok(gate_shape(call.services().configuration.find(call.permit, &input.repository_name).await?))
-}
-
-async fn delete_gate(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
-    Ok(gate_shape(call.services().configuration.delete(call.permit, &input.repository_name).await?))
 }
 
 pub(super) fn status_shape(overview: ScanningOverview) -> ScanningStatus {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_base::causes;
 use flotilla_oci::ErrorCode;
 use flotilla_registry::{Refusal, mapping::MappingError};
-use flotilla_service::{DisasterRecoveryError, Limit, PushError, ServiceError};
+use flotilla_service::{DisasterRecoveryError, Limit, Objection, ObjectionKind, PushError, ServiceError};
 use flotilla_transfer::TransferError;
 use flotilla_upstream::{BlockReason, UpstreamError};
 use http::{StatusCode, header};
@@ -53,9 +53,7 @@ impl OciError {
                     .reason("blocked")
                     .hint("flotilla image blocks shows who blocked it; flotilla image unblock lifts it")
             }
-            E::Vulnerable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
-                .reason("vulnerable")
-                .hint("flotilla image scan lists the findings; flotilla repository gate can accept them"),
+            E::Gated(objection) => from_objection(objection),
             E::KeyUnusable(why) => Self::new(StatusCode::FORBIDDEN, ErrorCode::Denied, why.clone())
                 .reason("kms-key")
                 .hint("aws kms describe-key shows the key's state; aws kms enable-key enables it"),
@@ -89,6 +87,25 @@ impl OciError {
         };
         mapped.0.cause = Some(causes(error));
         mapped
+    }
+}
+
+fn from_objection(objection: &Objection) -> OciError {
+    let denied = || OciError::new(StatusCode::FORBIDDEN, ErrorCode::Denied, objection.reason.clone());
+    match objection.kind {
+        // containerd repeats a request after 429, but not after 503.
+        ObjectionKind::Pending | ObjectionKind::Postponed => {
+            OciError::new(StatusCode::TOO_MANY_REQUESTS, ErrorCode::TooManyRequests, objection.reason.clone())
+                .retry_after(Duration::from_secs(5))
+                .reason("scan-pending")
+                .hint("flotilla image scan --wait waits for the scan; flotilla status shows the scanners")
+        }
+        ObjectionKind::Unchecked => denied()
+            .reason("unchecked")
+            .hint("flotilla image scan shows why; flotilla repository gate can accept unsupported images"),
+        ObjectionKind::Vulnerable => denied()
+            .reason("vulnerable")
+            .hint("flotilla image scan lists the findings; flotilla repository gate can accept them"),
     }
 }
 

@@ -196,6 +196,12 @@ impl Bench {
             &parts,
             config,
             crate::limits::Limits::new(limits.callers, &mut registry),
+            Arc::new(crate::access::PolicyEngine::new(
+                parts.host.clock.clone(),
+                &parts.host.entropy,
+                parts.view.clone(),
+                Default::default(),
+            )),
             Proposer::new(&parts),
             &mut registry,
         );

@@ -9,7 +9,7 @@ use flotilla_registry::{
     access::PrincipalArn,
     document::{
         CacheRuleContent, CacheRulePrefetch, Document, DocumentId, DocumentRecord, DocumentType, Family,
-        IdentityPolicies, ManagedPolicy,
+        IdentityPolicies, ManagedPolicy, ScanGate,
     },
     event::{BusRule, EventKind},
 };
@@ -46,6 +46,9 @@ impl Applier<'_, '_> {
         }
         if let Document::BusRule(rule) = &document {
             self.track_targets(stored.as_ref().and_then(|stored| BusRule::of(&stored.document)), rule)?;
+        }
+        if let Document::Gate(gate) = &document {
+            self.forget_document(&DocumentId::of::<ScanGate>(&gate.scope))?;
         }
         self.emit_block_event(&document, false)?;
         // Revisions come from a global counter, so a number is never reused, even after a document is deleted.

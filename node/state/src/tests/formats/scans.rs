@@ -72,7 +72,7 @@ pub(super) fn scan_records(fixtures: &mut Fixtures) {
         },
         first_seen_at: START,
     };
-    let report = Report { os: text("debian 12"), findings: vec![finding.clone()] };
+    let report = Report { os: text("debian 12"), findings: vec![finding.clone()], ..Report::default() };
     fixtures.written.push(("report", serde_json::to_string(&report).unwrap()));
     let (repository, digest, tags) = (name("a"), blob(1), vec![tag("v1")]);
     let (scan_type, counts) = (ScanType::Enhanced, SeverityCounts([1, 2, 3, 4, 5]));

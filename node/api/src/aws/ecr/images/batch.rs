@@ -13,7 +13,7 @@ use flotilla_registry::{
     access::{Action, Resource},
     image::ImageId,
 };
-use flotilla_service::{RequestedContent, ServiceError};
+use flotilla_service::{ObjectionKind, RequestedContent, ServiceError};
 use flotilla_state::ImageDeletion;
 use flotilla_transfer::TransferError;
 use flotilla_upstream::UpstreamError;
@@ -202,6 +202,8 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
         (failure::IMAGE_INACCESSIBLE, "The image is blocked by an operator of this registry");
     const VULNERABLE: FailureReason =
         (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because of its vulnerabilities");
+    const UNCHECKED: FailureReason =
+        (failure::IMAGE_INACCESSIBLE, "The repository refuses the image because no scan has checked it");
     const THROTTLED: FailureReason =
         (failure::UPSTREAM_TOO_MANY_REQUESTS, "The upstream registry limits the rate of requests");
     const UNAVAILABLE: FailureReason = (failure::UPSTREAM_UNAVAILABLE, "The upstream registry is not available");
@@ -231,7 +233,12 @@ fn classify_error(id: &ImageId, error: ServiceError) -> Result<FailureReason, Se
         ServiceError::Filtered { .. } => Ok(FILTERED),
         ServiceError::Offline { .. } => Ok(OFFLINE),
         ServiceError::Blocked { .. } => Ok(BLOCKED),
-        ServiceError::Vulnerable(_) => Ok(VULNERABLE),
+        ServiceError::Gated(objection) => match objection.kind {
+            ObjectionKind::Vulnerable => Ok(VULNERABLE),
+            ObjectionKind::Unchecked | ObjectionKind::Postponed => Ok(UNCHECKED),
+            // Fail the call, so that the client retries it and does not wait again for each further image.
+            ObjectionKind::Pending => Err(error),
+        },
         _ => Err(error),
     }
 }

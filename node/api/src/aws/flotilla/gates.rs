@@ -1,0 +1,189 @@
+//! Gates and VEX documents.
+
+use std::collections::BTreeSet;
+
+use flotilla_aws::{
+    ecr::{DescribeImageScanFindings, ImageIdentifier, ImageInput},
+    flotilla::*,
+    validate::InvalidParameter,
+};
+use flotilla_base::Timestamp;
+use flotilla_registry::{
+    Refusal,
+    access::{Action, Resource},
+    document::{Acceptance, FindingsCondition, Gate, GateCondition, ScanType, Vex},
+    scan::Severity,
+};
+use flotilla_service::{ObjectionKind, ServiceError};
+
+use crate::aws::{
+    Call, Failure, Handle, OpenTo, calls, ecr::findings::scan_not_found, page::Page, repository, repository_resource,
+};
+
+calls! {
+    "flotilla" registry {
+        ListScanGates: list_gates,
+        PutVexDocument: put_vex,
+        DeleteVexDocument: delete_vex,
+        ListVexDocuments: list_vex,
+    } repository {}
+}
+
+/// Returns the resource on which a caller needs the permission for a gate. A prefix's gate belongs to the registry.
+fn scope_resource(scope: &str) -> Result<Resource, InvalidParameter> {
+    if ScanGate::is_prefix(scope) { Ok(Resource::Registry) } else { repository_resource(scope) }
+}
+
+impl Handle for PutScanGate {
+    const ACTION: Action = Action("flotilla:PutScanGate");
+
+    fn resource(input: &ScanGate) -> Result<Resource, InvalidParameter> {
+        scope_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: ScanGate) -> Result<ScanGate, Failure> {
+        let (gates, scope) = (&call.services().gates, &input.repository_name);
+        let stored = match gates.get(call.permit, scope).await {
+            Err(ServiceError::Refused(Refusal::NoDocument(_))) => ScanGate::default(),
+            stored => gate_shape(&stored?),
+        };
+        let condition = FindingsCondition {
+            severity: Severity::from_name(&input.severity).unwrap_or_default(),
+            refuses_unchecked: input.refuse_unchecked.or(stored.refuse_unchecked).unwrap_or(ScanGate::is_prefix(scope)),
+            ignores_unfixed: input.ignore_unfixed.or(stored.ignore_unfixed).unwrap_or_default(),
+            accepted: acceptances(&input, &stored)?,
+        };
+        let is_report_only = input.report_only.or(stored.report_only).unwrap_or_default();
+        let gate = Gate { scope: scope.clone(), is_report_only, conditions: vec![GateCondition::Findings(condition)] };
+        gates.put(call.permit, gate.clone()).await?;
+        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..gate_shape(&gate) })
+    }
+}
+
+impl Handle for GetScanGate {
+    const ACTION: Action = Action("flotilla:GetScanGate");
+
+    fn resource(input: &ScanGateInput) -> Result<Resource, InvalidParameter> {
+        scope_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
+        let (gates, scope) = (&call.services().gates, &input.repository_name);
+        let gate = gates.get(call.permit, scope).await?;
+        Ok(ScanGate { warnings: Some(gates.warnings(call.permit, scope)), ..gate_shape(&gate) })
+    }
+}
+
+impl Handle for DeleteScanGate {
+    const ACTION: Action = Action("flotilla:DeleteScanGate");
+
+    fn resource(input: &ScanGateInput) -> Result<Resource, InvalidParameter> {
+        scope_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: ScanGateInput) -> Result<ScanGate, Failure> {
+        Ok(gate_shape(&call.services().gates.delete(call.permit, &input.repository_name).await?))
+    }
+}
+
+impl Handle for CheckFindings {
+    const ACTION: Action = Action("flotilla:CheckFindings");
+    const OPEN_TO: OpenTo = OpenTo::Signers;
+
+    fn resource(input: &CheckFindingsInput) -> Result<Resource, InvalidParameter> {
+        repository_resource(&input.repository_name)
+    }
+
+    async fn handle(call: Call<'_>, input: CheckFindingsInput) -> Result<CheckFindingsOutput, Failure> {
+        let call = call.requiring(DescribeImageScanFindings::ACTION, &Self::resource(&input)?).await?;
+        let image_id = Some(ImageIdentifier { image_digest: Some(input.image_digest), image_tag: None });
+        let image =
+            call.image(ImageInput { repository_name: input.repository_name, image_id, registry_id: None }).await?;
+        let (name, digest, services) = (&image.repository, &image.digest, call.services());
+        // This also fails if the repository's key closes it.
+        let status = services.scans.current_status(call.permit, name, digest).await?;
+        let status = status.ok_or_else(|| scan_not_found(&image, &image.id))?;
+        let severity = Severity::from_name(&input.severity).unwrap_or_default();
+        let (failure, decision) = services.gates.check(call.permit, name, digest, severity).await?;
+        let incomplete = (!status.is_complete()).then_some(status.description);
+        Ok(CheckFindingsOutput {
+            pending: failure.as_ref().is_some_and(|failure| failure.kind == ObjectionKind::Pending),
+            failure: failure.map(|failure| failure.reason).or(incomplete),
+            gate_objection: decision.refusal.or(decision.report).map(|objection| objection.reason),
+        })
+    }
+}
+
+async fn list_gates(call: Call<'_>, input: ListScanGatesInput) -> Result<ListScanGatesOutput, Failure> {
+    let page = Page::read::<ListScanGates>(call, input.next_token.as_deref(), None)?;
+    let mut gates = call.services().gates.list(call.permit, page.after.as_deref(), page.fetch_count());
+    let next_token = page.truncate::<ListScanGates, _>(call, &mut gates, |gate| gate.scope.clone())?;
+    Ok(ListScanGatesOutput { gates: gates.iter().map(gate_shape).collect(), next_token })
+}
+
+/// Combines the accepted ids of `input` with their details, as [`ScanGate`] describes.
+fn acceptances(input: &ScanGate, stored: &ScanGate) -> Result<Vec<Acceptance>, InvalidParameter> {
+    let ids: BTreeSet<String> = match &input.accepted_vulnerabilities {
+        Some(ids) => ids.iter().map(|id| id.to_uppercase()).collect(),
+        None => input.acceptances.iter().flatten().map(|given| given.id.to_uppercase()).collect(),
+    };
+    let details = input.acceptances.as_deref().or(stored.acceptances.as_deref()).unwrap_or_default();
+    let mut accepted: Vec<Acceptance> = Vec::new();
+    for id in ids {
+        for given in details.iter().filter(|given| given.id.eq_ignore_ascii_case(&id)) {
+            let only = given.repository_name.as_deref().map(|name| repository("acceptances.repositoryName", name));
+            accepted.push(Acceptance {
+                id: id.clone(),
+                repository: only.transpose()?,
+                reason: given.reason.clone(),
+                expires_at: given.expires_at.as_deref().and_then(Timestamp::from_rfc3339),
+            });
+        }
+        if accepted.last().is_none_or(|last| last.id != id) {
+            accepted.push(Acceptance { id, ..Acceptance::default() });
+        }
+    }
+    Ok(accepted)
+}
+
+fn gate_shape(gate: &Gate) -> ScanGate {
+    let condition = gate.findings().cloned().unwrap_or_default();
+    let mut ids: Vec<String> = condition.accepted.iter().map(|acceptance| acceptance.id.clone()).collect();
+    ids.dedup();
+    let acceptances = condition.accepted.into_iter().map(|acceptance| GateAcceptance {
+        id: acceptance.id,
+        reason: acceptance.reason,
+        expires_at: acceptance.expires_at.map(Timestamp::to_rfc3339),
+        repository_name: acceptance.repository.map(|name| name.to_string()),
+    });
+    ScanGate {
+        repository_name: gate.scope.clone(),
+        severity: condition.severity.name(ScanType::Basic).to_owned(),
+        accepted_vulnerabilities: Some(ids),
+        acceptances: Some(acceptances.collect()),
+        refuse_unchecked: Some(condition.refuses_unchecked),
+        ignore_unfixed: Some(condition.ignores_unfixed),
+        report_only: Some(gate.is_report_only),
+        warnings: None,
+    }
+}
+
+async fn put_vex(call: Call<'_>, input: PutVexDocumentInput) -> Result<VexDocument, Failure> {
+    let vex = Vex::parse(input.name, &input.document).map_err(|why| InvalidParameter::new("document", why))?;
+    call.services().gates.put_vex(call.permit, vex.clone()).await?;
+    Ok(vex_shape(vex))
+}
+
+async fn delete_vex(call: Call<'_>, input: VexDocumentInput) -> Result<VexDocument, Failure> {
+    Ok(vex_shape(call.services().configuration.delete(call.permit, &input.name).await?))
+}
+
+async fn list_vex(call: Call<'_>, _: ListVexDocumentsInput) -> Result<ListVexDocumentsOutput, Failure> {
+    let documents = call.services().configuration.list(call.permit, None, usize::MAX);
+    Ok(ListVexDocumentsOutput { documents: documents.into_iter().map(vex_shape).collect() })
+}
+
+fn vex_shape(vex: Vex) -> VexDocument {
+    let vulnerabilities = vex.statements.into_iter().filter_map(|statement| statement.ids.into_iter().next());
+    VexDocument { name: vex.name, vulnerabilities: vulnerabilities.collect() }
+}

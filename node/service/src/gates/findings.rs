@@ -1,0 +1,304 @@
+//! The condition of a gate that an image has no severe findings.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use flotilla_base::{Timestamp, causes, store::StoreError};
+use flotilla_oci::{Digest, Manifest, Name};
+use flotilla_registry::{
+    document::{Acceptance, FindingsCondition, ScanType},
+    scan::{Finding, Severity, SeverityCounts, might_run, unscannable_type},
+};
+use flotilla_runtime::{Tasks, TtlCache};
+use flotilla_state::{ImageScan, Op, ScanPriority, ScanResult, View};
+use tokio::time::Instant;
+
+use super::{CACHE_CAPACITY, Objection, ObjectionKind, Subject};
+use crate::{
+    Parts, ServiceError,
+    proposer::Proposer,
+    scans::{SCANNER_WAIT, blobs::ScanBlobs, missing_scanner, scan_type, status::MAX_MANIFESTS},
+};
+
+/// Maximum number of vulnerabilities that a refusal names.
+const MAX_NAMED: usize = 5;
+
+const REFUSED_TTL: Duration = Duration::from_secs(3600);
+
+/// A node asks for the scan of one image at most once in this time, however often clients retry.
+const REQUEST_INTERVAL: Duration = Duration::from_secs(20);
+
+pub(super) struct FindingsCheck {
+    blobs: Arc<ScanBlobs>,
+    proposer: Proposer,
+    tasks: Tasks,
+    started: Instant,
+    /// The refused findings, by the digest of a report and a hash of the settings that select them.
+    refused: TtlCache<(Digest, blake3::Hash), Option<Refused>>,
+    requested: TtlCache<(Name, Digest), ()>,
+}
+
+#[derive(Clone)]
+struct Refused {
+    count: u64,
+    /// The most severe vulnerabilities, or `None` if the report cannot be read.
+    ids: Option<String>,
+}
+
+/// The facts about one container image on which the decision rests.
+struct Evidence {
+    digest: Digest,
+    /// The spelling of the repository that knows the most about the image.
+    repository: Name,
+    scan: ImageScan,
+    result: Option<ScanResult>,
+    /// The counts of a result that this repository may not show: another repository's, or a deleted one.
+    other_counts: SeverityCounts,
+    /// The media type that prevents a scan.
+    unscannable: Option<String>,
+}
+
+/// The conditions of all gates of a repository as they are in effect, each with whether its gate only reports.
+pub(crate) struct Acceptances(Vec<(FindingsCondition, bool)>);
+
+impl Acceptances {
+    pub(crate) fn new(view: &View, repository: &Name, now: Timestamp) -> Self {
+        let names = view.rules.spellings(repository);
+        let gates = view.documents.gates_of(&names);
+        Self(gates.iter().filter_map(|it| Some((it.findings()?.in_effect(&names, now), it.is_report_only))).collect())
+    }
+
+    /// Returns a gate's acceptance of the finding, unless another gate still refuses it.
+    pub(crate) fn of(&self, finding: &Finding) -> Option<&Acceptance> {
+        let acceptance = self.0.iter().find_map(|(condition, _)| condition.acceptance(&finding.id))?;
+        self.enforced().all(|condition| !condition.refuses(finding)).then_some(acceptance)
+    }
+
+    fn enforced(&self) -> impl Iterator<Item = &FindingsCondition> {
+        self.0.iter().filter(|(_, is_report_only)| !is_report_only).map(|(condition, _)| condition)
+    }
+}
+
+impl FindingsCheck {
+    pub(super) fn new(parts: &Parts, blobs: Arc<ScanBlobs>, proposer: Proposer) -> Self {
+        let (refused, requested) = (TtlCache::new(CACHE_CAPACITY), TtlCache::new(CACHE_CAPACITY));
+        Self { blobs, proposer, tasks: parts.host.tasks.clone(), started: Instant::now(), refused, requested }
+    }
+
+    /// Returns the objection to a manifest. Its reason continues the words "the repository refuses".
+    pub(super) async fn objection(
+        &self,
+        subject: &Subject<'_>,
+        condition: &FindingsCondition,
+    ) -> Result<Option<Objection>, ServiceError> {
+        let severity = condition.severity.name(ScanType::Basic);
+        let vulnerable = |_, ids: &str| format!("images with vulnerabilities of severity {severity} or higher: {ids}");
+        self.strongest(subject, std::slice::from_ref(condition), &vulnerable, "unchecked images").await
+    }
+
+    /// Returns the objection to an unchecked image, or to a finding of at least `severity`. A finding does not count if
+    /// one gate exempts it and no other refuses it.
+    pub(super) async fn at_severity(
+        &self,
+        subject: &Subject<'_>,
+        severity: Severity,
+    ) -> Result<Option<Objection>, ServiceError> {
+        let gates = Acceptances::new(&subject.view, &subject.names[0], subject.now);
+        let accepted = gates.0.iter().flat_map(|(condition, _)| &condition.accepted);
+        let mut conditions = vec![FindingsCondition {
+            severity,
+            refuses_unchecked: true,
+            ignores_unfixed: gates.0.iter().any(|(condition, _)| condition.ignores_unfixed),
+            accepted: accepted.filter(|acceptance| acceptance.id != Acceptance::UNSUPPORTED).cloned().collect(),
+        }];
+        conditions
+            .extend(gates.enforced().map(|it| FindingsCondition { severity: it.severity.max(severity), ..it.clone() }));
+        let severity = severity.name(ScanType::Basic);
+        let vulnerable = |count, ids: &str| format!("findings of severity {severity} or higher: {count} ({ids})");
+        self.strongest(subject, &conditions, &vulnerable, "the image was not fully scanned").await
+    }
+
+    /// Returns the strongest objection of any condition to any of the subject's images. `vulnerable` and `unchecked`
+    /// give the words for its reason.
+    async fn strongest(
+        &self,
+        subject: &Subject<'_>,
+        conditions: &[FindingsCondition],
+        vulnerable: &(dyn Fn(u64, &str) -> String + Sync),
+        unchecked: &str,
+    ) -> Result<Option<Objection>, ServiceError> {
+        let ((images, is_whole), scan_type, mut strongest) = (images_of(subject)?, scan_type(&subject.view), None);
+        let missing_scanner = missing_scanner(&subject.view)?.filter(|_| self.started.elapsed() > SCANNER_WAIT);
+        for condition in conditions {
+            let condition = condition.in_effect(&subject.names, subject.now);
+            let mut objections = Vec::new();
+            for image in &images {
+                let (kind, mut reason, needs_scan) = match self.refused(image, &condition, scan_type).await {
+                    Some(Refused { count, ids }) => {
+                        let reason = vulnerable(count, ids.as_deref().unwrap_or("their names cannot be read now"));
+                        (ObjectionKind::Vulnerable, reason, ids.is_none())
+                    }
+                    None => {
+                        let Some((kind, why)) = image.why_unchecked(&condition, &subject.view) else { continue };
+                        let (kind, why) = match &missing_scanner {
+                            // Neither waiting nor trying again would help.
+                            Some(missing) if kind <= ObjectionKind::Postponed => {
+                                (ObjectionKind::Unchecked, missing.clone())
+                            }
+                            _ => (kind, why),
+                        };
+                        let needs_scan = kind == ObjectionKind::Pending
+                            || kind == ObjectionKind::Postponed && image.scan.failure.is_some();
+                        (kind, format!("{unchecked}: {}", why.trim_end_matches('.')), needs_scan)
+                    }
+                };
+                if image.digest != subject.digest {
+                    reason += &format!("; this concerns the index's image {}", image.digest);
+                }
+                let needs_scan_in = needs_scan.then(|| image.repository.clone());
+                let spares_index = kind != ObjectionKind::Vulnerable;
+                objections.push(Objection { kind, reason, image: image.digest, spares_index, needs_scan_in });
+            }
+            let are_all_alike = is_whole
+                && objections.len() == images.len()
+                && objections.iter().all(|objection| objection.kind == objections[0].kind);
+            for mut objection in objections {
+                objection.spares_index &= !are_all_alike;
+                objection.replace_weaker(&mut strongest);
+            }
+        }
+        Ok(strongest)
+    }
+
+    async fn refused(&self, image: &Evidence, condition: &FindingsCondition, scan_type: ScanType) -> Option<Refused> {
+        let result = image.result.as_ref()?;
+        let count = Some(result.counts(scan_type).at_least(condition.severity)).filter(|count| *count > 0)?;
+        let mut settings = blake3::Hasher::new();
+        settings.update(&[scan_type as u8, condition.severity as u8, condition.ignores_unfixed.into()]);
+        condition.accepted.iter().for_each(|acceptance| _ = settings.update(acceptance.id.as_bytes()).update(b" "));
+        let key = (result.report.digest, settings.finalize());
+        if let Some(refused) = self.refused.get(&key) {
+            return refused;
+        }
+        // Without the report it is unknown whether the findings are accepted, so the counts decide.
+        let Ok(report) = self.blobs.report(&result.report).await else { return Some(Refused { count, ids: None }) };
+        let (findings, mut seen) = (|| report.findings(scan_type).filter(|it| condition.refuses(it)), BTreeSet::new());
+        let ids: Vec<&str> = findings().map(|finding| finding.id.as_str()).filter(|id| seen.insert(*id)).collect();
+        let ids = match ids.len() {
+            0..=MAX_NAMED => ids.join(", "),
+            count => format!("{} and {} more", ids[..MAX_NAMED].join(", "), count - MAX_NAMED),
+        };
+        let count = SeverityCounts::of(findings(), scan_type).at_least(condition.severity);
+        let refused = (count > 0).then_some(Refused { count, ids: Some(ids) });
+        self.refused.put(key, refused.clone(), REFUSED_TTL);
+        refused
+    }
+
+    /// Moves the scan that an objection needs to the front of the queue, in the background.
+    pub(super) fn request_scan(&self, view: &View, objection: &Objection) {
+        let Some(repository) = objection.needs_scan_in.clone().filter(|_| view.meta.has_scan_details()) else { return };
+        let (tables, digest) = (view.tables(), objection.image);
+        let priority = || {
+            tables.image_scan(&repository, &digest).ok()??.pending?;
+            Some(tables.scan(&digest).ok()??.task?.priority)
+        };
+        let key = (repository.clone(), digest);
+        if self.requested.get(&key).is_some() || matches!(priority(), Some(ScanPriority::Requested(_))) {
+            return;
+        }
+        self.requested.put(key, (), REQUEST_INTERVAL);
+        let proposer = self.proposer.clone();
+        self.tasks.spawn("request a scan", async move {
+            if let Err(error) = proposer.propose_as_node(Op::ExpediteScan { repository, digest }).await {
+                tracing::debug!(error = causes(&error), "failed to request the scan for a gate");
+            }
+        });
+    }
+}
+
+impl Evidence {
+    /// Returns why an image without refused findings must not pass, if that is so.
+    fn why_unchecked(&self, condition: &FindingsCondition, view: &View) -> Option<(ObjectionKind, String)> {
+        // Even a gate that lets unchecked images pass waits for one that is known to have had severe findings.
+        if !condition.refuses_unchecked && self.other_counts.at_least(condition.severity) == 0 {
+            return None;
+        }
+        let (scan_type, is_queued) = (scan_type(view), self.scan.pending.is_some());
+        let unsupported =
+            |why| condition.acceptance(Acceptance::UNSUPPORTED).is_none().then_some((ObjectionKind::Unchecked, why));
+        let pending = || Some((ObjectionKind::Pending, "The scan has not ended yet. Try again shortly.".to_owned()));
+        if let Some(media_type) = &self.unscannable {
+            return unsupported(format!("An image with the media type '{media_type}' cannot be scanned."));
+        }
+        // A result stays valid if a later scan fails, so that pulls survive the loss of the scanners.
+        let result = self.result.as_ref().filter(|result| result.details.is_some() || !view.meta.has_scan_details());
+        match (result, &self.scan.failure) {
+            (Some(result), _) if result.lacks_jars(scan_type) && is_queued => pending(),
+            (Some(result), _) if result.lacks_jars(scan_type) => {
+                Some((ObjectionKind::Postponed, result.gap(scan_type)?))
+            }
+            (Some(result), _) => unsupported(result.unsupported(scan_type).or_else(|| result.gap(scan_type))?),
+            (None, Some(failure)) if !is_queued => match failure.reason.clone() {
+                why if why.starts_with("UnsupportedImageError") => unsupported(why),
+                why if failure.is_temporary || self.scan.is_due(None, None) => Some((ObjectionKind::Postponed, why)),
+                why => Some((ObjectionKind::Unchecked, why)),
+            },
+            (None, _) => pending(),
+        }
+    }
+}
+
+/// Returns the subject if it is a container image, or the stored container images of an index. An artifact, such as a
+/// signature or a chart, has none. Also returns whether those are all its images.
+fn images_of(subject: &Subject<'_>) -> Result<(Vec<Evidence>, bool), StoreError> {
+    let (tables, scan_type) = (subject.view.tables(), scan_type(&subject.view));
+    let (mut waiting, mut seen, mut images) = (vec![subject.digest], BTreeSet::new(), Vec::new());
+    let mut is_whole = true;
+    while let Some(digest) = waiting.pop() {
+        let mut stored = Vec::new();
+        for name in &subject.names {
+            if let Some(image) = tables.image(name, &digest)? {
+                stored.push((name, image, tables.image_scan(name, &digest)?.unwrap_or_default()));
+            }
+        }
+        let best = stored.into_iter().min_by_key(|(_, _, scan)| !scan.has_result);
+        let (repository, manifest, scan) = match (best, subject.served) {
+            // Only a container image has a result, so its manifest need not be parsed.
+            (Some((name, _, scan)), _) if scan.has_result => (name, None, scan),
+            (Some((name, image, scan)), _) => (name, tables.parsed_manifest(&image)?, scan),
+            (None, _) if digest != subject.digest => {
+                is_whole = false;
+                continue;
+            }
+            (None, served) => {
+                let manifest = served.and_then(|it| Manifest::parse(Some(&it.media_type.0), &it.bytes).ok());
+                (&subject.names[0], manifest, ImageScan::default())
+            }
+        };
+        let unscannable = manifest.as_ref().and_then(unscannable_type).map(|media_type| media_type.0.clone());
+        match manifest {
+            Some(index) if index.media_type.is_index() => {
+                let children = index.children.iter().map(|child| child.digest);
+                waiting.extend(children.filter(|child| seen.len() < MAX_MANIFESTS && seen.insert(*child)));
+            }
+            Some(artifact) if unscannable.is_some() && !might_run(&artifact) => {}
+            _ => {
+                let (result, other_counts) = match tables.scan(&digest)?.and_then(|record| record.result) {
+                    Some(result) if scan.has_result => (Some(result), SeverityCounts::default()),
+                    // Below level 12 a pull cannot request the scan for which it would wait.
+                    _ if !subject.view.meta.has_scan_details() => Default::default(),
+                    Some(result) => (None, result.counts(scan_type)),
+                    None => (None, tables.former_counts(&digest, scan_type)?.unwrap_or_default()),
+                };
+                images.push(Evidence {
+                    digest,
+                    repository: repository.clone(),
+                    scan,
+                    result,
+                    other_counts,
+                    unscannable,
+                });
+            }
+        }
+    }
+    Ok((images, is_whole && seen.len() < MAX_MANIFESTS))
+}
