@@ -19,6 +19,7 @@ mod registry;
 mod round_trip;
 mod scan;
 mod tar;
+mod vex;
 
 use clap::Subcommand;
 
@@ -57,6 +58,9 @@ pub enum ImageCommand {
         /// Id of the vulnerability
         id: String,
     },
+    /// Manage the OpenVEX documents that suppress findings
+    #[command(subcommand)]
+    Vex(vex::VexCommand),
     /// Write images into an archive that skopeo, podman, containerd and docker read
     Export(ExportOptions),
     /// Put the images of an archive into repositories
@@ -125,6 +129,7 @@ pub(crate) async fn run(
         ImageCommand::Scan(options) => scan::run(options, session).await,
         ImageCommand::Sbom { image } => packages::sbom(&image, session).await,
         ImageCommand::Affected { id } => packages::affected(id, session).await,
+        ImageCommand::Vex(command) => vex::run(command, session).await,
         ImageCommand::Export(options) => export::run(options, session, environment).await,
         ImageCommand::Import(options) => import::run(options, session, environment).await,
         ImageCommand::Block { image, reason } => blocks::block(&image, reason, session).await,
