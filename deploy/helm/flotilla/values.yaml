@@ -47,6 +47,10 @@ rules:
 #   team: {AppliedFor: [CREATE_ON_PUSH], ImageTagMutability: IMMUTABLE}
 templates: {}
 
+# Gates by scope, with the properties of Flotilla::Registry::Gate. They need an image with Trivy. For example:
+#   docker-hub/: {Severity: HIGH, IgnoreUnfixed: true}
+gates: {}
+
 # Further CloudFormation resources for `flotilla apply`, by logical id. They appear in a Job, so put no secret here.
 extraResources: {}
 
@@ -60,7 +64,8 @@ region:
   # Fixed once the nodes have joined, like dr.
   name: us-east-1
   dr: false
-  # Peer addresses (host:port) in an existing cluster. This release then joins it, and applies no rules or templates.
+  # Peer addresses (host:port) in an existing cluster. This release then joins it, and applies no rules, templates
+  # or gates.
   join: []
   # A domain in which POD.DOMAIN resolves to each pod from all regions. Default: that of the headless Service.
   peerDomain: ""

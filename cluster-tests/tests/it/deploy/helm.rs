@@ -63,6 +63,7 @@ fn wrong_values_are_refused_with_their_name() {
         ("rules: {'a b': {upstream: quay.io}}", "'a b'"),
         ("rules: {quay: {deny: ['a --offline']}}", "/rules/quay/deny/0"),
         ("templates: {team: {Description: x}}", "missing property 'AppliedFor'"),
+        ("gates: {team/: {ReportOnly: true}}", "missing property 'Severity'"),
         ("config: {node: {name: n1}}", "the chart sets config.node.name"),
         ("mirror: {hostsDir: /etc}", "/mirror/hostsDir"),
         ("service: {type: LoadBalancer}", "set anonymousPull.networks"),
@@ -79,6 +80,14 @@ fn wrong_values_are_refused_with_their_name() {
     let home = TempDir::new().unwrap();
     let without_image = helm(&tool, "template", home.path()).output().unwrap();
     assert!(String::from_utf8_lossy(&without_image.stderr).contains("set image.repository"));
+}
+
+#[test]
+fn a_gate_becomes_a_resource_of_the_stack() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let job = rendered(&tool, "gates: {docker-hub/: {Severity: HIGH}}", "hook-apply.yaml").replace('\\', "");
+    let gate = r#"{"Properties":{"Scope":"docker-hub/","Severity":"HIGH"},"Type":"Flotilla::Registry::Gate"}"#;
+    assert!(job.contains(gate), "{job}");
 }
 
 #[test]

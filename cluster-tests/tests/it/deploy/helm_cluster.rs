@@ -372,6 +372,7 @@ fn rules_and_logins_follow_the_values() {
     let values = json!({
         "rules": {"docker-hub": {"loginSecret": "hub", "anonymous": true, "deny": ["evil/*"]}},
         "templates": {"team": {"AppliedFor": ["CREATE_ON_PUSH"], "Description": description}},
+        "gates": {"team/": {"Severity": "HIGH"}},
         "extraResources": {"App": {"Type": "AWS::ECR::Repository", "Properties": {"RepositoryName": "own/app"}}},
     });
     fs::write(site.kubernetes.path("rules.json"), values.to_string()).unwrap();
@@ -384,6 +385,7 @@ fn rules_and_logins_follow_the_values() {
     let templates = site.kubernetes.json(&admin("template list --json"));
     assert_eq!(templates["repositoryCreationTemplates"][0]["description"], description);
     site.sh(&admin("repository show own/app"));
+    assert_eq!(site.kubernetes.json(&admin("repository gate team/ --json"))["refuseUnchecked"], true);
     site.sh(&admin("rule add gcr"));
 
     site.upgrade("--set-json 'rules.docker-hub.deny=[]'");

@@ -1,4 +1,4 @@
-{{- /* Rules and templates belong to the whole cluster, so only the release that creates it applies them. */}}
+{{- /* Rules, templates and gates belong to the whole cluster, so only the release that creates it applies them. */}}
 {{- if not .Values.region.join }}
 {{- $resources := deepCopy .Values.extraResources }}
 {{- $parameters := dict }}
@@ -37,6 +37,14 @@
     {{- $id := printf "Template%s%s" (regexReplaceAll "[^A-Za-z0-9]" $prefix "") (sha256sum $prefix | trunc 6) }}
     {{- $properties := merge (dict "Prefix" $prefix) $template }}
     {{- $_ := set $resources $id (dict "Type" "AWS::ECR::RepositoryCreationTemplate" "Properties" $properties) }}
+  {{- end }}
+{{- end }}
+
+{{- range $scope, $gate := .Values.gates }}
+  {{- if $gate }}
+    {{- $id := printf "Gate%s%s" (regexReplaceAll "[^A-Za-z0-9]" $scope "") (sha256sum $scope | trunc 6) }}
+    {{- $properties := set (deepCopy $gate) "Scope" $scope }}
+    {{- $_ := set $resources $id (dict "Type" "Flotilla::Registry::Gate" "Properties" $properties) }}
   {{- end }}
 {{- end }}
 

@@ -5,6 +5,7 @@ mod alias;
 mod cache_rule;
 pub(super) mod creation_template;
 mod exclusion;
+pub(super) mod gate;
 mod holder;
 pub(super) mod key;
 mod managed_policy;
@@ -84,6 +85,8 @@ pub(super) static KINDS: &[&ResourceKind] = &[
     &alias::KIND,
     &secret::KIND,
     &repository::KIND,
+    // A prefix's gate precedes the cache rules, so that no image is pulled before it holds.
+    &gate::KIND,
     &creation_template::KIND,
     &cache_rule::KIND,
     &registry::REPLICATION,

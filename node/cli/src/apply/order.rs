@@ -2,12 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use flotilla_aws::flotilla::ScanGate;
 use serde_json::Value;
 
 use super::{
     TemplateError,
     evaluate::references,
-    kind::{creation_template, repository},
+    kind::{creation_template, gate, repository},
     supplied::SCENARIO,
     template::{Resource, Template},
 };
@@ -44,6 +45,10 @@ pub(super) fn groups<'a>(
         if waiting.keys().any(|name| is(name, may_supply_settings)) && !ready.iter().all(|name| is_repository(name)) {
             ready.retain(|name| !is_repository(name));
         }
+        // The gate of one repository needs that repository, or a cache rule that covers it.
+        if !ready.iter().all(|name| is(name, may_gate_one_repository)) {
+            ready.retain(|name| !is(name, may_gate_one_repository));
+        }
         waiting.retain(|name, _| !ready.contains(name));
         for needs in waiting.values_mut() {
             needs.retain(|needed| !ready.contains(needed));
@@ -51,6 +56,11 @@ pub(super) fn groups<'a>(
         groups.push(ready);
     }
     Ok(groups)
+}
+
+fn may_gate_one_repository(resource: &Resource) -> bool {
+    let scope = resource.properties.get("Scope").and_then(Value::as_str);
+    resource.kind == gate::KIND.name && !scope.is_some_and(ScanGate::is_prefix)
 }
 
 /// Returns whether the resource is a creation template that applies to `CreateRepository`, or may do so once its

@@ -50,6 +50,8 @@ fn identify(
     };
     match (wanted.get(property), generated) {
         (Some(name), _) if !is_known(name) => Err(TemplateError::Name(property)),
+        // A final slash makes a gate's scope a prefix.
+        (Some(Value::String(scope)), _) if kind.name == super::kind::gate::KIND.name => Ok(scope.clone()),
         (Some(Value::String(name)), _) if !name.is_empty() => Ok(name.trim_end_matches('/').to_owned()),
         (_, Some(generated)) => Ok(generated),
         _ => Err(TemplateError::Name(property)),

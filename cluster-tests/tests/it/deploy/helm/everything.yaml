@@ -14,6 +14,8 @@ rules:
   quay: null
 templates:
   team: {AppliedFor: [CREATE_ON_PUSH]}
+gates:
+  docker-hub/: {Severity: HIGH, IgnoreUnfixed: true}
 extraResources:
   App: {Type: "AWS::ECR::Repository", Properties: {RepositoryName: team/app}}
 anonymousPull: {networks: [10.1.0.0/16]}
