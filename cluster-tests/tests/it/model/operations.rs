@@ -14,7 +14,7 @@ use super::{
     client::{Attempt, Node, done_if, download, ensure, put_manifest, send, upload},
     compare,
     plan::{Hiccup, Operation},
-    reference::{KeyState, Model},
+    reference::{KeyState, Model, Verdict},
     site::{FAR_REGION, LOGIN, PRIVATE_HOST, Site, eventually},
 };
 use crate::support::{
@@ -104,7 +104,13 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::Import { repository, item, .. } if model.state.repositories[repository].images.contains(&item) => Ok(()),
         O::Import { repository, item, .. } => {
             let tag = model.catalogue.fixed_tag(item).unwrap();
-            download(&node.root(), &manifest_path(name(repository), &tag), &image(item).manifest)?;
+            let path = manifest_path(name(repository), &tag);
+            if model.verdict(repository, item) == Verdict::ManifestRefused {
+                let status = send(&node.root(), "GET", &path, &[200, 403])?.status;
+                assert!(status == 403 || !REPOSITORIES[repository].is_private, "the first pull passed a prefix's gate");
+            } else {
+                download(&node.root(), &path, &image(item).manifest)?;
+            }
             // A node that cannot record an import serves it all the same, and forgets it at a restart.
             let input = json!({"repositoryName": name(repository), "imageIds": [{"imageTag": tag}]});
             node.ecr("DescribeImages", &input).map(drop)
@@ -127,14 +133,13 @@ pub fn attempt(site: &mut Site<'_>, node: &Node, model: &Model<'_>, operation: &
         O::Lifecycle { repository, keep } => keep_newest(node, name(repository), keep),
         O::Collect => collect(site, node),
         O::Evict => run("cache evict --to 0%".to_owned()),
-        O::Gate { repository, is_on: false } => run(format!("repository gate {} --off", name(repository))),
-        O::Gate { repository, is_on: true } => {
-            for item in model.to_scan(repository) {
-                let scanned = node.run(&format!("image scan {}@{} --wait", name(repository), image(item).digest()))?;
-                ensure(scanned.contains("CVE-2023-4911"), || format!("the scan found no vulnerability: {scanned}"))?;
-            }
-            run(format!("repository gate {} --severity high", name(repository)))
-        }
+        O::Gate { repository, is_on } => run(match (REPOSITORIES[repository].is_private, is_on) {
+            // The gate of a prefix also refuses unchecked images. The clean items have no list of packages.
+            (true, true) => "repository gate private/ --severity high --accept unsupported".to_owned(),
+            (true, false) => "repository gate private/ --off".to_owned(),
+            (false, true) => format!("repository gate {} --severity high", name(repository)),
+            (false, false) => format!("repository gate {} --off", name(repository)),
+        }),
         O::Block { item, is_on: true } => run(format!("image block {SCRATCH}@{} --reason test", image(item).digest())),
         O::Block { item, is_on: false } => {
             done_if("ResourceNotFound", run(format!("image unblock {SCRATCH}@{}", image(item).digest())))

@@ -80,7 +80,7 @@ pub enum Operation {
     Collect,
     /// Evicts all that can be evicted.
     Evict,
-    /// Sets or removes the gate. Setting it also scans the repository's vulnerable images.
+    /// Sets or removes the gate. The gate itself must cause the scans that it needs.
     Gate {
         repository: RepositoryId,
         is_on: bool,

@@ -23,7 +23,6 @@ pub struct Contents {
     /// Signatures and artifacts that may or may not exist, such as those of a deleted image. They must do no harm.
     pub leftovers: BTreeSet<ItemId>,
     pub has_gate: bool,
-    scanned: BTreeSet<ItemId>,
     /// The images that the replication rule has covered.
     replicated: BTreeSet<ItemId>,
     /// Deleted or refused images whose blobs the repository may keep until the next collection.
@@ -91,7 +90,7 @@ impl<'a> Model<'a> {
         let contents = &self.state.repositories[repository];
         if !self.state.is_open(repository) {
             Verdict::Closed
-        } else if self.state.blocked.contains(&item) || contents.has_gate && contents.scanned.contains(&item) {
+        } else if self.state.blocked.contains(&item) || contents.has_gate && self.has_vulnerable_part(item) {
             Verdict::ManifestRefused
         } else {
             Verdict::Served
@@ -134,11 +133,8 @@ impl<'a> Model<'a> {
         })
     }
 
-    /// Returns the images that setting the repository's gate scans.
-    pub fn to_scan(&self, repository: RepositoryId) -> Vec<ItemId> {
-        let is_wanted =
-            |item: &ItemId| self.catalogue.items[*item].is_vulnerable() && !self.state.blocked.contains(item);
-        self.state.repositories[repository].images.iter().copied().filter(is_wanted).collect()
+    fn has_vulnerable_part(&self, item: ItemId) -> bool {
+        self.catalogue.with_children(item).into_iter().any(|part| self.catalogue.items[part].is_vulnerable())
     }
 
     /// Returns whether the model can say what the step does.
@@ -159,6 +155,15 @@ impl<'a> Model<'a> {
         use Operation as O;
         let Some(fault) = self.fault else { return true };
         match operation {
+            // The fault may fail the scan on which the gate's answer depends.
+            O::Push { repository, item, .. }
+            | O::Import { repository, item, .. }
+            | O::Export { to: repository, item, .. }
+                if self.state.repositories[*repository].has_gate
+                    && (self.has_vulnerable_part(*item) || REPOSITORIES[*repository].is_private) =>
+            {
+                false
+            }
             O::Restore | O::Drain { .. } | O::Evict | O::Gate { is_on: true, .. } => false,
             // This waits for all disks.
             O::Collect => matches!(fault, Fault::RollBack(_) | Fault::Outage(_)),
@@ -199,8 +204,10 @@ impl<'a> Model<'a> {
             O::Recreate { repository } => state.is_open(repository) && REPOSITORIES[repository].upstream_name.is_none(),
             O::Lifecycle { repository, .. } => !state.repositories[repository].images.is_empty(),
             O::Gate { repository, is_on } => {
-                let has_gate = state.repositories[repository].has_gate;
-                if is_on { state.is_open(repository) && !self.to_scan(repository).is_empty() } else { has_gate }
+                let Contents { images, has_gate, .. } = &state.repositories[repository];
+                // The layers of a blocked image cannot be scanned.
+                let can_scan = state.is_open(repository) && images.iter().all(|item| !state.blocked.contains(item));
+                if is_on { can_scan && images.iter().any(|item| items[*item].is_vulnerable()) } else { *has_gate }
             }
             O::Block { item, is_on } => {
                 let is_image = items[item].subject().is_none() && items[item].children().is_empty();
@@ -265,11 +272,7 @@ impl<'a> Model<'a> {
             }
             O::Lifecycle { repository, keep } => self.keep_newest(repository, keep),
             O::Collect => self.state.repositories.iter_mut().for_each(|contents| contents.uncollected.clear()),
-            O::Gate { repository, is_on } => {
-                let scanned = if is_on { self.to_scan(repository) } else { Vec::new() };
-                self.state.repositories[repository].scanned.extend(scanned);
-                self.state.repositories[repository].has_gate = is_on;
-            }
+            O::Gate { repository, is_on } => self.state.repositories[repository].has_gate = is_on,
             O::Block { item, is_on: true } => _ = self.state.blocked.insert(item),
             O::Block { item, is_on: false } => _ = self.state.blocked.remove(&item),
             O::SetKey { key, state } => self.state.keys[key] = state,
@@ -321,7 +324,6 @@ impl<'a> Model<'a> {
         let gone = self.catalogue.with_attached(vec![item], |attached| contents.images.contains(&attached));
         contents.images.retain(|held| !gone.contains(held));
         contents.tags.retain(|_, tagged| !gone.contains(tagged));
-        contents.scanned.remove(&item);
         contents.replicated.remove(&item);
         contents.leftovers.extend(&gone[1..]);
         if is_covered { &mut contents.restorable } else { &mut contents.uncollected }.insert(item);
