@@ -13,7 +13,7 @@ use tempfile::TempDir;
 use crate::{
     Upstream, Wire,
     clients::{Docker, find, installed, run},
-    scanning::DATABASE_HOST,
+    scanning::{DATABASE_HOST, FALLBACK_HOST},
 };
 
 /// The name that the image has in the Compose file and in the Helm chart.
@@ -69,11 +69,11 @@ impl DockerHost {
     }
 
     /// Starts an upstream that containers can reach. Also returns the line for an environment file that makes nodes use
-    /// it in place of Docker Hub and of the source of Trivy's database.
+    /// it in place of Docker Hub and of the sources of Trivy's database.
     pub fn upstream(&self) -> (Upstream, String) {
         let [near, _] = self.wire.ends();
         let upstream = Upstream::start_at(near.address);
-        let hosts = ["registry-1.docker.io", DATABASE_HOST];
+        let hosts = ["registry-1.docker.io", DATABASE_HOST, FALLBACK_HOST];
         let hosts = hosts.map(|host| format!(r#""{host}" = {{ base_url = "{}" }}"#, upstream.url()));
         (upstream, format!("FLOTILLA_UPSTREAM_HOSTS={{ {} }}\n", hosts.join(", ")))
     }

@@ -4,4 +4,4 @@ mod bolt;
 mod database;
 pub mod images;
 
-pub use database::{Advisories, DATABASE_HOST, DATABASE_NAME, artifact, gzip};
+pub use database::{Advisories, DATABASE_HOST, DATABASE_NAME, FALLBACK_HOST, artifact, gzip};

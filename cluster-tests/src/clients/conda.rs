@@ -52,6 +52,11 @@ impl Cosign {
         command
     }
 
+    #[track_caller]
+    pub fn log_in(&self, host: &str, user: &str, password: &str) {
+        run(&mut self.command(&["login", host, "--username", user, "--password", password]));
+    }
+
     /// Attaches a signature to each image as a referrer.
     #[track_caller]
     pub fn sign_as_referrer(&self, images: &[String]) {

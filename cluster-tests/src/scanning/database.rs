@@ -14,6 +14,9 @@ use crate::{Content, Image, image::OCI_MANIFEST};
 pub const DATABASE_HOST: &str = "public.ecr.aws";
 pub const DATABASE_NAME: &str = "aquasecurity/trivy-db";
 
+/// The registry that a cluster tries when the first one fails.
+pub const FALLBACK_HOST: &str = "ghcr.io";
+
 /// The content of a vulnerability database. The ids are real, but the ratings and texts are made up.
 #[derive(Clone, Debug, Default)]
 pub struct Advisories(Bucket);

@@ -3,6 +3,9 @@
 mod alerts;
 mod cluster;
 mod databases;
+mod exemptions;
 mod failures;
 mod findings;
 pub(crate) mod fixture;
+mod gates;
+mod parity;

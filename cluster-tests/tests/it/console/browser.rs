@@ -7,7 +7,7 @@ use cluster_tests::{
     aws::Aws,
     clients::{Browser, Docker, Python, Trivy, required, run},
     cluster::Builder,
-    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, images},
+    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, FALLBACK_HOST, images},
     upstream::{Mock, PROFILES},
     wait_for,
 };
@@ -34,7 +34,7 @@ fn with_scanner(builder: Builder, advisories: &Advisories) -> Option<(Builder, U
     let (trivy, publisher) = (required(Trivy::find(), "trivy")?, Upstream::start());
     publisher.put(DATABASE_NAME, "2", &advisories.artifact(20));
     let builder = builder.config(&format!("[scanning]\ntrivy = \"{}\"", trivy.path().display()));
-    Some((builder.upstream(DATABASE_HOST, &publisher), publisher))
+    Some((builder.upstream(DATABASE_HOST, &publisher).upstream(FALLBACK_HOST, &publisher), publisher))
 }
 
 #[test]

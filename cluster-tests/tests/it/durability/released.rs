@@ -14,7 +14,7 @@ use cluster_tests::{
     clients::Trivy,
     image::ACCEPT_ALL,
     process::{ANY_DISK, Builder},
-    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, images},
+    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, FALLBACK_HOST, images},
     wait_for,
 };
 use serde_json::json;
@@ -92,6 +92,7 @@ fn serve(program: &str, data: &Path, hub: &Upstream, scanning: &str) -> Builder 
     let config = data.with_extension("toml");
     let text = format!(
         "[node]\ndata_dir = '{}'\n{ANY_DISK}[upstream.hosts.'{DOCKER_HUB}']\nbase_url = '{hub}'\n\
+         [upstream.hosts.'{FALLBACK_HOST}']\nbase_url = '{hub}'\n\
          [upstream.hosts.'{DATABASE_HOST}']\nbase_url = '{hub}'\n[scanning]\n{scanning}\n\
          [http]\nlisten = ['127.0.0.1:0']\ndrain_delay_seconds = 0\n",
         data.display(),
@@ -161,6 +162,23 @@ fn data_folders_and_backup_of_0_1_0_open_with_all_content() {
 #[test]
 fn data_folders_and_backup_of_0_2_0_open_with_all_content() {
     open_archive(RELEASE_0_2, assert_has_content_of_0_2);
+}
+
+#[test]
+fn a_scan_result_of_0_2_0_is_made_again_from_the_layers() {
+    let Some(trivy) = cluster_tests::clients::required(Trivy::find(), "trivy") else { return };
+    let (folder, hub) = (tempfile::tempdir().unwrap(), Upstream::start());
+    hub.put(DATABASE_NAME, "2", &Advisories::common().artifact(0));
+    run(Command::new("tar").args(["--no-same-owner", "-xzf"]).arg(archive(RELEASE_0_2)).current_dir(&folder));
+    let scanning = format!("trivy = '{}'", trivy.path().display());
+    let node = serve(FLOTILLA, &folder.path().join("stopped"), &hub, &scanning).start();
+    node.run(&["upgrade", "finalize"]);
+    let found = || ended(&Aws::root(&node), SCANNED);
+    wait_for("the new result", common::WAIT_TIMEOUT, || {
+        found()["imageScanStatus"]["description"] == "The scan was completed successfully."
+    });
+    assert_eq!(node.metrics().sum("flotilla_scan_sboms_total", &[]), Some(1.0));
+    assert_eq!(ids(&found()), ["CVE-2023-4911"]);
 }
 
 #[expect(clippy::print_stdout, reason = "a failed test shows which folder it opened")]

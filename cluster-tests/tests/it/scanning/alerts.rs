@@ -76,9 +76,7 @@ fn a_pull_leads_to_findings_and_an_alert_and_a_newer_database_adds_a_finding_wit
     });
 
     node.run(&["repository", "gate", APP, "--severity", "high", "--accept", "cve-2023-4911"]);
-    // Even after `docker rmi`, a daemon keeps the image's manifest for a while and does not ask for it again.
-    drop(docker);
-    let docker = Docker::start().unwrap();
+    // The daemon has the image's manifest, so it asks only for the index.
     let refusal = String::from_utf8(docker.command(&["pull", &reference]).output().unwrap().stderr).unwrap();
     assert!(
         refusal.contains("refuses images with vulnerabilities of severity HIGH or higher: CVE-2026-0001"),

@@ -1,6 +1,6 @@
 //! Scans in a cluster: nodes without Trivy, lost nodes, and the blobs of the results.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, os::unix::fs::PermissionsExt, path::Path};
 
 use cluster_tests::{
     Image,
@@ -39,6 +39,24 @@ fn without_trivy_everything_says_how_to_install_it_and_then_one_node_is_enough()
     assert!(fixture.run("status").1.contains("Trivy on n3, database 20h old"));
 }
 
+/// Makes a script in Trivy's place delay the node's check of it, and then fail as Trivy 0.65 does.
+#[test]
+fn a_scan_waits_for_a_starting_trivy_and_an_old_one_is_named() {
+    let Some(trivy) = required(Trivy::find(), "trivy") else { return };
+    let folder = tempfile::tempdir().unwrap();
+    let script = folder.path().join("trivy");
+    let text = "#!/bin/bash\nwhile [[ $1 == --version && ! -e $0.go ]]; do sleep 0.1; done\n\
+                [[ $1 == --version ]] || { echo 'FATAL open cache/db/trivy.db: permission denied' >&2; exit 1; }\n";
+    fs::write(&script, text).unwrap();
+    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    let config = format!("[scanning]\ntrivy = \"{}\"", script.display());
+    let fixture = Fixture::start_with(trivy, 1, |builder| builder.config(&config));
+    fixture.push("team/app", &images::with_old_glibc(1));
+    assert_eq!(status(&fixture.aws().ecr("DescribeImageScanFindings", &latest("team/app"))), "IN_PROGRESS");
+    fs::write(script.with_extension("go"), "").unwrap();
+    assert_status(&ended(&fixture.aws(), "team/app"), "FAILED", "install Trivy 0.69 or later");
+}
+
 /// Returns the names of the complete blobs in a node's data folder.
 fn blobs(folder: &Path) -> BTreeSet<String> {
     let names = files_below(&folder.join("blobs/sealed")).into_iter().filter(|file| file.extension().is_none());
@@ -69,9 +87,11 @@ fn another_node_finishes_the_scan_of_a_killed_one_and_results_live_as_long_as_th
     let known = format!("{database}{}", String::from_utf8_lossy(&slow.manifest.bytes()));
     let results =
         |node: usize| blobs(fixture.cluster.node(node).folder()).iter().filter(|it| !known.contains(*it)).count();
-    wait_for("three copies of the SBOM and the report", WAIT_TIMEOUT, || (0..3).all(|node| results(node) == 2));
+    wait_for("three copies of the SBOM, the analysis and the report", WAIT_TIMEOUT, || {
+        (0..3).all(|node| results(node) == 3)
+    });
     fixture.aws().ecr("DeleteRepository", &json!({"repositoryName": "team/app", "force": true}));
-    wait_for("both to be deleted", WAIT_TIMEOUT, || {
+    wait_for("all to be deleted", WAIT_TIMEOUT, || {
         // The grace period is measured in the cluster's time, which advances with each write.
         fixture.aws().ecr("PutRegistryScanningConfiguration", &json!({"scanType": "BASIC"}));
         (0..3).all(|node| results(node) == 0)

@@ -11,7 +11,10 @@ use cluster_tests::{
 use serde_json::json;
 
 use super::fixture::{DATABASE, Fixture, assert_status, ended, ids, status};
-use crate::support::{common::WAIT_TIMEOUT, push};
+use crate::support::{
+    common::{WAIT_TIMEOUT, manifest_path},
+    push,
+};
 
 #[test]
 fn a_database_that_is_empty_broken_or_older_is_never_used() {
@@ -39,6 +42,31 @@ fn a_database_that_is_empty_broken_or_older_is_never_used() {
         assert_eq!(scanning["databaseUpdatedAt"], in_use);
     }
     assert_eq!(ids(&fixture.scan("team/other", &images::with_old_glibc(2))), ["CVE-2023-4911"]);
+}
+
+#[test]
+fn the_second_source_provides_the_first_database_and_newer_ones_while_the_first_source_fails() {
+    let Some(mut fixture) = Fixture::start(1, "") else { return };
+    fixture.publisher.untag(DATABASE_NAME, "2");
+    fixture.fallback.put(DATABASE_NAME, "2", &Advisories::common().artifact(9));
+    assert_eq!(ids(&fixture.scan("team/app", &images::with_old_glibc(1))), ["CVE-2023-4911"]);
+    fixture.publish(&Advisories::common().artifact(5));
+    wait_for("the first source's database", WAIT_TIMEOUT, || fixture.run("status").1.contains("database 5h old"));
+
+    fixture.publisher.off();
+    fixture.fallback.put(DATABASE_NAME, "2", &Advisories::common().artifact(1));
+    for rule in ["flotilla-scanning", "flotilla-scanning/fallback"] {
+        fixture.must(&format!("rule set {rule} --revalidate-after 1"));
+    }
+    wait_for("the cached tag to become stale", WAIT_TIMEOUT, || {
+        push::root(&fixture.cluster, 0).get(&manifest_path(DATABASE, "2"));
+        fixture.cluster.sum("flotilla_pulls_total", &[r#"result="stale""#]) > 0.0
+    });
+    // A node looks for a database when it starts, and then once a minute.
+    fixture.cluster.kill(0);
+    fixture.cluster.restart(0);
+    wait_for("the second source's database", WAIT_TIMEOUT, || fixture.run("status").1.contains("database 1h old"));
+    assert_eq!(fixture.publisher.count("GET", "trivy-java-db/manifests/1"), 0, "no image has needed the Java index");
 }
 
 /// Writes two JAR files, of which only the first names its artifact, and a Java index that knows the second's hash.
@@ -72,6 +100,12 @@ fn a_site_without_a_network_pushes_the_database_and_may_add_the_java_index() {
     push::image(&root, DATABASE, "2", &Advisories::common().artifact(1));
     fixture.use_enhanced("SCAN_ON_PUSH");
     assert_eq!(ids(&fixture.scan("team/without", &image(1))), ["CVE-2021-44228"]);
+    let (code, text) = fixture.run("image scan team/without --wait");
+    assert!(code == 0 && text.contains("Its JARs went unchecked"), "{text}");
+    fixture.must("repository gate team/without --severity high --refuse-unchecked --accept CVE-2021-44228");
+    let (code, text) = fixture.run("image scan team/without --fail-on critical");
+    assert!(code == 1 && text.contains("not fully scanned: Its JARs went unchecked"), "{text}");
+    assert_eq!(root.get(&manifest_path("team/without", "latest")).status, 429);
 
     let java = "flotilla-scanning/trivy-java-db";
     fixture.aws().ecr("CreateRepository", &json!({"repositoryName": java}));
@@ -82,11 +116,14 @@ fn a_site_without_a_network_pushes_the_database_and_may_add_the_java_index() {
     push::image(&root, java, "1", &artifact("trivy-java.db", read("trivy-java.db"), 1, 1));
     assert_eq!(ids(&fixture.scan("team/with", &image(2))), ["CVE-2021-44228"; 2]);
 
-    // A requested scan makes the SBOM again, because the index may identify more packages.
-    assert_eq!(ids(&fixture.scan("team/again", &image(1))), ["CVE-2021-44228"; 2]);
+    wait_for("the first image to be scanned again", WAIT_TIMEOUT, || {
+        ids(&ended(&fixture.aws(), "team/without")).len() == 2
+    });
+    fixture.must("image scan team/without --fail-on critical");
+    assert_eq!(root.get(&manifest_path("team/without", "latest")).status, 200);
 
     fixture.cluster.kill(0);
     fixture.cluster.restart(0);
     assert_eq!(ids(&fixture.scan("team/restarted", &image(3))), ["CVE-2021-44228"; 2]);
-    assert!(fixture.publisher.requests().is_empty());
+    assert!(fixture.publisher.requests().is_empty() && fixture.fallback.requests().is_empty());
 }

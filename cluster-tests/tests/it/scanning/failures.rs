@@ -58,6 +58,10 @@ fn an_image_that_trivy_cannot_check_is_reported_as_unsupported() {
     let found = ended(&fixture.aws(), "team/python");
     assert_status(&found, "ACTIVE", "only language packages were checked");
     assert_eq!(ids(&found), ["CVE-2020-14343"]);
+    let found = fixture.scan("team/unknown", &Image::of_layers(1, vec![fedora.layers()[0].clone(), images::npm()]));
+    assert_status(&found, "ACTIVE", "Its operating system's packages went unchecked.");
+    assert_eq!(ids(&found), ["CVE-2021-23337"]);
+    assert_eq!(fixture.run("image scan team/unknown --fail-on critical").0, 1);
 }
 
 #[test]

@@ -6,12 +6,14 @@ use cluster_tests::{
     Content, Image,
     aws::Aws,
     clients::{find, required},
-    scanning::{Advisories, images},
+    scanning::{Advisories, DATABASE_NAME, images},
+    wait_for,
 };
+use rustix::process::{Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::fixture::{DATABASE, Fixture, assert_status, ended, ids, latest};
-use crate::support::common::{client, manifest_path};
+use crate::support::common::{WAIT_TIMEOUT, client, manifest_path};
 
 /// Returns each finding of Trivy's report as its id, package, version, fix and severity.
 fn trivys_findings(report: &Value, classes: &[&str]) -> BTreeSet<String> {
@@ -27,7 +29,7 @@ fn our_findings(fixture: &Fixture, repository: &str) -> BTreeSet<String> {
     let (code, text) = fixture.run(&format!("image scan {repository} --wait"));
     assert_eq!(code, 0, "{text}");
     let line = |row: &str| {
-        let mut cells: Vec<&str> = row.split_whitespace().collect();
+        let mut cells: Vec<&str> = row.split_whitespace().take(5).collect();
         cells.rotate_left(1);
         cells.join(" ").replace("UNDEFINED", "UNKNOWN").replace("UNTRIAGED", "UNKNOWN")
     };
@@ -70,6 +72,13 @@ fn findings_equal_trivys_own_for_dpkg_apk_rpm_python_and_npm() {
     assert_eq!((&python["score"], &python["fixAvailable"]), (&json!(7.8), &json!("YES")));
     let arns: BTreeSet<_> = findings.iter().map(|finding| finding["findingArn"].as_str().unwrap()).collect();
     assert_eq!(arns.len(), findings.len());
+    let glibc = findings.iter().find(|finding| finding["title"] == "CVE-2023-4911 - libc-bin, libc6").unwrap();
+    assert_eq!(glibc["resources"][0]["details"]["awsEcrContainerImage"]["platform"], "DEBIAN_12");
+    assert_eq!(found["imageScanFindings"]["findingSeverityCounts"], json!({"CRITICAL": 2, "MEDIUM": 1}));
+    let events = fixture.aws().flotilla("ListEvents", &json!({})).to_string();
+    assert!(
+        events.contains("CVE-2023-4911 - libc-bin, libc6") && events.contains(glibc["findingArn"].as_str().unwrap())
+    );
     assert_eq!(fixture.aws().ecr_refusal("StartImageScan", &latest("team/rpm")), "ValidationException");
 }
 
@@ -114,6 +123,7 @@ fn a_requested_scan_follows_ecrs_rules_and_its_findings_need_the_permission() {
     let (_, text) = fixture.run("image affected cve-2020-14343");
     let repositories: Vec<_> = text.lines().filter(|row| row.contains("PyYAML 5.3")).map(|row| &row[..6]).collect();
     assert_eq!(repositories, ["manual", "team/c"], "{text}");
+    assert!(text.contains("linux/") && text.contains("(debian 12.1)"), "{text}");
 
     // This user may read the findings of one repository only.
     fixture.run("user create auditor");
@@ -155,8 +165,71 @@ fn a_requested_scan_follows_ecrs_rules_and_its_findings_need_the_permission() {
     fixture.run("repository gate manual --accept CVE-2023-4911");
     assert_eq!(pull().status, 200);
     fixture.use_enhanced("SCAN_ON_PUSH");
-    assert_eq!(aws.ecr_refusal("DescribeImageScanFindings", &latest("manual")), "ScanNotFoundException");
+    assert_eq!(aws.ecr_refusal("DescribeImageScanFindings", &latest("team/copy")), "ScanNotFoundException");
     assert!(pull().text().contains("or higher: CVE-2020-14343"), "{}", pull().text());
     fixture.run("repository gate manual --off");
     assert_eq!(pull().status, 200);
+}
+
+#[test]
+fn a_clean_image_is_complete_although_none_of_its_packages_has_an_advisory() {
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let advise = |advisories: Advisories, source| advisories.with(source, "openssl", "CVE-2023-5363", "3-r0", "HIGH");
+    let advisories = ["wolfi", "alpine edge"].into_iter().fold(Advisories::common(), advise);
+    fixture.publisher.put(DATABASE_NAME, "2", &advisories.artifact(1));
+    let apk = ("lib/apk/db/installed", "P:tzdata\nV:2024a-r3\nA:x86_64\no:tzdata\n\n");
+    let edge = ("etc/apk/repositories", "https://packages.example/alpine/edge/main\n");
+    for (repository, layer) in [
+        ("team/distroless", images::debian("12.5", &[("tzdata", "tzdata", "1.0")])),
+        ("team/wolfi", images::layer(&[("etc/os-release", "ID=wolfi\nVERSION_ID=20230201\n"), apk])),
+        ("team/edge", images::layer(&[("etc/alpine-release", "3.99.0_alpha1\n"), edge, apk])),
+    ] {
+        let found = fixture.scan(repository, &Image::of_layers(1, vec![layer]));
+        assert_status(&found, "COMPLETE", "");
+        assert!(ids(&found).is_empty(), "{found}");
+    }
+}
+
+#[test]
+fn large_layers_reach_trivy_without_a_copy_unless_they_occur_twice() {
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let padding = "x".repeat(3 << 20);
+    let status = "Package: glibc\nStatus: install ok installed\nVersion: 2.36-1\n\n";
+    let once = images::layer(&[("padding", &padding), ("var/lib/dpkg/status", status)]);
+    let twice = images::layer(&[("padding", &padding), ("etc/debian_version", "12.1")]);
+    let layers = vec![twice.clone(), once.clone(), twice.clone(), images::bomb("slow", 0, 300)];
+    fixture.push("team/app", &Image::of_layers(1, layers));
+    let trivy = fixture.running_trivy().1;
+    kill_process(trivy, Signal::STOP).unwrap();
+    let folder = fixture.cluster.node(0).folder().join("scanner/work/input/image/blobs");
+    assert_eq!([once, twice].map(|layer| folder.join(layer.digest().replace(':', "/")).is_file()), [false, true]);
+    kill_process(trivy, Signal::CONT).unwrap();
+    assert_eq!(ids(&ended(&fixture.aws(), "team/app")), ["CVE-2023-4911"]);
+}
+
+#[test]
+fn fifty_thousand_findings_with_long_texts_are_reported_in_bounded_memory() {
+    let Some(fixture) = Fixture::start(1, "") else { return };
+    let description = "In the kernel, a fault was resolved. ".repeat(50);
+    let details = json!({"Description": description, "Severity": "HIGH"});
+    let advisories = (10_000..15_000).fold(Advisories::common(), |advisories, number| {
+        let id = format!("CVE-2025-{number}");
+        advisories.with("debian 12", "linux", &id, "7", "HIGH").with_details(&id, &details)
+    });
+    fixture.publisher.put(DATABASE_NAME, "2", &advisories.artifact(1));
+    let names: Vec<_> = (0..10).map(|number| format!("linux-headers-{number}")).collect();
+    let packages: Vec<_> = names.iter().map(|name| (name.as_str(), "linux", "6")).collect();
+    fixture.must("repository gate team/ --severity high");
+    fixture.push("team/app", &Image::of_layers(1, vec![images::debian("12.1", &packages)]));
+    let (node, mut peak) = (fixture.cluster.node(0), 0);
+    wait_for("the scan to end", WAIT_TIMEOUT, || {
+        peak = peak.max(node.memory().anonymous);
+        fixture.scanning(0)["queued"] == 0
+    });
+    let found = ended(&fixture.aws(), "team/app");
+    assert_eq!(found["imageScanStatus"]["description"], "The scan was completed successfully.");
+    assert_eq!(found["imageScanFindings"]["findingSeverityCounts"], json!({"HIGH": 50_000}));
+    assert_eq!(found["imageScanFindings"]["findings"][99]["description"], description);
+    assert!(client(node).get(&manifest_path("team/app", "latest")).text().contains("and 4995 more"));
+    assert!(peak < 120 << 20, "the node must not hold Trivy's report in memory, but needed {peak} bytes");
 }

@@ -7,7 +7,7 @@ use cluster_tests::{
     aws::Aws,
     clients::{Trivy, required},
     cluster::Builder,
-    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME},
+    scanning::{Advisories, DATABASE_HOST, DATABASE_NAME, FALLBACK_HOST},
     wait_for, wait_for_some,
 };
 use rustix::process::Pid;
@@ -27,6 +27,8 @@ pub struct Fixture {
     pub hub: Upstream,
     /// The upstream that publishes the database.
     pub publisher: Upstream,
+    /// The second source of databases, which has none at first.
+    pub fallback: Upstream,
     pub trivy: Trivy,
 }
 
@@ -44,12 +46,15 @@ impl Fixture {
     }
 
     pub fn start_with(trivy: Trivy, nodes: usize, configure: impl FnOnce(Builder) -> Builder) -> Self {
-        let (hub, publisher) = (Upstream::start(), Upstream::start());
+        let (hub, publisher, fallback) = (Upstream::start(), Upstream::start(), Upstream::start());
         publisher.put(DATABASE_NAME, "2", &Advisories::common().artifact(20));
-        let cluster = configure(cluster_with_hub(&hub, nodes).upstream(DATABASE_HOST, &publisher)).start();
+        let cluster = configure(
+            cluster_with_hub(&hub, nodes).upstream(DATABASE_HOST, &publisher).upstream(FALLBACK_HOST, &fallback),
+        )
+        .start();
         create_rule(&cluster.aws(0), "docker-hub", DOCKER_HUB);
         cluster.node(0).run(&["template", "add", "team", "--applied-for", "create-on-push", "--scan-on-push"]);
-        Self { cluster, hub, publisher, trivy }
+        Self { cluster, hub, publisher, fallback, trivy }
     }
 
     pub fn aws(&self) -> Aws {
@@ -92,6 +97,14 @@ impl Fixture {
         (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
     }
 
+    /// Like [`Fixture::run`], for a command that must succeed.
+    #[track_caller]
+    pub fn must(&self, line: &str) -> String {
+        let (code, text) = self.run(line);
+        assert_eq!(code, 0, "{line}: {text}");
+        text
+    }
+
     /// Waits until Trivy reads an image's layers, and returns the node that runs it and its process.
     pub fn running_trivy(&self) -> (usize, Pid) {
         let on_node = |node: usize| {
@@ -99,6 +112,7 @@ impl Fixture {
             let is_trivy = |process: &Path| {
                 fs::read_link(process.join("cwd")).is_ok_and(|folder| folder == scans)
                     && fs::read_link(process.join("exe")).is_ok_and(|program| program.ends_with("trivy"))
+                    && fs::read_to_string(process.join("cmdline")).is_ok_and(|line| line.contains("--scanners"))
                     && scans.join("image").exists()
             };
             let process = fs::read_dir("/proc").unwrap().flatten().find(|entry| is_trivy(&entry.path()))?;

@@ -12,10 +12,12 @@ use cluster_tests::{
     Content, Image,
     clients::{Python, required},
     scanning::{Advisories, DATABASE_NAME, artifact},
+    wait_for_some,
 };
 use serde_json::{Value, json};
 
 use super::fixture::{Fixture, ended, status};
+use crate::support::common::WAIT_TIMEOUT;
 
 /// A file's path and content.
 type File = (String, Bytes);
@@ -126,7 +128,7 @@ fn differences(kind: &Kind, report: &Value, found: &Value) -> Vec<String> {
     if trivys.len() != kind.findings {
         lines.push(format!("{name}: Trivy must report {} findings, but reported {trivys:?}", kind.findings));
     }
-    if status(found) != "COMPLETE" {
+    if status(found) != "ACTIVE" {
         lines.push(format!("{name}: the scan ended with {}", found["imageScanStatus"]));
     }
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
@@ -148,15 +150,28 @@ fn findings_equal_those_of_trivy_image_for_every_kind_of_image() {
     let (database, java_index) = (database(&kinds), languages::java_index(&python));
     fixture.trivy.prepare_java_index(&java_index);
     fixture.publisher.put("aquasecurity/trivy-java-db", "1", &artifact("trivy-java.db", java_index, 1, 1));
-    fixture.publisher.put(DATABASE_NAME, "2", &database.artifact(1));
-    fixture.use_enhanced("SCAN_ON_PUSH");
+    fixture.publisher.put(DATABASE_NAME, "2", &database.artifact(2));
+    fixture.use_enhanced("CONTINUOUS_SCAN");
 
-    let mut all = Vec::new();
+    let (mut all, mut reports) = (Vec::new(), Vec::new());
     for kind in &kinds {
         let (repository, image) = (format!("team/{}", kind.name), Image::of_layers(1, kind.layers.clone()));
         fixture.push(&repository, &image);
         fixture.trivy.prepare(&database, &image);
-        all.extend(differences(kind, &fixture.trivy.scan(), &ended(&fixture.aws(), &repository)));
+        let (report, found) = (fixture.trivy.scan(), ended(&fixture.aws(), &repository));
+        all.extend(differences(kind, &report, &found));
+        reports.push((kind, repository, report, found));
+    }
+    // A new database is matched against the stored analyses, which must lose nothing.
+    fixture.publish(&database.artifact(1));
+    let built_at = |found: &Value| found["imageScanFindings"]["vulnerabilitySourceUpdatedAt"].clone();
+    for (kind, repository, report, first) in reports {
+        let found = wait_for_some("the scan with the new database", WAIT_TIMEOUT, || {
+            Some(ended(&fixture.aws(), &repository))
+                .filter(|found| status(found) != "ACTIVE" || built_at(found) != built_at(&first))
+        });
+        all.extend(differences(kind, &report, &found));
     }
     assert!(all.is_empty(), "{} differences among {} kinds of image:\n{}", all.len(), kinds.len(), all.join("\n"));
+    assert_eq!(fixture.cluster.sum("flotilla_scan_sboms_total", &[]), kinds.len() as f64, "layers were read again");
 }
