@@ -11,11 +11,9 @@ use std::{
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, MediaType};
 use flotilla_runtime::{Blocking, ByteStream};
-use rustix::fs::{CWD, Mode, mkfifoat};
 use serde_json::json;
-use tokio::{io::AsyncWriteExt, net::unix::pipe};
 
-use crate::{Database, ScanError};
+use crate::{Database, Pipe, ScanError};
 
 /// Maximum number of temporary files. More count as exceeding the disk limit, because each takes an inode.
 const MAX_FILES: usize = 200_000;
@@ -37,30 +35,6 @@ pub struct Workspace {
     pub(crate) max_disk: ByteLen,
     /// The free space that must remain on the disk.
     reserve: ByteLen,
-}
-
-/// A named pipe in the place of a layer's file. Trivy can read it once.
-pub struct Pipe {
-    path: PathBuf,
-    sender: pipe::Sender,
-}
-
-impl Pipe {
-    /// Minimum size of a layer. It must exceed a pipe's capacity, so that the node is still writing when Trivy opens
-    /// the pipe.
-    pub const MIN_LEN: ByteLen = ByteLen::mib(2);
-
-    /// Writes `content` as Trivy reads it. Never ends if Trivy stops reading.
-    ///
-    /// # Errors
-    /// Fails if `content` breaks off. Trivy's result must then be discarded.
-    pub async fn feed(mut self, mut content: ByteStream) -> io::Result<()> {
-        while let Some(chunk) = content.chunk().await {
-            self.sender.write_all(&chunk.map_err(io::Error::other)?).await?;
-        }
-        // Make a second attempt to open the pipe fail instead of hang.
-        fs::remove_file(self.path)
-    }
 }
 
 impl Workspace {
@@ -124,11 +98,7 @@ impl Workspace {
     /// # Errors
     /// Fails if the file system has no named pipes.
     pub fn add_pipe(&self, digest: &Digest) -> io::Result<Pipe> {
-        let path = self.path(blob_path(digest));
-        mkfifoat(CWD, &path, Mode::RUSR | Mode::WUSR)?;
-        // Opening only for writing would fail until Trivy has opened the other end.
-        let sender = pipe::OpenOptions::new().read_write(true).open_sender(&path)?;
-        Ok(Pipe { path, sender })
+        Pipe::create(self.path(blob_path(digest)), self.blocking)
     }
 
     pub(crate) async fn download(&self, name: &str, mut content: ByteStream) -> Result<Result<(), String>, ScanError> {
