@@ -117,11 +117,11 @@ impl ScanGate {
 }
 
 fn check_scope(scope: &str) -> Checked {
-    match scope {
-        "ROOT" => Ok(()),
-        _ if scope.ends_with('/') => validate::repository_name("repositoryName", &format!("{scope}a")),
-        _ => validate::repository_name("repositoryName", scope),
+    let covered = if scope.ends_with('/') { format!("{scope}a") } else { scope.to_owned() };
+    if scope == "ROOT" || validate::repository_name("repositoryName", &covered).is_ok() {
+        return Ok(());
     }
+    Err(InvalidParameter::new("repositoryName", "must be a repository's name, a prefix that ends in '/', or ROOT"))
 }
 
 fn check_gate(input: &ScanGate) -> Checked {
