@@ -102,7 +102,7 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     assert_eq!(files_with(MARKER, &backup), [""; 0]);
     assert_eq!(files_with(CONTROL_MARKER, &backup).len(), 1);
     let encrypted = files_below(&backup).iter().filter(|file| has_encrypted_name(file)).count();
-    assert_eq!(encrypted, image.blobs.len() + own.blobs.len() + 2, "the images, the SBOM and the report");
+    assert_eq!(encrypted, image.blobs.len() + own.blobs.len() + 3, "the images, the SBOM, the analysis and the report");
 
     let affected =
         || aws.flotilla("FindVulnerableImages", &json!({"vulnerabilityId": "CVE-2023-4911"}))["images"].take();
@@ -134,15 +134,17 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     assert_cloudwatch_counts(&python, cluster, 6.0);
 }
 
-/// Asserts that the nodes have two blobs besides those of `images` and Trivy's database, and only as ciphertext.
+/// Asserts that the nodes have three blobs besides those of `images` and Trivy's database, and only as ciphertext.
 fn assert_scan_results_are_encrypted(cluster: &Cluster, images: &[&Image]) {
+    // This call waits for the SBOM and the analysis, which follow the findings.
+    cluster.aws(0).flotilla("GetImageSbom", &json!({"repositoryName": APP, "imageId": {"imageTag": "latest"}}));
     let mut known = push::root(cluster, 0).get(&manifest_path(DATABASE, "2")).text();
     known.extend(images.iter().flat_map(|image| &image.blobs).map(Content::digest));
     let digest = |file: &PathBuf| file.file_stem().unwrap().to_string_lossy().replace('-', ":");
     let files = (0..cluster.len()).flat_map(|node| blob_files(cluster, node, "sealed"));
     let results = files.filter(|file| !known.contains(&digest(file)));
     let names: BTreeSet<_> = results.map(|file| file.file_name().unwrap().to_owned()).collect();
-    assert!(names.len() == 2 && names.iter().all(|name| has_encrypted_name(name.as_ref())), "{names:?}");
+    assert!(names.len() == 3 && names.iter().all(|name| has_encrypted_name(name.as_ref())), "{names:?}");
 }
 
 /// Asserts that CloudWatch's three commands report `pulls` pulls of the control repository.
