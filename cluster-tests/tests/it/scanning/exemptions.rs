@@ -79,7 +79,8 @@ fn acceptances_and_switches_change_every_decision_alike() {
     let file = fixture.cluster.node(0).folder().with_file_name("policy.json");
     for (action, status) in [("flotilla:*", 403), ("flotilla:BypassGate", 200)] {
         let statement = json!({"Effect": "Allow", "Action": ["*", action], "Resource": "*"});
-        let policy = json!({"PolicyName": "p", "Users": ["scanner"], "PolicyDocument": {"Version": "2012-10-17", "Statement": [statement]}});
+        let document = json!({"Version": "2012-10-17", "Statement": [statement]});
+        let policy = json!({"PolicyName": "p", "Users": ["scanner"], "PolicyDocument": document});
         fs::write(&file, json!({"Resources": {"P": {"Type": "AWS::IAM::Policy", "Properties": policy}}}).to_string())
             .unwrap();
         fixture.must(&format!("apply -f {}", file.display()));
@@ -92,8 +93,9 @@ fn a_template_declares_a_gate() {
     let Some((fixture, image)) = start() else { return };
     let file = fixture.cluster.node(0).folder().with_file_name("gates.yaml");
     let apply = |options: &str| fixture.run(&format!("apply -f {} {options}", file.display()));
-    let template = "Resources:\n  Team:\n    Type: Flotilla::Registry::Gate\n    Properties:\n      Scope: team/\n      \
-        Severity: MEDIUM\n      Acceptances: [{Id: cve-2023-4911, Reason: r, ExpiresAt: 2099-01-01T01:00:00+01:00}]\n";
+    let template = "Resources:\n  Team:\n    Type: Flotilla::Registry::Gate\n    Properties:\n      \
+        Scope: team/\n      Severity: MEDIUM\n      \
+        Acceptances: [{Id: cve-2023-4911, Reason: r, ExpiresAt: 2099-01-01T01:00:00+01:00}]\n";
     fs::write(&file, template).unwrap();
     for _ in 0..2 {
         assert_eq!([apply("--dry-run --exit-code").0, apply("--prune").0, apply("--dry-run --exit-code").0], [2, 0, 0]);
