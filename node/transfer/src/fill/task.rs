@@ -22,7 +22,7 @@ use flotilla_storage::{BlobReader, PartialWriter, StorageError};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
-use self::parents::Parents;
+use self::{parents::Parents, read_source::SourceFailure};
 use crate::{
     LeaseGuard, TransferError,
     cluster::{have::Holder, protocol::WantMode, relay::RelayOptions},
@@ -216,9 +216,40 @@ struct FillTask<'a> {
 enum ReadOutcome {
     Finished,
     /// The source stopped early. The next source continues at the same offset.
-    Incomplete,
+    Incomplete(Interruption),
     /// Another writer has completed the blob.
     AlreadyComplete,
+}
+
+/// The reason why a read ended before the blob did.
+#[derive(Debug)]
+enum Interruption {
+    /// The origin is slow, and another one has not been tried.
+    SlowOrigin,
+    SlowParent {
+        faster: NodeId,
+    },
+    TakenOver,
+    LeaseExpired,
+    /// The request must be sent again, with another offset or priority.
+    Outdated,
+    /// A background fill has become urgent. It needs a better rank, because its parent may make way at any time.
+    BecameUrgent,
+    /// The node that was asked to fetch the blob knows that this region head works.
+    Redirected {
+        head: NodeId,
+    },
+    /// The fills of clients need the network.
+    Deferred,
+    /// The blob must pass through, which a response in a rollout cannot do, because it can be redirected.
+    NotStorable,
+    /// The source has not started to send.
+    Refused(SourceFailure),
+    /// The source has announced another length than the blob's.
+    WrongLength,
+    /// The store has rejected the bytes, and deleted the partial file.
+    Rejected,
+    Failed(SourceFailure),
 }
 
 impl<'a> FillTask<'a> {
@@ -299,7 +330,10 @@ impl<'a> FillTask<'a> {
             };
             match outcome {
                 ReadOutcome::Finished => {}
-                ReadOutcome::Incomplete => continue,
+                ReadOutcome::Incomplete(reason) => {
+                    self.on_interruption(&step, reason, stopped.as_mut()).await?;
+                    continue;
+                }
                 ReadOutcome::AlreadyComplete => return Ok(()),
             }
             let Some(finished) = writer.take() else { continue };

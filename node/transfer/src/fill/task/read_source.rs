@@ -10,7 +10,10 @@ use flotilla_storage::PartialWriter;
 use flotilla_upstream::{Download, Priority};
 use tokio::time::Instant;
 
-use super::{FillError, FillRole, FillTask, LEASE_RETRY_DELAY, MIN_PROGRESS, NextSource, PROGRESS_WINDOW, ReadOutcome};
+use super::{
+    FillError, FillRole, FillTask, Interruption, LEASE_RETRY_DELAY, MIN_PROGRESS, NextSource, PROGRESS_WINDOW,
+    ReadOutcome::{self, Incomplete},
+};
 use crate::{
     Supplier, TransferError,
     cluster::{
@@ -55,11 +58,11 @@ impl FillTask<'_> {
                 tokio::select! {
                     biased;
                     stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
-                    () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(ReadOutcome::Incomplete),
+                    () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(Incomplete(Interruption::TakenOver)),
                     opened = &mut opening => break opened,
-                    () = fill.wait_for_client(), if is_prefetch => return Ok(self.retry_same_source(step)),
+                    () = fill.wait_for_client(), if is_prefetch => return Ok(Incomplete(Interruption::Outdated)),
                     _ = windows.tick() => if self.try_demote_slow(source) {
-                        return Ok(ReadOutcome::Incomplete);
+                        return Ok(Incomplete(Interruption::SlowOrigin));
                     },
                     () = &mut self.header_timer, if self.header_timer_pending => {
                         self.header_timer_pending = false;
@@ -76,27 +79,13 @@ impl FillTask<'_> {
             Err(SourceFailure::Peer(PeerDownloadError::Redirect(head)))
                 if step.mode.is_lead() && step.rollout.is_some() =>
             {
-                self.return_to_head(head).await;
-                return Ok(ReadOutcome::Incomplete);
+                return Ok(Incomplete(Interruption::Redirected { head }));
             }
-            Err(failure) => {
-                self.source_failed(step, failure);
-                if matches!(source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
-                    // Pause before retrying. The other node may hold the exclusive right to fetch this blob from the
-                    // upstream, and may just not have started its download yet.
-                    tokio::time::sleep(LEASE_RETRY_DELAY).await;
-                }
-                return Ok(ReadOutcome::Incomplete);
-            }
+            Err(failure) => return Ok(Incomplete(Interruption::Refused(failure))),
         };
         let known = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
         if known.is_some_and(|len| len != supply.len()) {
-            match source {
-                Source::Peer(node) => self.blame(*node),
-                _ => self.source_failed(step, SourceFailure::Origin(TransferError::length_mismatch(&label(source)))),
-            }
-            self.check_corrupt_limit(TransferError::Mismatch(self.fill.digest))?;
-            return Ok(ReadOutcome::Incomplete);
+            return Ok(Incomplete(Interruption::WrongLength));
         }
         let len = supply.len();
         if let (SourceDownload::Peer(remote), Source::Peer(node)) = (&mut supply, source)
@@ -122,11 +111,7 @@ impl FillTask<'_> {
                         (Source::Origin(origin), SourceDownload::Origin(download), _) => {
                             self.fill.put_unstored_download(origin, download);
                         }
-                        // A response in a rollout can be redirected, so it cannot be streamed to a client. Ask again.
-                        (_, _, Some(_)) if step.rollout.is_some() => {
-                            self.parents.leave();
-                            return Ok(ReadOutcome::Incomplete);
-                        }
+                        (_, _, Some(_)) if step.rollout.is_some() => return Ok(Incomplete(Interruption::NotStorable)),
                         // Keep the response so that a reader can stream it. Label it with the upstream repository
                         // `only`, because the other node is just forwarding bytes from there.
                         (_, SourceDownload::Peer(remote), Some(only)) => {
@@ -149,7 +134,7 @@ impl FillTask<'_> {
             return Ok(if partial.resume_at() == partial.len().0 {
                 ReadOutcome::Finished
             } else {
-                self.retry_same_source(step)
+                Incomplete(Interruption::Outdated)
             });
         }
         // If no other node relies on this node's copy, save the work of computing the digest. Compare the blob's BLAKE3
@@ -187,27 +172,26 @@ impl FillTask<'_> {
             let part = tokio::select! {
                 biased;
                 stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
-                () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(ReadOutcome::Incomplete),
+                () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(Incomplete(Interruption::TakenOver)),
                 _ = windows.tick() => {
-                    let slow = partial.resume_at() - window_from < MIN_PROGRESS.0 && self.try_demote_slow(source);
-                    if slow || !self.may_continue(source) {
-                        return Ok(ReadOutcome::Incomplete);
+                    if partial.resume_at() - window_from < MIN_PROGRESS.0 && self.try_demote_slow(source) {
+                        return Ok(Incomplete(Interruption::SlowOrigin));
+                    }
+                    if !self.may_continue(source) {
+                        return Ok(Incomplete(Interruption::LeaseExpired));
                     }
                     window_from = partial.resume_at();
                     continue;
                 }
-                // Ask for a better rank, because a background copy's parent may make way at any time.
                 () = fill.wait_for_urgency(Urgency::Cluster), if self.parents.is_background() && !is_from_source => {
-                    return Ok(ReadOutcome::Incomplete);
+                    return Ok(Incomplete(Interruption::BecameUrgent));
                 }
                 () = self.core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
-                    drop(pump);
-                    return self.defer(stopped).await;
+                    return Ok(Incomplete(Interruption::Deferred));
                 }
                 faster = &mut faster_parent => {
                     tracing::debug!(digest = %fill.digest, slow = ?source, %faster, "replacing a slow parent");
-                    self.parents.skip_to(faster);
-                    return Ok(ReadOutcome::Incomplete);
+                    return Ok(Incomplete(Interruption::SlowParent { faster }));
                 }
                 part = pump.next_part() => part,
             };
@@ -224,14 +208,12 @@ impl FillTask<'_> {
             let failure = match part {
                 Some(Ok(part)) => match partial.write_chunk(part).await {
                     Ok(()) if self.may_continue(source) => continue,
-                    Ok(()) => return Ok(ReadOutcome::Incomplete),
+                    Ok(()) => return Ok(Incomplete(Interruption::LeaseExpired)),
                     Err(error) => {
                         // After an error the writer is unusable and its partial file has been deleted.
                         *writer = None;
                         return match TransferError::from(error.clone()) {
-                            error @ TransferError::Mismatch(_) => {
-                                self.on_mismatch(error).map(|()| ReadOutcome::Incomplete)
-                            }
+                            TransferError::Mismatch(_) => Ok(Incomplete(Interruption::Rejected)),
                             _ => Err(self.on_store_error(error)),
                         };
                     }
@@ -245,15 +227,56 @@ impl FillTask<'_> {
                     _ => SourceFailure::Origin(TransferError::short_body(&label(source))),
                 },
             };
-            self.source_failed(step, failure);
-            self.check_corrupt_limit(TransferError::Mismatch(self.fill.digest))?;
-            return Ok(ReadOutcome::Incomplete);
+            return Ok(Incomplete(Interruption::Failed(failure)));
         }
         Ok(ReadOutcome::Finished)
     }
 
+    /// Prepares the choice of the next source after a read from `step` has ended early.
+    pub(super) async fn on_interruption(
+        &mut self,
+        step: &NextSource,
+        reason: Interruption,
+        stopped: Pin<&mut impl Future<Output = StopReason>>,
+    ) -> Result<(), FillError> {
+        let mismatch = TransferError::Mismatch(self.fill.digest);
+        match reason {
+            Interruption::SlowOrigin
+            | Interruption::TakenOver
+            | Interruption::LeaseExpired
+            | Interruption::BecameUrgent => {}
+            Interruption::SlowParent { faster } => self.parents.skip_to(faster),
+            Interruption::Outdated => self.retry_same_source(step),
+            Interruption::Redirected { head } => self.return_to_head(head).await,
+            Interruption::Deferred => self.defer(stopped).await?,
+            Interruption::NotStorable => self.parents.leave(),
+            Interruption::Refused(failure) => {
+                self.source_failed(step, failure);
+                if matches!(step.source, Source::Peer(_)) && self.role == FillRole::Fetcher && self.lease.is_none() {
+                    // The lease holder may not have started its fill yet.
+                    tokio::time::sleep(LEASE_RETRY_DELAY).await;
+                }
+            }
+            Interruption::WrongLength => {
+                match &step.source {
+                    Source::Peer(node) => self.blame(*node),
+                    other => {
+                        self.source_failed(step, SourceFailure::Origin(TransferError::length_mismatch(&label(other))))
+                    }
+                }
+                self.check_corrupt_limit(mismatch)?;
+            }
+            Interruption::Rejected => self.on_mismatch(mismatch)?,
+            Interruption::Failed(failure) => {
+                self.source_failed(step, failure);
+                self.check_corrupt_limit(mismatch)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Waits while clients need this node's link and nobody needs this blob. The download has dropped its source.
-    async fn defer(&mut self, stopped: Pin<&mut impl Future<Output = StopReason>>) -> Result<ReadOutcome, FillError> {
+    async fn defer(&mut self, stopped: Pin<&mut impl Future<Output = StopReason>>) -> Result<(), FillError> {
         self.was_deferred = true;
         tokio::select! {
             biased;
@@ -262,7 +285,7 @@ impl FillTask<'_> {
             () = self.core.client_fills.wait_until_any(false) => {}
             () = tokio::time::sleep(MAX_DEFERRAL) => {}
         }
-        Ok(ReadOutcome::Incomplete)
+        Ok(())
     }
 
     fn supplier(&self, source: &Source) -> Supplier {
@@ -274,7 +297,7 @@ impl FillTask<'_> {
     }
 
     /// Arranges for the same source to be chosen again next.
-    fn retry_same_source(&mut self, step: &NextSource) -> ReadOutcome {
+    fn retry_same_source(&mut self, step: &NextSource) {
         if let (Source::Peer(node), WantMode::Copy) = (&step.source, step.mode) {
             match self.role {
                 FillRole::Replica(_) => self.replicas.insert(0, *node),
@@ -285,7 +308,6 @@ impl FillTask<'_> {
                 _ => self.tried_without_lease.retain(|copied| copied != node),
             }
         }
-        ReadOutcome::Incomplete
     }
 
     fn try_demote_slow(&self, slow: &Source) -> bool {
@@ -367,7 +389,8 @@ impl FillTask<'_> {
 }
 
 /// The reason why a source stopped sending.
-enum SourceFailure {
+#[derive(Debug)]
+pub(super) enum SourceFailure {
     Origin(TransferError),
     Peer(PeerDownloadError),
 }
