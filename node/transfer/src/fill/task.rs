@@ -197,8 +197,7 @@ struct FillTask<'a> {
     /// Whether to copy only from nodes that have the complete blob. This is set after a file assembled from several
     /// sources did not match the digest.
     complete_copies_only: bool,
-    header_timer: Pin<Box<tokio::time::Sleep>>,
-    header_timer_pending: bool,
+    header_timer: HeaderTimer,
     owners_notified: bool,
     /// Counts the attempts to get the blob from an untrusted upstream by having another node forward it. At most
     /// [`MAX_RELAYS`] are made.
@@ -210,6 +209,21 @@ struct FillTask<'a> {
     has_unverified_parent: bool,
     /// Whether this download has already made way for clients' downloads, which it does only once.
     was_deferred: bool,
+}
+
+/// Measures the [`HEADER_TIMEOUT`], and is empty once that has passed.
+struct HeaderTimer(Option<Pin<Box<tokio::time::Sleep>>>);
+
+impl HeaderTimer {
+    /// Waits for the timeout, and lets the followers start if they have a file to read. Resolves only once. Cancel safe.
+    async fn expire(&mut self, fill: &Fill, has_file: bool) {
+        let Some(timer) = &mut self.0 else { return std::future::pending().await };
+        timer.await;
+        self.0 = None;
+        if has_file {
+            fill.set_stage(FillStage::Streaming);
+        }
+    }
 }
 
 /// How reading from one source ended.
@@ -276,8 +290,7 @@ impl<'a> FillTask<'a> {
             lease: None,
             suppliers: Vec::new(),
             complete_copies_only: false,
-            header_timer: Box::pin(tokio::time::sleep(HEADER_TIMEOUT)),
-            header_timer_pending: true,
+            header_timer: HeaderTimer(Some(Box::pin(tokio::time::sleep(HEADER_TIMEOUT)))),
             owners_notified: false,
             relays: 0,
             parents: Parents::default(),
@@ -309,7 +322,7 @@ impl<'a> FillTask<'a> {
     async fn fetch(
         &mut self,
         writer: &mut Option<PartialWriter>,
-        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+        mut stopped: Pin<&mut (impl Future<Output = StopReason> + Send)>,
     ) -> Result<(), FillError> {
         let mut refetched = false;
         loop {
@@ -320,7 +333,7 @@ impl<'a> FillTask<'a> {
             {
                 let Some(begun) = self.open_writer(len).await? else { return Ok(()) };
                 *writer = Some(begun);
-                if !self.header_timer_pending {
+                if self.header_timer.0.is_none() {
                     self.fill.set_stage(FillStage::Streaming);
                 }
             }

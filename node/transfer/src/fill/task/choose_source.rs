@@ -11,7 +11,7 @@ use crate::{
         have::Holder,
         protocol::{Holding, WantMode},
     },
-    fill::{FillLeaseStatus, FillStage, StopReason, urgency::Urgency},
+    fill::{FillLeaseStatus, StopReason, urgency::Urgency},
     metrics::PassThroughReason,
 };
 
@@ -221,12 +221,7 @@ impl FillTask<'_> {
                 biased;
                 stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
                 decided = &mut deciding => break decided,
-                () = &mut self.header_timer, if self.header_timer_pending => {
-                    self.header_timer_pending = false;
-                    if has_writer {
-                        self.fill.set_stage(FillStage::Streaming);
-                    }
-                }
+                () = self.header_timer.expire(self.fill, has_writer) => {}
             }
         };
         let complete_holder = complete_holder(&holders);

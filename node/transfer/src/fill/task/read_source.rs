@@ -1,14 +1,14 @@
 //! Reads from one source into the partial file, until the source ends or fails.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     sync::{Arc, atomic::Ordering},
 };
 
 use flotilla_base::ByteLen;
-use flotilla_storage::PartialWriter;
+use flotilla_storage::{PartialWriter, StorageError};
 use flotilla_upstream::{Download, Priority};
-use tokio::time::Instant;
+use tokio::time::{Instant, Interval};
 
 use super::{
     FillError, FillRole, FillTask, Interruption, LEASE_RETRY_DELAY, MIN_PROGRESS, NextSource, PROGRESS_WINDOW,
@@ -28,67 +28,114 @@ use crate::{
         source_body::{SourceBodyError, SourceDownload},
         urgency::{MAX_DEFERRAL, MIN_DEFERRED_LEN, Urgency},
     },
+    metrics::PassThroughReason,
 };
 
+/// The signals that can end a read at any time, from the request to the last byte.
+struct Signals<'a> {
+    stopped: Pin<&'a mut (dyn Future<Output = StopReason> + Send)>,
+    takeover: Pin<&'a mut (dyn Future<Output = ()> + Send)>,
+    /// Ticks at the end of each [`PROGRESS_WINDOW`].
+    windows: Interval,
+}
+
 impl FillTask<'_> {
-    /// Downloads from `step.source` and appends the bytes to the blob's partial file. Opens that file first if
-    /// necessary.
+    /// Appends the bytes of `step.source` to the partial file. Opens that file first if necessary.
     pub(super) async fn read_source(
         &mut self,
         step: &NextSource,
         writer: &mut Option<PartialWriter>,
-        mut stopped: Pin<&mut impl Future<Output = StopReason>>,
+        stopped: Pin<&mut (impl Future<Output = StopReason> + Send)>,
     ) -> Result<ReadOutcome, FillError> {
-        let source = &step.source;
-        self.fill.set_supplier(self.supplier(source));
-        let from = writer.as_ref().map_or(0, PartialWriter::resume_at);
-        tracing::debug!(digest = %self.fill.digest, ?step, from, "reading from a source");
-        let mut windows = tokio::time::interval_at(Instant::now() + PROGRESS_WINDOW, PROGRESS_WINDOW);
-        let fill = self.fill.clone();
-        let mut takeover = std::pin::pin!(fill.wait_for_takeover());
-        let opened = {
-            let core = self.core.clone();
-            let len = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-            // A prefetch asks other nodes at a low priority, and a request's priority cannot change once it is sent. So
-            // if a client starts waiting for the blob, drop the request. It is then sent again with the client's
-            // priority.
-            let is_prefetch = fill.class() == Priority::Background && matches!(source, Source::Peer(_));
-            let mut opening = std::pin::pin!(open(&core, &fill, step, len, from));
-            loop {
-                tokio::select! {
-                    biased;
-                    stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
-                    () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(Incomplete(Interruption::TakenOver)),
-                    opened = &mut opening => break opened,
-                    () = fill.wait_for_client(), if is_prefetch => return Ok(Incomplete(Interruption::Outdated)),
-                    _ = windows.tick() => if self.try_demote_slow(source) {
-                        return Ok(Incomplete(Interruption::SlowOrigin));
-                    },
-                    () = &mut self.header_timer, if self.header_timer_pending => {
-                        self.header_timer_pending = false;
-                        if writer.is_some() {
-                            self.fill.set_stage(FillStage::Streaming);
-                        }
-                    }
-                }
+        let (fill, from) = (self.fill, writer.as_ref().map_or(0, PartialWriter::resume_at));
+        fill.set_supplier(self.supplier(&step.source));
+        tracing::debug!(digest = %fill.digest, ?step, from, "reading from a source");
+        let windows = tokio::time::interval_at(Instant::now() + PROGRESS_WINDOW, PROGRESS_WINDOW);
+        let takeover = pin!(fill.wait_for_takeover());
+        let mut signals = Signals { stopped, takeover, windows };
+        let file_len = writer.as_ref().map(PartialWriter::len);
+        let download = match self.open_source(step, file_len, from, &mut signals).await? {
+            Ok(download) => download,
+            Err(reason) => return Ok(Incomplete(reason)),
+        };
+        let partial = match writer {
+            Some(partial) => partial,
+            None => match self.open_writer(download.len()).await {
+                Ok(Some(begun)) => writer.insert(begun),
+                Ok(None) => return Ok(ReadOutcome::AlreadyComplete),
+                Err(FillError::PassThrough(reason)) => return self.pass_through(step, download, reason),
+                Err(error) => return Err(error),
+            },
+        };
+        fill.set_stage(FillStage::Streaming);
+        if self.role == FillRole::Fetcher && fill.bound_origin.is_none() {
+            self.notify_owners(download.len());
+        }
+        if partial.resume_at() != from {
+            // An earlier fill has left a part of the blob, or all of it.
+            let is_whole = partial.resume_at() == partial.len().0;
+            return Ok(if is_whole { ReadOutcome::Finished } else { Incomplete(Interruption::Outdated) });
+        }
+        // The recorded BLAKE3 root is cheaper to check. An owner checks the digest, because other nodes trust its copy.
+        if let Some(root) = download.root()
+            && !self.core.cluster.is_owner(&fill.digest)
+        {
+            partial.verify_by_root(root);
+        }
+        let copied = self.copy(step, download, partial, &mut signals).await?;
+        copied.or_else(|error| {
+            // The store has deleted the partial file.
+            *writer = None;
+            match TransferError::from(error.clone()) {
+                TransferError::Mismatch(_) => Ok(Incomplete(Interruption::Rejected)),
+                _ => Err(self.on_store_error(error)),
+            }
+        })
+    }
+
+    /// Requests the blob, and waits until the source announces it. `file_len` is set if the partial file is open.
+    async fn open_source(
+        &mut self,
+        step: &NextSource,
+        file_len: Option<ByteLen>,
+        from: u64,
+        signals: &mut Signals<'_>,
+    ) -> Result<Result<SourceDownload, Interruption>, FillError> {
+        let (fill, len) = (self.fill, file_len.or(self.fill.len));
+        // The priority of a request to another node cannot change once it is sent.
+        let is_prefetch = fill.class() == Priority::Background && matches!(step.source, Source::Peer(_));
+        let mut opening = pin!(open(self.core, fill, step, len, from));
+        let opened = loop {
+            tokio::select! {
+                biased;
+                stop = &mut signals.stopped => return Err(FillError::Stop(stop)),
+                () = &mut signals.takeover, if self.role != FillRole::Fetcher => return Ok(Err(Interruption::TakenOver)),
+                opened = &mut opening => break opened,
+                () = fill.wait_for_client(), if is_prefetch => return Ok(Err(Interruption::Outdated)),
+                _ = signals.windows.tick() => if self.try_demote_slow(&step.source) {
+                    return Ok(Err(Interruption::SlowOrigin));
+                },
+                () = self.header_timer.expire(fill, file_len.is_some()) => {}
             }
         };
-        let mut supply = match opened {
-            Ok(supply) => supply,
+        Ok(match opened {
             // A redirect without a place in the rollout names the region head, not a parent.
             Err(SourceFailure::Peer(PeerDownloadError::Redirect(head)))
                 if step.mode.is_lead() && step.rollout.is_some() =>
             {
-                return Ok(Incomplete(Interruption::Redirected { head }));
+                Err(Interruption::Redirected { head })
             }
-            Err(failure) => return Ok(Incomplete(Interruption::Refused(failure))),
-        };
-        let known = writer.as_ref().map(PartialWriter::len).or(self.fill.len);
-        if known.is_some_and(|len| len != supply.len()) {
-            return Ok(Incomplete(Interruption::WrongLength));
-        }
-        let len = supply.len();
-        if let (SourceDownload::Peer(remote), Source::Peer(node)) = (&mut supply, source)
+            Err(failure) => Err(Interruption::Refused(failure)),
+            Ok(download) if len.is_some_and(|len| len != download.len()) => Err(Interruption::WrongLength),
+            Ok(mut download) => {
+                self.record_answer(&step.source, &mut download);
+                Ok(download)
+            }
+        })
+    }
+
+    fn record_answer(&mut self, source: &Source, download: &mut SourceDownload) {
+        if let (Source::Peer(node), SourceDownload::Peer(remote)) = (source, download)
             && let Some(place) = remote.place.take()
         {
             self.fill.set_rank(Some(place.rank));
@@ -96,140 +143,110 @@ impl FillTask<'_> {
             self.parents.set_place(*node, place);
             self.avoid.retain(|avoided| avoided != node);
         }
-        // By starting to send the blob, the upstream has confirmed that it has it. Record that now, because the code
-        // below returns early if there is no room to store the blob.
         if let Source::Origin(origin) = source {
             self.fill.mark_confirmed(origin);
         }
-        let partial = match writer {
-            Some(partial) => partial,
-            None => match self.open_writer(len).await {
-                Ok(Some(begun)) => writer.insert(begun),
-                Ok(None) => return Ok(ReadOutcome::AlreadyComplete),
-                Err(FillError::PassThrough(reason)) => {
-                    match (source, supply, &self.fill.bound_origin) {
-                        (Source::Origin(origin), SourceDownload::Origin(download), _) => {
-                            self.fill.put_unstored_download(origin, download);
-                        }
-                        (_, _, Some(_)) if step.rollout.is_some() => return Ok(Incomplete(Interruption::NotStorable)),
-                        // Keep the response so that a reader can stream it. Label it with the upstream repository
-                        // `only`, because the other node is just forwarding bytes from there.
-                        (_, SourceDownload::Peer(remote), Some(only)) => {
-                            self.fill.put_unstored_download(only, Download { len, body: remote.body.into_stream() });
-                        }
-                        _ => {}
-                    }
-                    return Err(FillError::PassThrough(reason));
-                }
-                Err(cut) => return Err(cut),
-            },
-        };
-        self.fill.set_stage(FillStage::Streaming);
-        if self.role == FillRole::Fetcher && self.fill.bound_origin.is_none() {
-            self.notify_owners(len);
+    }
+
+    /// Ends a fill that cannot store its blob, and leaves the unread response to one client of the same origin.
+    fn pass_through(
+        &self,
+        step: &NextSource,
+        download: SourceDownload,
+        reason: PassThroughReason,
+    ) -> Result<ReadOutcome, FillError> {
+        match (&step.source, download, &self.fill.bound_origin) {
+            (Source::Origin(origin), SourceDownload::Origin(download), _) => {
+                self.fill.put_unstored_download(origin, download)
+            }
+            (_, _, Some(_)) if step.rollout.is_some() => return Ok(Incomplete(Interruption::NotStorable)),
+            (_, SourceDownload::Peer(remote), Some(origin)) => {
+                self.fill.put_unstored_download(origin, Download { len: remote.len, body: remote.body.into_stream() });
+            }
+            _ => {}
         }
-        if partial.resume_at() != from {
-            // Part or all of the blob is already on disk from an earlier download. Drop this response, and ask the same
-            // source for just the missing bytes, if any.
-            return Ok(if partial.resume_at() == partial.len().0 {
-                ReadOutcome::Finished
-            } else {
-                Incomplete(Interruption::Outdated)
-            });
-        }
-        // If no other node relies on this node's copy, save the work of computing the digest. Compare the blob's BLAKE3
-        // hash with the recorded one (`root`) instead. A node that must keep the blob always checks the digest, because
-        // other nodes trust its copy.
-        if let Some(root) = supply.root()
-            && !self.core.cluster.is_owner(&self.fill.digest)
-        {
-            partial.verify_by_root(root);
-        }
-        let (speed_test, is_unverified) = match &supply {
+        Err(FillError::PassThrough(reason))
+    }
+
+    /// Copies the body of `download` into `partial`. After an error of the store, `partial` is unusable.
+    async fn copy(
+        &mut self,
+        step: &NextSource,
+        download: SourceDownload,
+        partial: &mut PartialWriter,
+        signals: &mut Signals<'_>,
+    ) -> Result<Result<ReadOutcome, StorageError>, FillError> {
+        let (core, fill, source, len) = (self.core, self.fill, &step.source, partial.len());
+        let mut window_from = partial.resume_at();
+        let (speed_test, is_unverified) = match &download {
             SourceDownload::Peer(remote) if step.rollout.is_some() => {
-                let request = want_request(self.core, &fill, step, Some(len), from);
+                let request = want_request(core, fill, step, Some(len), window_from);
                 (Some(self.parents.speed_test(request, remote.body.position())), !remote.head.complete)
             }
             _ => (None, false),
         };
-        let is_from_source = self.parents.is_source(source);
-        let cluster = &self.core.cluster;
         let mut faster_parent = Box::pin(async {
             match speed_test {
-                Some(speed_test) => speed_test.find_faster(cluster, &fill).await,
+                Some(speed_test) => speed_test.find_faster(&core.cluster, fill).await,
                 None => std::future::pending().await,
             }
         });
-        // Other nodes wait for the proof that a download from an untrusted upstream yields, so it never makes way.
-        let may_defer = step.rollout.is_some()
-            && !self.was_deferred
-            && len >= MIN_DEFERRED_LEN
-            && fill.bound_origin.is_none()
-            && fill.urgency() == Urgency::Nobody;
-        let mut pump = supply.into_body();
-        let mut window_from = from;
-        while partial.resume_at() < partial.len().0 {
+        let has_background_parent = self.parents.is_background() && !self.parents.is_source(source);
+        // Other nodes wait for a proof, so a proof fill never makes way.
+        let may_defer =
+            step.rollout.is_some() && !self.was_deferred && len >= MIN_DEFERRED_LEN && fill.bound_origin.is_none();
+        let mut body = download.into_body();
+        let reason = loop {
+            if partial.resume_at() >= len.0 {
+                return Ok(Ok(ReadOutcome::Finished));
+            }
             let part = tokio::select! {
                 biased;
-                stop = stopped.as_mut() => return Err(FillError::Stop(stop)),
-                () = &mut takeover, if self.role != FillRole::Fetcher => return Ok(Incomplete(Interruption::TakenOver)),
-                _ = windows.tick() => {
+                stop = &mut signals.stopped => return Err(FillError::Stop(stop)),
+                () = &mut signals.takeover, if self.role != FillRole::Fetcher => break Interruption::TakenOver,
+                _ = signals.windows.tick() => {
                     if partial.resume_at() - window_from < MIN_PROGRESS.0 && self.try_demote_slow(source) {
-                        return Ok(Incomplete(Interruption::SlowOrigin));
+                        break Interruption::SlowOrigin;
                     }
                     if !self.may_continue(source) {
-                        return Ok(Incomplete(Interruption::LeaseExpired));
+                        break Interruption::LeaseExpired;
                     }
                     window_from = partial.resume_at();
                     continue;
                 }
-                () = fill.wait_for_urgency(Urgency::Cluster), if self.parents.is_background() && !is_from_source => {
-                    return Ok(Incomplete(Interruption::BecameUrgent));
+                () = fill.wait_for_urgency(Urgency::Cluster), if has_background_parent => {
+                    break Interruption::BecameUrgent;
                 }
-                () = self.core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
-                    return Ok(Incomplete(Interruption::Deferred));
+                () = core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
+                    break Interruption::Deferred;
                 }
                 faster = &mut faster_parent => {
                     tracing::debug!(digest = %fill.digest, slow = ?source, %faster, "replacing a slow parent");
-                    return Ok(Incomplete(Interruption::SlowParent { faster }));
+                    break Interruption::SlowParent { faster };
                 }
-                part = pump.next_part() => part,
+                part = body.next_part() => part,
             };
-            if let Some(Ok(part)) = &part {
-                if matches!(source, Source::Origin(_)) {
-                    cluster.received.fetch_add(part.bytes().len() as u64, Ordering::Relaxed);
-                }
-                self.parents.record_progress();
-                self.has_unverified_parent |= is_unverified;
-                if !self.suppliers.contains(source) {
-                    self.suppliers.push(source.clone());
-                }
+            let part = match part.transpose() {
+                Ok(Some(part)) => part,
+                ended => break Interruption::Failed(body_failure(fill, source, ended.err())),
+            };
+            // The body from another node counts its own bytes.
+            if !matches!(source, Source::Peer(_)) {
+                core.cluster.received.fetch_add(part.bytes().len() as u64, Ordering::Relaxed);
             }
-            let failure = match part {
-                Some(Ok(part)) => match partial.write_chunk(part).await {
-                    Ok(()) if self.may_continue(source) => continue,
-                    Ok(()) => return Ok(Incomplete(Interruption::LeaseExpired)),
-                    Err(error) => {
-                        // After an error the writer is unusable and its partial file has been deleted.
-                        *writer = None;
-                        return match TransferError::from(error.clone()) {
-                            TransferError::Mismatch(_) => Ok(Incomplete(Interruption::Rejected)),
-                            _ => Err(self.on_store_error(error)),
-                        };
-                    }
-                },
-                Some(Err(SourceBodyError::Peer(cut))) => SourceFailure::Peer(cut),
-                Some(Err(SourceBodyError::Origin(error))) => {
-                    SourceFailure::Origin(TransferError::from_body(&self.fill.digest, &label(source), error))
-                }
-                None => match source {
-                    Source::Peer(node) => SourceFailure::Peer(PeerDownloadError::Lost { node: *node, source: None }),
-                    _ => SourceFailure::Origin(TransferError::short_body(&label(source))),
-                },
-            };
-            return Ok(Incomplete(Interruption::Failed(failure)));
-        }
-        Ok(ReadOutcome::Finished)
+            self.parents.record_progress();
+            self.has_unverified_parent |= is_unverified;
+            if !self.suppliers.contains(source) {
+                self.suppliers.push(source.clone());
+            }
+            if let Err(error) = partial.write_chunk(part).await {
+                return Ok(Err(error));
+            }
+            if !self.may_continue(source) {
+                break Interruption::LeaseExpired;
+            }
+        };
+        Ok(Ok(Incomplete(reason)))
     }
 
     /// Prepares the choice of the next source after a read from `step` has ended early.
@@ -393,6 +410,18 @@ impl FillTask<'_> {
 pub(super) enum SourceFailure {
     Origin(TransferError),
     Peer(PeerDownloadError),
+}
+
+/// Describes a body that has ended too early, with or without an error.
+fn body_failure(fill: &Fill, source: &Source, error: Option<SourceBodyError>) -> SourceFailure {
+    match (error, source) {
+        (Some(SourceBodyError::Peer(error)), _) => SourceFailure::Peer(error),
+        (Some(SourceBodyError::Origin(error)), _) => {
+            SourceFailure::Origin(TransferError::from_body(&fill.digest, &label(source), error))
+        }
+        (None, Source::Peer(node)) => SourceFailure::Peer(PeerDownloadError::Lost { node: *node, source: None }),
+        (None, _) => SourceFailure::Origin(TransferError::short_body(&label(source))),
+    }
 }
 
 async fn open(
