@@ -205,10 +205,11 @@ impl Cluster {
     /// The head is the first suitable node that the region's hash ring lists for the blob. A node is suitable if it is
     /// alive, accepts new downloads and is not in `avoid`.
     pub(crate) fn region_head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
-        self.first_candidate(digest, avoid).filter(|head| *head != self.node)
+        self.candidates(digest).into_iter().find(|node| !avoid.contains(node)).filter(|head| *head != self.node)
     }
 
-    fn first_candidate(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
+    /// Returns the nodes of this region that can fetch the blob, in the order of the ring.
+    pub(crate) fn candidates(&self, digest: &Digest) -> Vec<NodeId> {
         let nodes = self.nodes();
         let health = self.health.load();
         let takes_fills = |node: NodeId| {
@@ -216,19 +217,13 @@ impl Cluster {
             node == self.node || !peer.is_some_and(|peer| peer.suspect || peer.sample.disk_full || peer.sample.draining)
         };
         let candidates = nodes.map.candidates(self.region(&nodes.map), blob_key(digest), MAX_CANDIDATES);
-        candidates.iter().find(|node| takes_fills(*node) && !avoid.contains(node))
+        candidates.iter().filter(|node| takes_fills(*node)).collect()
     }
 
     /// Returns the other nodes of this region that are alive and accept new downloads, in the order in which to try
     /// them.
     pub(crate) fn other_candidates(&self, digest: &Digest) -> Vec<NodeId> {
-        let mut avoid = vec![self.node];
-        while avoid.len() <= MAX_CANDIDATES
-            && let Some(head) = self.first_candidate(digest, &avoid)
-        {
-            avoid.push(head);
-        }
-        avoid.split_off(1)
+        self.candidates(digest).into_iter().filter(|node| *node != self.node).collect()
     }
 
     /// Returns the blob's owners in this region: the nodes that must keep a copy according to the hash ring.

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_base::{ByteLen, NodeId};
+use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, Host, SingleFlight, TtlCache};
@@ -51,15 +51,6 @@ pub(crate) struct Core {
     pub pass_through_limiter: PassThroughLimiter,
     pub ranges: Ranges,
     pub metrics: Metrics,
-}
-
-/// Where a download gets its bytes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
-    /// A partial file left by an earlier download.
-    Disk,
-    Peer(NodeId),
-    Origin(Origin),
 }
 
 impl Core {

@@ -1,5 +1,7 @@
 pub(crate) mod bound_origin;
 pub(crate) mod join;
+pub(crate) mod plan;
+pub(crate) mod source;
 pub(crate) mod source_body;
 pub(crate) mod supplier;
 pub(crate) mod task;
@@ -18,7 +20,7 @@ use flotilla_runtime::Drain;
 use flotilla_upstream::{Download, Priority, SharedPriority};
 use tokio::sync::watch;
 
-use self::urgency::Urgency;
+use self::{plan::Origins, urgency::Urgency};
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
 /// How long a request from another node waits for a download to record its outcome.
@@ -365,33 +367,39 @@ impl Fill {
         }
     }
 
-    /// Returns the upstream repository to download from next. Skips those that have failed, and picks a slow one only
-    /// if there is no other.
-    pub(crate) fn usable_origin(&self, failures: &FailureCache) -> Option<Origin> {
-        self.first_usable(&mut self.lock(), failures)
+    /// Returns the origin to try next, without changing anything. A slow one is picked only if there is no other.
+    pub(crate) fn peek_origins(&self, failures: &FailureCache) -> Origins {
+        let shared = self.lock();
+        let usable = shared.sources.iter().filter(|(origin, status)| match status {
+            OriginStatus::Untried | OriginStatus::Unresponsive => failures.get(&self.digest, origin).is_none(),
+            OriginStatus::Confirmed | OriginStatus::Slow => true,
+            OriginStatus::Failed(_) => false,
+        });
+        match usable.min_by_key(|(_, status)| matches!(status, OriginStatus::Slow | OriginStatus::Unresponsive)) {
+            Some((origin, _)) => Origins::Next(origin.clone()),
+            None if shared.sources.is_empty() => Origins::None,
+            None => Origins::AllFailed,
+        }
     }
 
-    /// Returns the next upstream repository to try, like [`Fill::usable_origin`]. If none is left, also stops new
-    /// requests from joining this download.
-    pub(crate) fn next_origin(&self, failures: &FailureCache) -> Option<Origin> {
+    /// Closes the fill if no origin is left to try, and returns whether that is so.
+    pub(crate) fn close_if_exhausted(&self, failures: &FailureCache) -> bool {
+        self.adopt_cached_failures(failures);
         let mut shared = self.lock();
-        let next = self.first_usable(&mut shared, failures);
-        shared.closed |= next.is_none();
-        next
+        let is_exhausted = shared.sources.iter().all(|(_, status)| matches!(status, OriginStatus::Failed(_)));
+        shared.closed |= is_exhausted;
+        is_exhausted
     }
 
-    fn first_usable(&self, shared: &mut FillState, failures: &FailureCache) -> Option<Origin> {
-        for (origin, status) in &mut shared.sources {
+    /// Marks the origins as failed that have not answered this fill, and have recently failed another one.
+    pub(crate) fn adopt_cached_failures(&self, failures: &FailureCache) {
+        for (origin, status) in &mut self.lock().sources {
             if matches!(status, OriginStatus::Untried | OriginStatus::Unresponsive)
                 && let Some(error) = failures.get(&self.digest, origin)
             {
                 *status = OriginStatus::Failed(error);
             }
         }
-        let first = |is: fn(&OriginStatus) -> bool| shared.sources.iter().find(|(_, status)| is(status));
-        let next = first(|status| matches!(status, OriginStatus::Untried | OriginStatus::Confirmed));
-        let next = next.or_else(|| first(|status| matches!(status, OriginStatus::Slow | OriginStatus::Unresponsive)));
-        next.map(|(origin, _)| origin.clone())
     }
 
     fn set_origin_status(&self, origin: &Origin, is: OriginStatus) {

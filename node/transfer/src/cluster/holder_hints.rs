@@ -47,11 +47,16 @@ impl Cluster {
         (!self.is_suspect(holder) && !self.has_disk_trouble(holder)).then_some(holder)
     }
 
-    /// Like [`Cluster::take_hint`], but returns a node only if it is in this region. This saves traffic between
-    /// regions: only one node per region should fetch a blob from outside, and the others copy it from that node.
-    pub(crate) fn take_hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
+    /// Returns the hinted node if it is well and in this region. Only the region head copies from other regions.
+    pub(crate) fn hint_in_region(&self, digest: &Digest) -> Option<NodeId> {
         let holder = self.hints.holders.get(digest)?;
-        if self.is_in_region(holder) { self.take_hint(digest) } else { None }
+        (self.is_in_region(holder) && !self.is_suspect(holder) && !self.has_disk_trouble(holder)).then_some(holder)
+    }
+
+    pub(crate) fn forget_hint_in_region(&self, digest: &Digest) {
+        if self.hints.holders.get(digest).is_some_and(|holder| self.is_in_region(holder)) {
+            self.hints.holders.remove(digest);
+        }
     }
 
     /// Records the hint that `holder` has the complete blob.

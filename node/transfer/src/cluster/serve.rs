@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     Transfer, TransferError,
-    fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, task, task::FillRole, urgency::Urgency},
+    fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, plan::FillRole, task, urgency::Urgency},
 };
 
 /// How long a request from another node waits for the decision whether a download on this node may ask the upstream.

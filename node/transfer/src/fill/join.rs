@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::{
     BlobRequest, Transfer, TransferError,
-    fill::{Fill, Follower, task, task::FillRole, urgency::Urgency},
+    fill::{Fill, Follower, plan::FillRole, task, urgency::Urgency},
 };
 
 /// Maximum number of concurrent blob downloads. Each holds a few buffers and an open file. Further requests are told to

@@ -14,13 +14,13 @@ const MAX_WRITE_LEN: usize = 256 << 10;
 
 /// An opened download from an upstream or another node.
 pub(crate) enum SourceDownload {
-    Origin(Download),
+    External(Download),
     Peer(Box<PeerDownload>),
 }
 
 /// An error from reading a source's body.
 pub(crate) enum SourceBodyError {
-    Origin(StreamError),
+    External(StreamError),
     Peer(PeerDownloadError),
 }
 
@@ -28,7 +28,7 @@ impl SourceDownload {
     /// Returns the length of the entire blob.
     pub(crate) fn len(&self) -> ByteLen {
         match self {
-            Self::Origin(download) => download.len,
+            Self::External(download) => download.len,
             Self::Peer(remote) => remote.len,
         }
     }
@@ -39,21 +39,21 @@ impl SourceDownload {
     /// Returns `None` if this download is not verified in that way, which is always so for a download from an upstream.
     pub(crate) fn root(&self) -> Option<[u8; 32]> {
         match self {
-            Self::Origin(_) => None,
+            Self::External(_) => None,
             Self::Peer(remote) => remote.root,
         }
     }
 
     pub(crate) fn into_body(self) -> SourceBody {
         match self {
-            Self::Origin(download) => SourceBody::Origin(ChunkCoalescer::new(download.body)),
+            Self::External(download) => SourceBody::External(ChunkCoalescer::new(download.body)),
             Self::Peer(remote) => SourceBody::Peer(Box::new(remote.body)),
         }
     }
 }
 
 pub(crate) enum SourceBody {
-    Origin(ChunkCoalescer),
+    External(ChunkCoalescer),
     /// A body from another node. It already arrives in large parts, so it is not copied or merged.
     Peer(Box<PeerBody>),
 }
@@ -62,7 +62,9 @@ impl SourceBody {
     /// Returns the next part of the body, or `None` at its end. Cancel safe.
     pub(crate) async fn next_part(&mut self) -> Option<Result<BlobChunk, SourceBodyError>> {
         match self {
-            Self::Origin(body) => Some(body.next_piece().await?.map(BlobChunk::from).map_err(SourceBodyError::Origin)),
+            Self::External(body) => {
+                Some(body.next_piece().await?.map(BlobChunk::from).map_err(SourceBodyError::External))
+            }
             Self::Peer(body) => Some(body.next_part().await?.map_err(SourceBodyError::Peer)),
         }
     }

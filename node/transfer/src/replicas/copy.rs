@@ -11,12 +11,7 @@ use flotilla_upstream::Priority;
 use crate::{
     SurveyResult, Transfer, TransferError,
     cluster::SurveyScope,
-    fill::{
-        FillStage,
-        join::FillRequest,
-        task::{FillRole, MAX_FILLS_FOR_REPLICAS},
-        urgency::Urgency,
-    },
+    fill::{FillStage, join::FillRequest, plan::FillRole, task::MAX_FILLS_FOR_REPLICAS, urgency::Urgency},
     transfer::MAX_JOIN_ATTEMPTS,
 };
 

@@ -1,0 +1,329 @@
+//! Decides what a fill does next, without I/O. See `docs/protocols.md#fills`.
+//!
+//! The task gives [`Plan::next`] an [`Event`] and the current [`Facts`], and performs the [`Action`] that it gets. A
+//! fill's [`Role`] only moves towards the upstream: from an owner's copy to a requester, and from there to a fetcher.
+//!
+//! Invariant: a node waits only for a node that is closer to an upstream, so waiting cannot form a cycle:
+//! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its region head.
+//! - The head waits for the lease holder.
+//! - The lease holder waits only for its upstream.
+
+mod failures;
+mod fetcher;
+mod parents;
+mod requester;
+
+use std::{sync::Arc, time::Duration};
+
+use flotilla_base::NodeId;
+use flotilla_peer::Health;
+use flotilla_placement::Owners;
+use flotilla_registry::cache_rule::Origin;
+
+use self::{fetcher::Fetcher, parents::Parents, requester::Requester};
+use super::source::{Interruption, KnownCopy, Read, Source};
+use crate::cluster::{protocol::WantMode, relay::Place};
+
+/// The pause before a retry when the lease holder does not send the blob.
+const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
+
+/// The role in which a fill starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FillRole {
+    /// Follows the given node, which has asked this owner to keep a copy.
+    Attached(NodeId),
+    /// Copies the blob from one of the listed nodes. Goes further only if a client is also waiting.
+    Replica(Owners),
+    /// Gets the blob through the region head.
+    Requester,
+    /// Gets the blob from any copy, or from an origin.
+    Fetcher,
+}
+
+/// A fill's current role, with the state that only this role needs.
+enum Role {
+    Attached(NodeId),
+    /// Lists the nodes that have not been tried yet.
+    Replica(Vec<NodeId>),
+    Requester(Requester),
+    Fetcher(Fetcher),
+}
+
+/// The state of the fill and the cluster at the moment of a decision.
+#[derive(Clone, Default)]
+pub(crate) struct Facts {
+    /// The time since the fill began.
+    pub age: Duration,
+    /// The number of bytes in the partial file.
+    pub offset: u64,
+    pub is_taken_over: bool,
+    pub is_background: bool,
+    pub is_streaming: bool,
+    pub has_lease: bool,
+    pub origins: Origins,
+    /// The possible region heads that come before this node, best first.
+    pub heads: Vec<NodeId>,
+    /// A node of this region that was recently seen with the complete blob.
+    pub hint: Option<NodeId>,
+    pub health: Arc<Health>,
+    pub is_large_cluster: bool,
+    /// Whether other nodes can be asked for a proof fill's bytes, which takes level 6.
+    pub can_share_proofs: bool,
+}
+
+/// The state of the origins that the fill's followers have named.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(crate) enum Origins {
+    #[default]
+    None,
+    AllFailed,
+    Next(Origin),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Action {
+    Read(Read),
+    /// Ask the region head whether it has the blob or its lease.
+    CheckHead,
+    ClaimLease,
+    /// Claim the lease and look for copies at once. A complete copy that is not `excluded` ends the claim.
+    ClaimOrFindCopy {
+        excluded: Vec<Source>,
+    },
+    FindCopies,
+    Wait(Duration),
+    /// Wait while the fills of clients need the network.
+    MakeWay,
+    GiveUp(GiveUp),
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum GiveUp {
+    NoSource,
+    /// These origins have contributed to a blob that does not match its digest.
+    WrongOrigins(Vec<Origin>),
+    TooManyCorruptCopies,
+    /// No shared fill can yield the proof, so each client must download the blob itself.
+    Unproven,
+}
+
+/// The result of an [`Action`].
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// The fill has begun, or a wait has ended.
+    Ready,
+    Interrupted(Read, Interruption),
+    /// The whole file does not match the digest, and has been deleted.
+    Mismatch,
+    /// Names the region head if it works.
+    HeadChecked(Option<NodeId>),
+    Claimed(Claim, Vec<KnownCopy>),
+    Found(Vec<KnownCopy>),
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) enum Claim {
+    /// No claim was made, or a complete copy has made it needless.
+    #[default]
+    None,
+    Granted {
+        last_holder: Option<NodeId>,
+    },
+    HeldBy(NodeId),
+}
+
+/// A by-product of a decision, which the task records.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Note {
+    HintUsed,
+    SpeedTestVoid,
+    PeerLost,
+    Corrupt(Source),
+    /// The file had bytes from several sources, and is fetched again to find the wrong one.
+    Refetch,
+    /// The file with bytes from these sources did not match the digest.
+    Discarded(Vec<Source>),
+}
+
+pub(crate) struct Plan {
+    role: Role,
+    history: History,
+}
+
+/// The knowledge that a fill keeps when its role changes.
+#[derive(Default)]
+struct History {
+    is_proof: bool,
+    parents: Parents,
+    /// The nodes that have failed to send the blob, and are passed over as region heads.
+    avoided: Vec<NodeId>,
+    corrupt: Vec<Source>,
+    file: FileSources,
+    /// Whether a file from several sources has failed the digest. Partial copies are then no longer used.
+    has_refetched: bool,
+    /// Whether a node has reported that its own fill, which it may have forwarded here, failed the digest.
+    has_heard_of_mismatch: bool,
+    has_made_way: bool,
+    notes: Vec<Note>,
+}
+
+/// Says where the bytes of the partial file came from.
+#[derive(Default)]
+struct FileSources {
+    /// Whether an earlier fill has left the start of the file.
+    is_resumed: bool,
+    sources: Vec<Source>,
+    /// Whether a parent has forwarded bytes that it had not verified.
+    has_unverified_parent: bool,
+}
+
+impl Plan {
+    pub(crate) fn new(role: FillRole, is_proof: bool) -> Self {
+        let role = match role {
+            FillRole::Attached(node) => Role::Attached(node),
+            FillRole::Replica(holders) => Role::Replica(holders.as_slice().to_vec()),
+            FillRole::Requester => Role::Requester(Requester::default()),
+            FillRole::Fetcher => Role::Fetcher(Fetcher::default()),
+        };
+        Self { role, history: History { is_proof, ..History::default() } }
+    }
+
+    /// Decides what follows `event`.
+    pub(crate) fn next(&mut self, event: Event, facts: &Facts) -> (Action, Vec<Note>) {
+        let history = &mut self.history;
+        let reaction = match (event, &mut self.role) {
+            (Event::Interrupted(read, reason), _) => self.on_interruption(read, reason, facts),
+            (Event::Mismatch, _) => history.on_mismatch(),
+            (Event::HeadChecked(head), Role::Requester(requester)) => {
+                requester.on_head_checked(head, history, facts).or_else(|| Some(self.start_fetching(facts)))
+            }
+            (Event::Claimed(claim, copies), Role::Fetcher(fetcher)) => {
+                Some(fetcher.on_claim(claim, copies, history, facts))
+            }
+            (Event::Found(copies), Role::Fetcher(fetcher)) => Some(fetcher.on_found(copies, history, facts)),
+            _ => None,
+        };
+        let action = reaction.unwrap_or_else(|| self.choose(facts));
+        (action, std::mem::take(&mut self.history.notes))
+    }
+
+    /// Chooses the next step in the current role, or moves on to the next role.
+    fn choose(&mut self, facts: &Facts) -> Action {
+        let history = &mut self.history;
+        let action = match &mut self.role {
+            Role::Fetcher(fetcher) => Some(fetcher.choose(history, facts)),
+            _ if facts.is_taken_over => None,
+            Role::Requester(requester) => requester.choose(history, facts),
+            Role::Attached(node) => history.ask_parent(WantMode::Follow, facts).or_else(|| {
+                (!history.avoided.contains(node)).then(|| history.join_rollout(*node, WantMode::Follow, facts))
+            }),
+            Role::Replica(holders) => {
+                holders.retain(|node| !history.is_corrupt(*node));
+                (!holders.is_empty()).then(|| Action::Read(Read::copy(Source::Peer(holders.remove(0)))))
+            }
+        };
+        action.unwrap_or_else(|| match self.role {
+            Role::Attached(_) | Role::Replica(_) if !facts.is_taken_over => {
+                if facts.origins == Origins::None {
+                    return Action::GiveUp(GiveUp::NoSource);
+                }
+                self.role = Role::Requester(Requester::default());
+                self.choose(facts)
+            }
+            _ => self.start_fetching(facts),
+        })
+    }
+
+    fn start_fetching(&mut self, facts: &Facts) -> Action {
+        self.history.parents.leave();
+        self.role = Role::Fetcher(Fetcher::default());
+        self.choose(facts)
+    }
+
+    /// Records the place in the rollout that `source` has given this node.
+    pub(crate) fn record_place(&mut self, source: NodeId, place: Place) {
+        self.history.parents.set_place(source, place);
+        self.history.avoided.retain(|node| *node != source);
+    }
+
+    pub(crate) fn record_resumed_file(&mut self) {
+        self.history.file.is_resumed = true;
+    }
+
+    pub(crate) fn record_bytes(&mut self, source: &Source, is_unverified_parent: bool) {
+        let History { parents, file, .. } = &mut self.history;
+        parents.record_progress();
+        file.has_unverified_parent |= is_unverified_parent;
+        if !file.sources.contains(source) {
+            file.sources.push(source.clone());
+        }
+    }
+
+    pub(crate) fn parents(&self) -> &Parents {
+        &self.history.parents
+    }
+
+    /// Returns whether this node fetches the blob itself, so that it cannot be taken over.
+    pub(crate) fn is_fetching(&self) -> bool {
+        matches!(self.role, Role::Fetcher(_))
+    }
+
+    pub(crate) fn is_proof(&self) -> bool {
+        self.history.is_proof
+    }
+
+    /// Returns whether the blob's owners should follow this fill before it is complete.
+    pub(crate) fn shares_growing_blob(&self) -> bool {
+        self.is_fetching() && !self.is_proof()
+    }
+
+    /// Returns whether the fill may make way, which it does only once. Other nodes wait for a proof fill.
+    pub(crate) fn may_defer(&self) -> bool {
+        !self.history.has_made_way && !self.is_proof()
+    }
+
+    /// Returns whether a later fill may continue the partial file.
+    pub(crate) fn keeps_partial_file(&self) -> bool {
+        !self.history.has_heard_of_mismatch && !self.is_proof()
+    }
+
+    pub(crate) fn has_upstream_bytes(&self) -> bool {
+        self.history.file.sources.iter().any(|source| matches!(source, Source::Origin(_)))
+    }
+}
+
+impl History {
+    fn is_corrupt(&self, node: NodeId) -> bool {
+        self.corrupt.contains(&Source::Peer(node))
+    }
+
+    fn head(&self, facts: &Facts) -> Option<NodeId> {
+        facts.heads.iter().copied().find(|node| !self.avoided.contains(node))
+    }
+
+    /// Continues in the rollout, if this node has a place in it.
+    fn ask_parent(&mut self, mode: WantMode, facts: &Facts) -> Option<Action> {
+        let (node, options) = self.parents.next(facts)?;
+        Some(Action::Read(Read::peer(node, mode, Some(options))))
+    }
+
+    /// Asks `source`, which either sends the blob or names a parent.
+    fn join_rollout(&mut self, source: NodeId, mode: WantMode, facts: &Facts) -> Action {
+        Action::Read(Read::peer(source, mode, self.parents.join(facts.is_background)))
+    }
+
+    /// Returns the node that has just finished under the lease, if it is worth asking.
+    fn last_holder(&self, claim: Claim, facts: &Facts) -> Option<NodeId> {
+        let Claim::Granted { last_holder } = claim else { return None };
+        last_holder.filter(|node| !facts.health.is_suspect(*node) && !self.is_corrupt(*node))
+    }
+}
+
+impl Origins {
+    fn read_or_give_up(&self) -> Action {
+        match self {
+            Self::Next(origin) => Action::Read(Read::copy(Source::Origin(origin.clone()))),
+            Self::None | Self::AllFailed => Action::GiveUp(GiveUp::NoSource),
+        }
+    }
+}
