@@ -2,6 +2,7 @@
 //!
 //! The task gives [`Plan::next`] an [`Event`] and the current [`Facts`], and performs the [`Action`] that it gets. A
 //! fill's [`Role`] only moves towards the upstream: from an owner's copy to a requester, and from there to a fetcher.
+//! A proof fill has a role of its own.
 //!
 //! Invariant: a node waits only for a node that is closer to an upstream, so waiting cannot form a cycle:
 //! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its region head.
@@ -11,6 +12,7 @@
 mod failures;
 mod fetcher;
 mod parents;
+mod proof;
 mod requester;
 
 use std::{sync::Arc, time::Duration};
@@ -20,7 +22,7 @@ use flotilla_peer::Health;
 use flotilla_placement::Owners;
 use flotilla_registry::cache_rule::Origin;
 
-use self::{fetcher::Fetcher, parents::Parents, requester::Requester};
+use self::{fetcher::Fetcher, parents::Parents, proof::Proof, requester::Requester};
 use super::source::{Interruption, KnownCopy, Read, Source};
 use crate::cluster::{protocol::WantMode, relay::Place};
 
@@ -47,6 +49,7 @@ enum Role {
     Replica(Vec<NodeId>),
     Requester(Requester),
     Fetcher(Fetcher),
+    Proof(Proof),
 }
 
 /// The state of the fill and the cluster at the moment of a decision.
@@ -153,7 +156,6 @@ pub(crate) struct Plan {
 /// The knowledge that a fill keeps when its role changes.
 #[derive(Default)]
 struct History {
-    is_proof: bool,
     parents: Parents,
     /// The nodes that have failed to send the blob, and are passed over as region heads.
     avoided: Vec<NodeId>,
@@ -180,12 +182,14 @@ struct FileSources {
 impl Plan {
     pub(crate) fn new(role: FillRole, is_proof: bool) -> Self {
         let role = match role {
+            FillRole::Fetcher if is_proof => Role::Proof(Proof::FETCHING),
+            _ if is_proof => Role::Proof(Proof::REQUESTING),
             FillRole::Attached(node) => Role::Attached(node),
             FillRole::Replica(holders) => Role::Replica(holders.as_slice().to_vec()),
             FillRole::Requester => Role::Requester(Requester::default()),
             FillRole::Fetcher => Role::Fetcher(Fetcher::default()),
         };
-        Self { role, history: History { is_proof, ..History::default() } }
+        Self { role, history: History::default() }
     }
 
     /// Decides what follows `event`.
@@ -200,6 +204,7 @@ impl Plan {
             (Event::Claimed(claim, copies), Role::Fetcher(fetcher)) => {
                 Some(fetcher.on_claim(claim, copies, history, facts))
             }
+            (Event::Claimed(claim, _), Role::Proof(proof)) => Some(proof.on_claim(claim, history, facts)),
             (Event::Found(copies), Role::Fetcher(fetcher)) => Some(fetcher.on_found(copies, history, facts)),
             _ => None,
         };
@@ -212,6 +217,7 @@ impl Plan {
         let history = &mut self.history;
         let action = match &mut self.role {
             Role::Fetcher(fetcher) => Some(fetcher.choose(history, facts)),
+            Role::Proof(proof) => Some(proof.choose(history, facts)),
             _ if facts.is_taken_over => None,
             Role::Requester(requester) => requester.choose(history, facts),
             Role::Attached(node) => history.ask_parent(WantMode::Follow, facts).or_else(|| {
@@ -265,16 +271,16 @@ impl Plan {
 
     /// Returns whether this node fetches the blob itself, so that it cannot be taken over.
     pub(crate) fn is_fetching(&self) -> bool {
-        matches!(self.role, Role::Fetcher(_))
+        matches!(self.role, Role::Fetcher(_) | Role::Proof(Proof::Fetching { .. }))
     }
 
     pub(crate) fn is_proof(&self) -> bool {
-        self.history.is_proof
+        matches!(self.role, Role::Proof(_))
     }
 
     /// Returns whether the blob's owners should follow this fill before it is complete.
     pub(crate) fn shares_growing_blob(&self) -> bool {
-        self.is_fetching() && !self.is_proof()
+        matches!(self.role, Role::Fetcher(_))
     }
 
     /// Returns whether the fill may make way, which it does only once. Other nodes wait for a proof fill.

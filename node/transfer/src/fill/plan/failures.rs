@@ -3,7 +3,7 @@
 
 use flotilla_base::NodeId;
 
-use super::{Action, Claim, Facts, GiveUp, History, LEASE_RETRY_DELAY, Note, Origins, Plan, Role};
+use super::{Action, Claim, Facts, GiveUp, History, LEASE_RETRY_DELAY, Note, Origins, Plan, Proof, Requester, Role};
 use crate::{
     cluster::{failure_reason::FailureReason, protocol::WantMode, want::PeerDownloadError},
     fill::source::{Interruption, Read, Source, SourceFailure},
@@ -63,12 +63,13 @@ impl Plan {
     }
 
     fn asks_head(&self) -> bool {
-        matches!(self.role, Role::Requester(_))
+        matches!(self.role, Role::Requester(_) | Role::Proof(Proof::Requesting { .. }))
     }
 
     fn lacks_lease(&self) -> bool {
         let claim = match &self.role {
             Role::Fetcher(fetcher) => fetcher.claim,
+            Role::Proof(Proof::Fetching { claim, .. }) => *claim,
             _ => return false,
         };
         !matches!(claim, Claim::Granted { .. })
@@ -86,17 +87,17 @@ impl Plan {
         }
         if matches!(error, PeerDownloadError::Lost { .. }) {
             history.notes.push(Note::PeerLost);
-            if let Role::Fetcher(fetcher) = &mut self.role
-                && facts.is_streaming
-            {
-                fetcher.relays = fetcher.relays.saturating_sub(1);
+            if let Role::Proof(proof) = &mut self.role {
+                proof.on_peer_lost(facts);
             }
         }
         match error {
             PeerDownloadError::WrongBytes(_) => history.blame(Source::Peer(node)),
             _ if is_adopted => {
-                if let Role::Requester(requester) = &mut self.role {
-                    requester.has_head_failed = true;
+                if let Role::Requester(Requester { has_head_failed, .. })
+                | Role::Proof(Proof::Requesting { has_head_failed }) = &mut self.role
+                {
+                    *has_head_failed = true;
                 }
                 if facts.origins != Origins::AllFailed {
                     history.avoid(node);

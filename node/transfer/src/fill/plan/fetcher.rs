@@ -6,12 +6,8 @@ use std::cmp::Reverse;
 use super::{Action, Claim, Facts, History, LEASE_RETRY_DELAY, Origins};
 use crate::fill::source::{KnownCopy, Read, Source};
 
-/// Maximum number of times that a proof fill asks a lease holder for the bytes.
-const MAX_RELAYS: usize = 3;
-
 #[derive(Default)]
 pub(super) struct Fetcher {
-    pub relays: usize,
     pub claim: Claim,
     /// The copies to try under the lease, best first.
     copies: Vec<KnownCopy>,
@@ -30,9 +26,6 @@ enum SecondSearch {
 
 impl Fetcher {
     pub(super) fn choose(&mut self, history: &History, facts: &Facts) -> Action {
-        if history.is_proof {
-            return if facts.has_lease { self.prove(history, facts) } else { Action::ClaimLease };
-        }
         if self.second_search == SecondSearch::Due {
             Action::FindCopies
         } else if facts.has_lease {
@@ -50,9 +43,6 @@ impl Fetcher {
         facts: &Facts,
     ) -> Action {
         self.claim = claim;
-        if history.is_proof {
-            return self.prove(history, facts);
-        }
         if let Claim::Granted { last_holder } = claim {
             // The last holder may have finished just after it answered the search.
             if let Some(last) = last_holder.map(Source::Peer)
@@ -106,20 +96,6 @@ impl Fetcher {
             }
         }
         facts.origins.read_or_give_up()
-    }
-
-    fn prove(&mut self, history: &History, facts: &Facts) -> Action {
-        let (holder, otherwise) = match self.claim {
-            Claim::HeldBy(holder) => (Some(holder), Action::GiveUp(super::GiveUp::Unproven)),
-            claim => (
-                history.last_holder(claim, facts).filter(|node| !history.avoided.contains(node)),
-                facts.origins.read_or_give_up(),
-            ),
-        };
-        let Some(holder) = holder else { return otherwise };
-        self.relays += 1;
-        let may_relay = facts.can_share_proofs && self.relays <= MAX_RELAYS && !history.is_corrupt(holder);
-        if may_relay { Action::Read(Read::peer(holder, super::WantMode::FromOrigin, None)) } else { otherwise }
     }
 
     fn excluded(&self, history: &History) -> Vec<Source> {

@@ -31,12 +31,6 @@ impl Requester {
         if self.has_head_failed && facts.origins == Origins::AllFailed {
             return Some(Action::GiveUp(GiveUp::NoSource));
         }
-        if history.is_proof {
-            return history.ask_parent(WantMode::FromOrigin, facts).or_else(|| {
-                let head = history.head(facts).filter(|_| facts.can_share_proofs && facts.offset == 0)?;
-                Some(history.join_rollout(head, WantMode::LeadFromOrigin, facts))
-            });
-        }
         if let Some(action) = history.ask_parent(WantMode::Follow, facts) {
             return Some(action);
         }
