@@ -14,6 +14,8 @@ mod fetcher;
 mod parents;
 mod proof;
 mod requester;
+#[cfg(test)]
+mod tests;
 
 use std::{sync::Arc, time::Duration};
 
