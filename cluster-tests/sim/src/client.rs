@@ -105,7 +105,7 @@ async fn run(process: &Process, request: &PullRequest, flaw: Option<Flaw>) -> Pu
     }
     let len = request.is_len_known.then_some(ByteLen(request.expected.len() as u64));
     let wanted =
-        BlobRequest { digest: request.digest, len, origin: request.origin.clone(), class: Priority::Authenticated };
+        BlobRequest { digest: request.digest, len, origin: request.origin.clone(), priority: Priority::Authenticated };
     let opened = match (request.link_state, &request.origin) {
         (LinkState::Unproven, Some(origin)) => open_with_proof(&process.transfer, &wanted, origin, flaw).await,
         _ => process.transfer.open(&wanted).await,
@@ -138,7 +138,7 @@ async fn open_with_proof(
     origin: &Origin,
     flaw: Option<Flaw>,
 ) -> Result<Blob, TransferError> {
-    let turn = SharedPriority::from(wanted.class);
+    let turn = SharedPriority::from(wanted.priority);
     if let Some(blob) = transfer.open_unproven(wanted, &turn, &(Arc::new(|_| ()) as _)).await? {
         return Ok(blob);
     }

@@ -14,7 +14,7 @@ use flotilla_base::{NodeId, store::InMemoryStore};
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_runtime::{Blocking, Host, MemoryDisk, Publisher, TaskGate, Tasks};
-use flotilla_state::{CLUSTER_VERSION, Cluster, View};
+use flotilla_state::{Cluster, MAX_LEVEL, View};
 use flotilla_storage::{AlwaysEvictable, BlobStore};
 use flotilla_transfer::{BlobRequest, NoRecords, OnDelivered, SimulatedParts, Transfer, blob_key};
 use flotilla_upstream::Priority;
@@ -94,7 +94,7 @@ impl Crowd {
         let host =
             Host { entropy: rng.entropy(), blocking: Blocking::Inline, disk, tasks: tasks.clone(), ..Host::system() };
         let mut view = View::load(Arc::new(InMemoryStore::default())).expect("a store in memory");
-        (view.cluster, view.meta.cluster_version) = (cluster, CLUSTER_VERSION);
+        (view.cluster, view.meta.level) = (cluster, MAX_LEVEL);
         let ((view_publisher, view), (health_publisher, health)) =
             (Publisher::new(view), Publisher::new(Health::default()));
         let mut registry = Registry::default();
@@ -117,7 +117,7 @@ impl Crowd {
     /// length have the same content.
     pub fn add_blob(&self, len: usize, rule: &str) -> BlobRequest {
         let digest = self.blobs.add(self.pattern.slice(..len));
-        BlobRequest { digest, len: None, origin: Some(origin(rule)), class: Priority::Authenticated }
+        BlobRequest { digest, len: None, origin: Some(origin(rule)), priority: Priority::Authenticated }
     }
 
     /// Returns the two nodes of `region` that must keep the blob. The first one fetches it.
@@ -137,7 +137,7 @@ impl Crowd {
     /// Makes `node` prefetch all `layers` at once, as the node that imports an image does.
     pub fn prefetch(&self, node: NodeId, layers: &[BlobRequest]) {
         for layer in layers {
-            let wanted = BlobRequest { class: Priority::Background, ..layer.clone() };
+            let wanted = BlobRequest { priority: Priority::Background, ..layer.clone() };
             let read = read_blob(self.node(node).transfer.clone(), wanted);
             self.node(node).tasks.spawn("prefetch", async { read.await.unwrap_or_default() });
         }
@@ -164,7 +164,7 @@ impl Crowd {
 async fn read_blob(transfer: Arc<Transfer>, wanted: BlobRequest) -> Option<()> {
     let blob = if wanted.origin == Some(origin(UNTRUSTED_RULE)) {
         let ignore: OnDelivered = Arc::new(|_| ());
-        transfer.open_unproven(&wanted, &wanted.class.into(), &ignore).await.ok()??
+        transfer.open_unproven(&wanted, &wanted.priority.into(), &ignore).await.ok()??
     } else {
         transfer.open(&wanted).await.ok()?
     };

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use flotilla_base::NodeId;
 use flotilla_registry::{NodeRecord, NodeState};
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 
 use crate::{node::START, world::World};
 
@@ -55,7 +55,7 @@ impl Layout {
             name: format!("n{number}"),
             region: self.region_of(id).into(),
             zone: zone(number),
-            speaks: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
             state: NodeState::Active,
             joined_at: START,
         }

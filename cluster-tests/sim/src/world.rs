@@ -17,7 +17,7 @@ use flotilla_registry::{
     cache_rule::{CacheRule, Origin},
     repository::RepositorySettings,
 };
-use flotilla_state::{CLUSTER_VERSION, Founding, Op, Outcome, View};
+use flotilla_state::{Founding, MAX_LEVEL, Op, Outcome, View};
 use flotilla_transfer::{Bug, COPIES, LeaseKey, blob_key, keepers};
 use tokio::time::{Instant, sleep};
 
@@ -131,7 +131,7 @@ impl World {
         }
         let first = NodeId(1);
         world.must_propose(first, Op::Found(Box::new(founding(layout)))).await;
-        world.must_propose(first, Op::RaiseClusterVersion { to: CLUSTER_VERSION }).await;
+        world.must_propose(first, Op::RaiseClusterVersion { to: MAX_LEVEL }).await;
         for rule in RULES.into_iter().chain([UNTRUSTED_RULE]) {
             world.must_propose(first, Op::CreateCacheRule(Box::new(cache_rule(rule)))).await;
         }

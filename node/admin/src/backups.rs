@@ -187,7 +187,7 @@ impl Backups {
         let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_referenced()) else {
             return Ok(BackupBlob::Gone);
         };
-        let wanted = BlobRequest { digest: *digest, len: record.size, origin: None, class: Priority::Authenticated };
+        let wanted = BlobRequest { digest: *digest, len: record.size, origin: None, priority: Priority::Authenticated };
         match self.transfer.open(&wanted).await {
             Ok(Blob::Local(reader)) => read_blob_part(reader, range).await,
             Ok(Blob::PassThrough { .. }) => {

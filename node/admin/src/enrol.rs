@@ -205,7 +205,7 @@ impl Enrolment {
             name: params.name,
             region: params.region,
             zone: params.zone,
-            speaks: params.speaks,
+            max_level: params.max_level,
             state: NodeState::Joining,
             // The state machine sets this when it applies the change.
             joined_at: Timestamp::default(),
@@ -240,8 +240,12 @@ impl Enrolment {
         }
         let existing = view.cluster.get(old).ok_or(Refusal::NoNode(old))?;
         let (authority, issued) = self.authorities.issue(params.node, &params.certificate_request)?;
-        let record =
-            NodeRecord { id: params.node, speaks: params.speaks, state: NodeState::Joining, ..existing.record.clone() };
+        let record = NodeRecord {
+            id: params.node,
+            max_level: params.max_level,
+            state: NodeState::Joining,
+            ..existing.record.clone()
+        };
         let previous = existing.member.as_ref();
         let member = member(params.node, params.peer_addresses, params.http_addresses, authority, &issued);
         let member = Member {
@@ -292,7 +296,7 @@ impl Enrolment {
                 .cluster
                 .ok_or(ServiceError::Unexpected("enrolling a node before the cluster was founded"))?,
             node,
-            level: view.meta.cluster_version,
+            level: view.meta.level,
             account_id: view.settings.account_id.clone(),
             home_region: view.settings.home_region.clone(),
             certificate: credentials.certificate,
@@ -346,7 +350,7 @@ pub(crate) async fn approve(
         name: request.name,
         region: request.region,
         zone: request.zone,
-        speaks: request.speaks,
+        max_level: request.max_level,
         state: NodeState::Joining,
         // The state machine sets this when it applies the change.
         joined_at: Timestamp::default(),
@@ -382,7 +386,7 @@ fn pending_request(from: SocketAddr, token: &JoinToken, spki: [u8; 32], params: 
         zone: params.zone,
         peer_addresses: params.peer_addresses,
         http_addresses: params.http_addresses,
-        speaks: params.speaks,
+        max_level: params.max_level,
         source: from.ip().to_canonical().to_string(),
         // The state machine sets this when it applies the change.
         at: Timestamp::default(),

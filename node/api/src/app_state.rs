@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     aws,
-    http::{ListenersConfig, Origin, RequestContext, observe::Observer, request_body::MemoryBudget},
+    http::{ListenersConfig, PublicUrl, RequestContext, observe::Observer, request_body::MemoryBudget},
     metrics::{ApiMetrics, CertificateLabels, register_node_info},
 };
 
@@ -52,7 +52,7 @@ pub struct AppState {
     /// Whether the web console is served (`http.console`).
     pub(crate) has_console: bool,
     /// The address that replies on the Unix socket name, as in console links. It is set once the listeners are bound.
-    pub(crate) browser_origin: Option<Origin>,
+    pub(crate) browser_origin: Option<PublicUrl>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.
     pub(crate) mirror_upstream: String,

@@ -2,7 +2,7 @@
 //! of the AWS API.
 
 use flotilla_aws::{ErrorCode, Service};
-use flotilla_console::{ApiError, Backend, Call, Credential, ROOT, Scope, Session, Visit};
+use flotilla_console::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, ROOT, Scope};
 use flotilla_registry::access::{PrincipalArn, Resource};
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, ConsoleSignInError, ServiceError};
@@ -56,7 +56,7 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
         Some(_) => collect(body, FORM_LIMIT_BYTES, &app.call_budget).await,
         None => collect(body, SIGN_IN_LIMIT_BYTES, &app.form_budget).await,
     };
-    let visit = Visit {
+    let request = PageRequest {
         principal,
         is_private: context.private,
         scheme: context.origin.scheme,
@@ -70,7 +70,7 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
     };
     let node = Node { app, context, visitor, user };
     let body = body.map_err(|error| node.error(&aws::body_error(&error)));
-    flotilla_console::serve(&node, &visit, &head, body).await.map(Body::Full)
+    flotilla_console::serve(&node, &request, &head, body).await.map(Body::Full)
 }
 
 /// This node, as one request to the console sees it.
@@ -115,7 +115,7 @@ impl Node<'_> {
 }
 
 impl Backend for Node<'_> {
-    fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<Session, ApiError>> {
+    fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<ConsoleSession, ApiError>> {
         let sessions = &self.app.services.console;
         Box::pin(async move {
             let issued = match credential {
@@ -123,7 +123,7 @@ impl Backend for Node<'_> {
                 Credential::Link { token } => sessions.redeem_link(&self.visitor, token).await,
             };
             let issued = issued.map_err(|error| self.sign_in_error(&error))?;
-            Ok(Session { token: issued.token, expires_at: issued.expires_at })
+            Ok(ConsoleSession { token: issued.token, expires_at: issued.expires_at })
         })
     }
 

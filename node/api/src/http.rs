@@ -32,7 +32,7 @@ pub use config::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
 use flotilla_base::RequestId;
 pub use listener::BoundListeners;
 pub(crate) use ns::Ns;
-pub use origin::{InvalidHost, Origin};
+pub use origin::{InvalidHost, PublicUrl};
 pub use server::Server;
 pub(crate) use shared::RequestHandler;
 pub use tls::config::{TlsConfig, TlsFiles};
@@ -64,7 +64,7 @@ pub(crate) struct RequestContext {
     pub(crate) private: bool,
     pub(crate) request_id: RequestId,
     /// The scheme and authority to use when a reply to this client contains a URL of this node.
-    pub(crate) origin: Origin,
+    pub(crate) origin: PublicUrl,
     pub(crate) ecr_hosts: origin::EcrHosts,
     pub(crate) log: observe::RequestLog,
 }

@@ -8,7 +8,7 @@ use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Host, Published, Publisher};
-use flotilla_state::{CLUSTER_VERSION, Founding, IdempotencyKey, Op, OpProperties, Outcome, View};
+use flotilla_state::{Founding, IdempotencyKey, MAX_LEVEL, Op, OpProperties, Outcome, View};
 use openraft::{
     EmptyNode,
     error::{InitializeError, RaftError},
@@ -74,7 +74,7 @@ impl ConsensusParts {
         let health = Publisher::new(PeersHealth::default()).1;
         let clock_may_jump = matches!(host.clock, Clock::System);
         let connect = Box::new(Peers::none);
-        Self { node, host, dir, config, connect, health, max_level: CLUSTER_VERSION, clock_may_jump }
+        Self { node, host, dir, config, connect, health, max_level: MAX_LEVEL, clock_may_jump }
     }
 }
 
@@ -225,7 +225,7 @@ impl Consensus {
             let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
             let view = self.view.load();
-            let cluster = view.meta.cluster_version;
+            let cluster = view.meta.level;
             // The cluster version never decreases, so an operation that passes this check is also allowed on the
             // leader.
             if view.is_founded() && needed > cluster {

@@ -251,14 +251,15 @@ impl MembershipManager {
             }
         });
         let nodes: Vec<NodeInfo> = recorded.collect();
-        let common_level = view.cluster.present().map(|node| node.record.speaks).min().unwrap_or(0).min(self.max_level);
-        let upgradable = common_level > view.meta.cluster_version;
+        let common_level =
+            view.cluster.present().map(|node| node.record.max_level).min().unwrap_or(0).min(self.max_level);
+        let upgradable = common_level > view.meta.level;
         let since = upgradable.then(|| leader_state.upgradable_since.unwrap_or_else(Instant::now));
         leader_state.upgradable_since = since;
         let raise_to = since.filter(|since| since.elapsed() >= self.upgrade_after).map(|_| common_level);
         MembershipSnapshot {
             own: self.leader_client.writer.node,
-            level: view.meta.cluster_version,
+            level: view.meta.level,
             voters,
             group,
             may_hand_over: leader_state.last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_RETRY_DELAY),
@@ -303,7 +304,7 @@ impl MembershipManager {
                 self.leader_client.hand_over_to(&leader_candidates).await;
                 return;
             }
-            MembershipStep::RaiseVersion(to) => return self.propose(Op::RaiseClusterVersion { to }).await,
+            MembershipStep::RaiseLevel(to) => return self.propose(Op::RaiseClusterVersion { to }).await,
         };
         if let Err(error) = changed {
             // Another change is in progress, or this node is no longer the leader. The next check handles either case.

@@ -98,7 +98,7 @@ fn write_state(
         }
         generation.write(batch)?;
     }
-    let (state, program) = (Tables::of(&*generation).meta()?.cluster_version, refounding.node.speaks);
+    let (state, program) = (Tables::of(&*generation).meta()?.level, refounding.node.max_level);
     if state > program {
         return Err(SnapshotError::Newer { state, program });
     }

@@ -140,7 +140,7 @@ impl StateMachineInner {
         let generation = restore(&self.store_factory, applied.generation.number().saturating_add(1), file, Some(meta))?;
         // Refuse a state with a newer cluster version, because this build would apply later entries differently from
         // the other nodes.
-        let state = Tables::of(&*generation).meta()?.cluster_version;
+        let state = Tables::of(&*generation).meta()?.level;
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });
         }

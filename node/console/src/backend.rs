@@ -7,7 +7,7 @@ use http::StatusCode;
 
 /// The node's side of one request. Calls and permission checks apply to the signed-in user.
 pub trait Backend: Sync {
-    fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<Session, ApiError>>;
+    fn sign_in<'a>(&'a self, credential: Credential<'a>) -> BoxFuture<'a, Result<ConsoleSession, ApiError>>;
 
     /// Ends a session, and returns whether the cluster has recorded that.
     fn sign_out<'a>(&'a self, token: &'a str) -> BoxFuture<'a, Result<bool, ApiError>>;
@@ -21,7 +21,7 @@ pub trait Backend: Sync {
 }
 
 /// The facts about one request that need no permission.
-pub struct Visit {
+pub struct PageRequest {
     /// The ARN of the signed-in user, if the request has a valid session.
     pub principal: Option<String>,
     /// Whether the connection is safe from eavesdropping: TLS or loopback.
@@ -46,7 +46,7 @@ pub enum Credential<'a> {
     Link { token: &'a str },
 }
 
-pub struct Session {
+pub struct ConsoleSession {
     pub token: String,
     pub expires_at: Timestamp,
 }

@@ -2,11 +2,11 @@
 
 use flotilla_aws::{ErrorCode, Operation, json};
 
-use crate::{ApiError, Backend, Call, Scope, Visit, url::Parameters};
+use crate::{ApiError, Backend, Call, PageRequest, Scope, url::Parameters};
 
 pub(crate) struct Context<'a> {
     pub(crate) backend: &'a dyn Backend,
-    pub(crate) visit: &'a Visit,
+    pub(crate) request: &'a PageRequest,
     /// The path below `/console`, without a trailing slash.
     pub(crate) path: &'a str,
     pub(crate) query: Parameters,
@@ -47,14 +47,14 @@ impl Context<'_> {
     pub(crate) async fn find<O: Operation>(&self, input: &O::Input) -> Result<Option<O::Output>, ApiError> {
         match self.call::<O>(input).await {
             Err(error) if error.code == ErrorCode::REPOSITORY_NOT_FOUND => Err(error),
-            Err(error) if error.is_not_found() || (error.is_temporary && self.visit.is_isolated) => Ok(None),
+            Err(error) if error.is_not_found() || (error.is_temporary && self.request.is_isolated) => Ok(None),
             result => result.map(Some),
         }
     }
 
     /// Returns the URL at which clients reach this node.
     pub(crate) fn endpoint(&self) -> String {
-        format!("{}://{}", self.visit.scheme, self.visit.host)
+        format!("{}://{}", self.request.scheme, self.request.host)
     }
 
     /// Returns the URL of this view, with other values for some parameters. An empty value removes a parameter.

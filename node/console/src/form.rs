@@ -168,11 +168,11 @@ impl<'a> Form<'a> {
 
     /// Refuses the submission if the node has no majority. A call would only time out, with an unknown outcome.
     pub(crate) fn can_change(&mut self) -> bool {
-        if self.cx.visit.is_isolated {
+        if self.cx.request.is_isolated {
             self.refuse("", "Nothing was changed, because this node cannot reach a majority of the cluster.");
             self.status = StatusCode::SERVICE_UNAVAILABLE;
         }
-        !self.cx.visit.is_isolated
+        !self.cx.request.is_isolated
     }
 
     /// Runs the steps if the user submitted the form, and leads on to `next` with the message that `done` selects.

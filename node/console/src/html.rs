@@ -160,7 +160,7 @@ pub(crate) fn badge(tone: Tone, text: impl AsRef<str>) -> Html {
 /// Shows how long ago a time was. `seconds` counts from the Unix epoch.
 pub(crate) fn ago(cx: &Context<'_>, seconds: f64) -> Html {
     let then = Timestamp((seconds * 1000.0) as u64);
-    let text = match cx.visit.now.since(then).as_secs() {
+    let text = match cx.request.now.since(then).as_secs() {
         0..60 => "just now".to_owned(),
         age => format!("{} ago", format::duration(age)),
     };

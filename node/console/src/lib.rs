@@ -22,6 +22,6 @@ mod session;
 mod url;
 mod widgets;
 
-pub use backend::{ApiError, Backend, Call, Credential, Scope, Session, Visit};
+pub use backend::{ApiError, Backend, Call, ConsoleSession, Credential, PageRequest, Scope};
 pub use routes::{ROOT, serve};
 pub use session::session_token;

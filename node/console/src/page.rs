@@ -120,7 +120,7 @@ impl Outcome {
 
     pub(crate) fn into_response(self, cx: &Context<'_>) -> Response<Bytes> {
         // `'self'` would not do for scripts and styles, because this origin also serves strangers' files below /v2.
-        let nonce = format!("{:032x}", cx.visit.nonce);
+        let nonce = format!("{:032x}", cx.request.nonce);
         let policy = format!(
             "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src 'self'; \
              connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'"
@@ -171,7 +171,7 @@ struct Layout<'a> {
 
 impl<'a> Layout<'a> {
     fn new(cx: &'a Context<'a>, page: &'a Page, nonce: String) -> Self {
-        let principal = cx.visit.principal.as_deref().filter(|_| !page.is_bare);
+        let principal = cx.request.principal.as_deref().filter(|_| !page.is_bare);
         Self {
             cx,
             page,

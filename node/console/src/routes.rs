@@ -6,7 +6,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use http::{Method, Response, request};
 
 use crate::{
-    ApiError, Backend, Visit, assets,
+    ApiError, Backend, PageRequest, assets,
     context::Context,
     page::{Outcome, Page, Reply},
     pages::*,
@@ -20,7 +20,7 @@ pub const ROOT: &str = "/console";
 /// Answers a GET, HEAD or POST request for a path below [`ROOT`].
 pub fn serve<'a>(
     backend: &'a dyn Backend,
-    visit: &'a Visit,
+    request: &'a PageRequest,
     head: &'a request::Parts,
     body: Result<Bytes, ApiError>,
 ) -> BoxFuture<'a, Response<Bytes>> {
@@ -31,15 +31,15 @@ pub fn serve<'a>(
         if let Some(asset) = path.strip_prefix("/assets/").and_then(|name| assets::find(name, query.get("v"))) {
             return asset;
         }
-        let token = session::session_token(&head.headers).filter(|_| visit.principal.is_some());
+        let token = session::session_token(&head.headers).filter(|_| request.principal.is_some());
         let mut cx = Context {
             backend,
-            visit,
+            request,
             path,
             query,
             submission: None,
             csrf_token: token.map(session::csrf_token).unwrap_or_default(),
-            is_cross_origin: session::is_cross_origin(&head.headers, visit),
+            is_cross_origin: session::is_cross_origin(&head.headers, request),
         };
         let reply = answer(&mut cx, &head.method, token, body).await;
         reply.unwrap_or_else(|error| Page::error(&error).into()).into_response(&cx)

@@ -5,7 +5,7 @@ use http::{HeaderMap, StatusCode, header};
 use subtle::ConstantTimeEq;
 
 use crate::{
-    Credential, ROOT, Visit,
+    Credential, PageRequest, ROOT,
     context::Context,
     html::Html,
     page::{Outcome, Page, Reply},
@@ -34,13 +34,13 @@ pub(crate) fn is_same(given: &str, expected: &str) -> bool {
 
 /// Returns whether the browser says that a page of another origin caused the request. That includes other ports of the
 /// same host, to which `SameSite` does not apply.
-pub(crate) fn is_cross_origin(headers: &HeaderMap, visit: &Visit) -> bool {
+pub(crate) fn is_cross_origin(headers: &HeaderMap, request: &PageRequest) -> bool {
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     let host = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, host)| host);
-    !host.is_some_and(|host| host == visit.host || headers.get(header::HOST).is_some_and(|own| own == host))
+    !host.is_some_and(|host| host == request.host || headers.get(header::HOST).is_some_and(|own| own == host))
 }
 
 #[derive(Template)]
@@ -61,14 +61,14 @@ struct SignIn<'a> {
 pub(crate) async fn sign_in(cx: &Context<'_>) -> Reply {
     let mut page = SignIn {
         action: url("/sign-in", &[("next", cx.query.get("next"))]),
-        is_private: cx.visit.is_private,
+        is_private: cx.request.is_private,
         link_token: if cx.submission.is_none() { cx.query.get("token") } else { "" },
-        submits_itself: !cx.is_cross_origin && cx.visit.principal.is_none(),
+        submits_itself: !cx.is_cross_origin && cx.request.principal.is_none(),
         key_id: "",
         error: String::new(),
     };
-    let mut status = if cx.visit.is_private { StatusCode::OK } else { StatusCode::FORBIDDEN };
-    if let Some(form) = cx.submission.as_ref().filter(|_| cx.visit.is_private) {
+    let mut status = if cx.request.is_private { StatusCode::OK } else { StatusCode::FORBIDDEN };
+    if let Some(form) = cx.submission.as_ref().filter(|_| cx.request.is_private) {
         page.key_id = form.get("accessKeyId");
         let credential = match form.get("token") {
             "" => Credential::Key { id: page.key_id, secret: form.get("secretAccessKey") },
@@ -86,7 +86,7 @@ async fn start_session(cx: &Context<'_>, credential: Credential<'_>) -> Reply {
     let session = cx.backend.sign_in(credential).await?;
     let next = cx.query.get("next");
     let location = if is_console_url(next) { next } else { ROOT };
-    let cookie = cookie(cx.visit, &session.token, session.expires_at.since(cx.visit.now).as_secs());
+    let cookie = cookie(cx.request, &session.token, session.expires_at.since(cx.request.now).as_secs());
     Ok(Outcome::Redirect { location: location.to_owned(), cookie: Some(cookie) })
 }
 
@@ -95,14 +95,14 @@ pub(crate) async fn sign_out(cx: &Context<'_>, token: &str) -> Reply {
         return Ok(Outcome::redirect(ROOT.to_owned()));
     }
     // The browser forgets the session in any case, so that a shared computer is safe during an outage too.
-    let is_revoked = !cx.visit.is_isolated && cx.backend.sign_out(token).await.unwrap_or(false);
+    let is_revoked = !cx.request.is_isolated && cx.backend.sign_out(token).await.unwrap_or(false);
     let location = url("/sign-in", &[("done", if is_revoked { "signed-out" } else { "cookie-deleted" })]);
-    Ok(Outcome::Redirect { location, cookie: Some(cookie(cx.visit, "", 0)) })
+    Ok(Outcome::Redirect { location, cookie: Some(cookie(cx.request, "", 0)) })
 }
 
 /// `SameSite=Lax` lets a link from a chat or an alert open the page that it names. No GET request changes anything.
-fn cookie(visit: &Visit, token: &str, seconds: u64) -> String {
-    let secure = if visit.scheme == "https" { "; Secure" } else { "" };
+fn cookie(request: &PageRequest, token: &str, seconds: u64) -> String {
+    let secure = if request.scheme == "https" { "; Secure" } else { "" };
     format!("{COOKIE}={token}; Path={ROOT}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}")
 }
 

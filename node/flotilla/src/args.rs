@@ -16,7 +16,7 @@ use flotilla_recovery::{
     divergence,
 };
 use flotilla_scanner::sandbox;
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 
 use crate::{
     Config, ConfigError, StartError, config,
@@ -131,7 +131,7 @@ enum ConfigCommand {
 
 /// Parses the command line, runs the command, and returns its exit code.
 pub fn main() -> ExitCode {
-    main_with_max_level(CLUSTER_VERSION)
+    main_with_max_level(MAX_LEVEL)
 }
 
 /// Like [`main`], but nodes only support cluster versions (versions of the replicated state's format) up to

@@ -362,7 +362,7 @@ pub(crate) async fn found_cluster(
             name: config.node.name.clone(),
             region: config.node.region.clone(),
             zone: config.node.zone.clone(),
-            speaks: consensus.max_level(),
+            max_level: consensus.max_level(),
             state: NodeState::Active,
             joined_at: now,
         },
@@ -383,18 +383,18 @@ pub(crate) async fn found_cluster(
 /// It first records that this node supports the new version. The upgrade is refused unless every node's record says so.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, max_level) = (consensus.view().load(), consensus.max_level());
-    if view.meta.cluster_version >= max_level {
+    if view.meta.level >= max_level {
         return Ok(());
     }
     let nodes = view.tables().nodes()?;
-    for node in nodes.into_iter().filter(|node| node.id == folder.record.node && node.speaks < max_level) {
-        let node = NodeRecord { speaks: max_level, ..node };
+    for node in nodes.into_iter().filter(|node| node.id == folder.record.node && node.max_level < max_level) {
+        let node = NodeRecord { max_level, ..node };
         let put = Op::PutNode(Box::new(node));
         consensus.propose(&PrincipalArn::system(), None, put).await.map_err(StartError::Raise)?;
     }
     let raise = Op::RaiseClusterVersion { to: max_level };
     consensus.propose(&PrincipalArn::system(), None, raise).await.map_err(StartError::Raise)?;
-    tracing::info!(from = view.meta.cluster_version, to = max_level, "raised the level of the replicated state");
+    tracing::info!(from = view.meta.level, to = max_level, "raised the level of the replicated state");
     Ok(())
 }
 

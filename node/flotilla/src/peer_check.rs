@@ -15,7 +15,7 @@ use flotilla_peer::{
     QuicParts, enrol,
 };
 use flotilla_runtime::Host;
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 
 use crate::{Config, MemberError, node::NodeError};
 
@@ -71,7 +71,7 @@ async fn check_as_member(
         config: PeerConfig { listen, mtu, ..PeerConfig::default() },
         identity,
         boot: BootId(host.entropy.u64()),
-        level: CLUSTER_VERSION,
+        level: MAX_LEVEL,
         metrics: PeerMetrics::default(),
     };
     let quic = Quic::bind(parts).map_err(|error| NodeError::Start(error.into()))?;

@@ -57,7 +57,7 @@ impl CrossRegionLimiter {
         let map = &view.cluster.map;
         let region = map.region_of(self.node)?;
         let is_near = holders.iter().any(|holder| map.region_of(*holder) == Some(region));
-        if is_near || view.meta.cluster_version < MIN_LEVEL {
+        if is_near || view.meta.level < MIN_LEVEL {
             return None;
         }
         u64::try_from(map.ring_members(region).len().max(1)).ok()

@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_runtime::Host;
-use flotilla_service::Warmings;
+use flotilla_service::BackgroundWarmer;
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
@@ -13,7 +13,7 @@ const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the background task that fetches the images of warming jobs into the cache. It runs until the node stops, but
 /// works only while this node is the leader. A new leader continues any unfinished jobs.
-pub fn spawn_warming_job(host: &Host, group: Arc<dyn RaftGroup>, warmings: Arc<Warmings>) {
+pub fn spawn_warming_job(host: &Host, group: Arc<dyn RaftGroup>, warmings: Arc<BackgroundWarmer>) {
     let ticker = LeaderTicker::new(host, group, STEP_INTERVAL);
     host.tasks.spawn("warming", async move {
         while ticker.next().await {

@@ -10,7 +10,7 @@ use flotilla_storage::{BlobStore, data_folder::DataFolder};
 /// Starts a node in this process on a restored data folder. The node must listen on loopback only and make no outgoing
 /// connection. Otherwise it would contact the upstreams and webhooks of the original cluster, which may still be
 /// running.
-pub type StartNode = fn(host: Host, folder: DataFolder, region: String, speaks: u16) -> StartingNode;
+pub type StartNode = fn(host: Host, folder: DataFolder, region: String, max_level: u16) -> StartingNode;
 
 pub type StartingNode = Pin<Box<dyn Future<Output = Result<RunningNode, StartNodeError>>>>;
 

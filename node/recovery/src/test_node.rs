@@ -33,7 +33,7 @@ pub(crate) async fn found(host: &Host, folder: &DataFolder, keyring: &Keyring, c
             name: "n1".into(),
             region: REGION.into(),
             zone: "a".into(),
-            speaks: consensus.max_level(),
+            max_level: consensus.max_level(),
             state: NodeState::Active,
             joined_at: now,
         },

@@ -11,7 +11,7 @@ pub struct NodeRecord {
     pub region: String,
     pub zone: String,
     /// The highest cluster version whose commands this node can apply.
-    pub speaks: u16,
+    pub max_level: u16,
     pub state: NodeState,
     pub joined_at: Timestamp,
 }

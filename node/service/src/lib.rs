@@ -98,6 +98,6 @@ pub use settings::{
 };
 pub use traffic::TrafficCounter;
 pub use warming::{
-    background::{StoredWarming, WarmingRequest, Warmings},
-    warm::{NodeWarmProgress, Warm, WarmProgress, WarmRequest},
+    background::{BackgroundWarmer, StoredWarming, WarmingRequest},
+    warm::{NodeWarmProgress, WarmProgress, WarmRequest, Warmer},
 };

@@ -4,10 +4,10 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, Configuration, ConsoleSessions, Events, Explain, Gates, Images,
-    Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull, PullConfig,
-    PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets, Sessions, Stacks,
-    Templates, Warm, Warmings, limits::Limits, proposer::Proposer,
+    Access, AccessConfig, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleSessions, Events, Explain, Gates,
+    Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull,
+    PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets,
+    Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -34,8 +34,8 @@ pub struct Services {
     pub stacks: Stacks,
     pub policies: PolicyTexts,
     pub explain: Explain,
-    pub warm: Arc<Warm>,
-    pub warmings: Arc<Warmings>,
+    pub warm: Arc<Warmer>,
+    pub warmings: Arc<BackgroundWarmer>,
     pub gates: Arc<Gates>,
     pub scans: Scans,
     pub scan_inputs: Arc<ScanInputs>,
@@ -66,7 +66,7 @@ impl Services {
         let pull = Pull::new(parts, config.pull, limits, access.policy_engine(), proposer.clone(), registry);
         let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
         let configuration = Configuration::new(parts, proposer.clone());
-        let warm = Arc::new(Warm::new(parts, access.clone(), pull.clone()));
+        let warm = Arc::new(Warmer::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         Arc::new(Self {
@@ -82,7 +82,7 @@ impl Services {
             explain: Explain::new(access.clone(), pull.clone(), prefetch.clone()),
             prefetch,
             warm: warm.clone(),
-            warmings: Arc::new(Warmings::new(parts, access.clone(), warm, proposer.clone())),
+            warmings: Arc::new(BackgroundWarmer::new(parts, access.clone(), warm, proposer.clone())),
             push: Push::new(parts, access.clone(), pull.clone(), proposer.clone()),
             secrets: Secrets::new(parts, proposer.clone()),
             templates: Templates::new(parts, proposer.clone()),

@@ -10,7 +10,7 @@ use flotilla_registry::{
     access::{AccessKey, Action, PrincipalArn},
 };
 use flotilla_runtime::{Host, MemoryDisk, Publisher};
-use flotilla_state::{CLUSTER_VERSION, Founding};
+use flotilla_state::{Founding, MAX_LEVEL};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, ExportedKeys, Keyring, Watermarks};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{UpstreamConfig, Upstreams};
@@ -124,7 +124,7 @@ pub fn record(id: NodeId) -> NodeRecord {
         name: name(id),
         region: "eu".into(),
         zone: "a".into(),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
         state: NodeState::Active,
         joined_at: Timestamp::default(),
     }

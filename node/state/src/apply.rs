@@ -38,7 +38,7 @@ pub use membership::ring::MAX_UNSETTLED_EPOCHS;
 use serde::Serialize;
 
 use crate::{
-    CLUSTER_VERSION, Command, CommandBatch, Meta, Op, Outcome, Overlay, Reply, Tables,
+    Command, CommandBatch, MAX_LEVEL, Meta, Op, Outcome, Overlay, Reply, Tables,
     format::{KEY_COUNTERS, KEY_META, META},
     meta::Counters,
 };
@@ -61,7 +61,7 @@ pub enum ApplyError {
 /// # Errors
 /// After an [`ApplyError`] the node must stop applying entries and discard the overlay.
 pub fn apply(overlay: &mut Overlay<'_>, entry: &[u8]) -> Result<Vec<Reply>, ApplyError> {
-    apply_at_level(overlay, entry, CLUSTER_VERSION)
+    apply_at_level(overlay, entry, MAX_LEVEL)
 }
 
 /// Like [`apply()`], but behaves like an older program that supports cluster versions (levels) only up to
@@ -166,7 +166,7 @@ impl Applier<'_, '_> {
             // because `advance_time` has already moved the clock.
             Op::AdvanceTime { .. } if single => Ok(Outcome::Done),
             Op::AdvanceTime { .. } => Err(Refusal::TimeStep.into()),
-            Op::RaiseClusterVersion { to } => self.raise_cluster_version(to),
+            Op::RaiseClusterVersion { to } => self.raise_level(to),
             Op::PutNode(node) => self.put_node(&node),
             Op::PutAccessKey(key) => self.change_access_key(*key),
             Op::PutAccountSetting { name, value } => self.put_account_setting(name, value),
@@ -211,8 +211,8 @@ impl Applier<'_, '_> {
             Op::PutCertificate { node, spki, authority, serial, not_after } => {
                 self.put_certificate(node, (spki, authority, serial, not_after))
             }
-            Op::Announce { node, peer_addresses, http_addresses, speaks: supported_level } => {
-                self.announce(node, peer_addresses, http_addresses, supported_level)
+            Op::Announce { node, peer_addresses, http_addresses, max_level } => {
+                self.announce(node, peer_addresses, http_addresses, max_level)
             }
             Op::SetNodeState { node, state } => self.set_node_state(node, state),
             Op::SetMaintenance { node, until } => self.set_maintenance(node, until),

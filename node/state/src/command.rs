@@ -1,7 +1,7 @@
 //! The commands that change the replicated state.
 //!
 //! Commands are stored in the Raft log, and other releases must be able to read them. So add new variants and fields
-//! only at the end, and raise [`crate::CLUSTER_VERSION`] for each addition.
+//! only at the end, and raise [`crate::MAX_LEVEL`] for each addition.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -237,7 +237,7 @@ pub enum Op {
         node: NodeId,
         peer_addresses: Vec<String>,
         http_addresses: Vec<String>,
-        speaks: u16,
+        max_level: u16,
     },
     SetNodeState {
         node: NodeId,

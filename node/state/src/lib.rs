@@ -46,7 +46,7 @@ pub use deleted::{DeletedImage, UNDELETE_WINDOW};
 pub use format::{BOOKKEEPING, TABLES, decode_error};
 pub use hash::StateHash;
 pub use known_row::BackupRow;
-pub use meta::{CLUSTER_VERSION, Meta};
+pub use meta::{MAX_LEVEL, Meta};
 pub use op::OpProperties;
 pub use overlay::{Changes, Overlay};
 pub use payloads::{

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 /// *level*.
 ///
 /// The node stops if it has to apply a command that needs a newer version.
-pub const CLUSTER_VERSION: u16 = 12;
+pub const MAX_LEVEL: u16 = 12;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -17,7 +17,7 @@ pub struct Meta {
     pub cluster: Option<ClusterId>,
     pub cluster_epoch: Epoch,
     pub ring_epoch: u64,
-    pub cluster_version: u16,
+    pub level: u16,
     /// State time: the leader's clock as stamped on log entries. Never goes backwards.
     pub time: Timestamp,
     pub last_incarnation: u64,
@@ -29,7 +29,7 @@ impl Meta {
     /// Whether the state counts how often each tag is deleted. This needs cluster version 4, because older programs do
     /// not keep these counts.
     pub fn counts_deletions(&self) -> bool {
-        self.cluster_version >= 4
+        self.level >= 4
     }
 
     /// Whether the strict rules apply for checking that an upstream has a blob. A repository may serve a stored blob
@@ -38,98 +38,98 @@ impl Meta {
     /// - Nodes record which upstream hosts have sent each blob. Well-known public registries need no record, because
     ///   they are trusted.
     pub fn has_strict_proofs(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether all nodes understand a cache rule's prefetch options and the `Background` request priority. Neither is
     /// used until they do.
     pub fn knows_prefetch(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether the state may store an upstream's list of referrers, the artifacts (such as signatures) that refer to an
     /// image. Releases before cluster version 6 cannot store these lists.
     pub fn stores_referrer_lists(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether changes to images are recorded as events.
     pub(crate) fn records_events(&self) -> bool {
-        self.cluster_version >= 5
+        self.level >= 5
     }
 
     /// Whether replication rules queue images for other regions.
     pub(crate) fn replicates(&self) -> bool {
-        self.cluster_version >= 5
+        self.level >= 5
     }
 
     /// Whether explicitly created repositories count against a quota.
     pub(crate) fn has_quotas(&self) -> bool {
-        self.cluster_version >= 5
+        self.level >= 5
     }
 
     /// Whether these two replication rules are in effect:
     /// - Adding a tag to a stored image starts replicating the image.
     /// - A replication event names the image's newest tag, rather than its first.
     pub(crate) fn replicates_new_tags(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether a push event is emitted when a client pushes an image that is currently archived.
     pub(crate) fn counts_restoring_pushes(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether [`crate::Op::DeleteTag`] may be proposed.
     pub fn knows_delete_tag(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether new upload ids become invalid when their repository is deleted and created again. Such ids have a format
     /// that nodes below cluster version 6 cannot read.
     pub fn binds_uploads(&self) -> bool {
-        self.cluster_version >= 6
+        self.level >= 6
     }
 
     /// Whether images are scanned for vulnerabilities. Older programs do not keep the records of scans.
     pub fn scans_images(&self) -> bool {
-        self.cluster_version >= 8
+        self.level >= 8
     }
 
     /// Whether keys exist, so that repositories can be encrypted.
     pub fn encrypts(&self) -> bool {
-        self.cluster_version >= 9
+        self.level >= 9
     }
 
     /// Whether the state counts pulls by repository and hour.
     pub fn counts_pulls(&self) -> bool {
-        self.cluster_version >= 9
+        self.level >= 9
     }
 
     /// Whether the state keeps the cluster's traffic over time.
     pub fn counts_traffic(&self) -> bool {
-        self.cluster_version >= 10
+        self.level >= 10
     }
 
     /// Whether [`crate::Op::UseToken`] may be proposed.
     pub fn records_used_tokens(&self) -> bool {
-        self.cluster_version >= 10
+        self.level >= 10
     }
 
     /// Whether an image counts as a reference to each of its foreign layers that its repository has.
     pub fn counts_foreign_layers(&self) -> bool {
-        self.cluster_version >= 11
+        self.level >= 11
     }
 
     /// Whether the state keeps [`crate::ScanDetails`], gates with all their settings, and VEX documents.
     pub fn has_scan_details(&self) -> bool {
-        self.cluster_version >= 12
+        self.level >= 12
     }
 
     /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always
     /// stay.
     pub(crate) fn drops_links(&self) -> bool {
-        self.cluster_version >= 4
+        self.level >= 4
     }
 }
 

@@ -61,7 +61,7 @@ impl Meta {
     /// Whether a repository loses a layer that only the images of other repositories have, if one of those has another
     /// key.
     pub fn unlinks_moved_layers(&self) -> bool {
-        self.cluster_version >= 11
+        self.level >= 11
     }
 }
 

@@ -28,7 +28,7 @@ use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peers};
 use flotilla_placement::{ClusterMap, RingKey};
 use flotilla_runtime::{Host, Published};
-use flotilla_state::{Cluster as Nodes, View};
+use flotilla_state::{Cluster, View};
 pub use survey::SurveyResult;
 pub(crate) use survey::SurveyScope;
 use tokio::{sync::watch, time::Instant};
@@ -78,7 +78,7 @@ pub(crate) fn reports_disk_trouble(health: &Health, node: NodeId) -> bool {
 
 /// This node's handle on the cluster: its peers, their health, and the leases that it has granted. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterHandle {
     pub node: NodeId,
     pub host: Host,
     pub peers: Peers,
@@ -89,21 +89,21 @@ pub(crate) struct Cluster {
     pub children: Children,
     /// The blob bytes that this node has received so far, from other nodes and from upstreams.
     pub received: Arc<AtomicU64>,
-    /// Number of live [`Obligation`]s. There is one for each response body that another node is reading, and for each
+    /// Number of live [`ShutdownGuard`]s. There is one for each response body that another node is reading, and for each
     /// lease that this node has not released.
-    obligations: watch::Sender<usize>,
+    shutdown_guards: watch::Sender<usize>,
 }
 
 /// Guard for work that other nodes depend on. A stopping node waits for these guards to be dropped.
-pub(crate) struct Obligation(watch::Sender<usize>);
+pub(crate) struct ShutdownGuard(watch::Sender<usize>);
 
-impl Drop for Obligation {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.send_modify(|obligations| *obligations = obligations.saturating_sub(1));
+        self.0.send_modify(|shutdown_guards| *shutdown_guards = shutdown_guards.saturating_sub(1));
     }
 }
 
-impl Cluster {
+impl ClusterHandle {
     pub(crate) fn new(
         node: NodeId,
         host: Host,
@@ -112,20 +112,20 @@ impl Cluster {
         view: Published<View>,
     ) -> Self {
         let members = LeaseTable::new(node, Instant::now(), view.load().cluster.map.clone());
-        let (lease_table, obligations) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
+        let (lease_table, shutdown_guards) = (Arc::new(Mutex::new(members)), watch::Sender::new(0));
         let (hints, children, received) = (HolderHints::default(), Children::default(), Arc::default());
-        Self { node, host, peers, health, view, lease_table, hints, children, received, obligations }
+        Self { node, host, peers, health, view, lease_table, hints, children, received, shutdown_guards }
     }
 
-    pub(crate) fn begin_obligation(&self) -> Obligation {
-        self.obligations.send_modify(|obligations| *obligations += 1);
-        Obligation(self.obligations.clone())
+    pub(crate) fn shutdown_guard(&self) -> ShutdownGuard {
+        self.shutdown_guards.send_modify(|shutdown_guards| *shutdown_guards += 1);
+        ShutdownGuard(self.shutdown_guards.clone())
     }
 
-    /// Waits until no [`Obligation`] is left. Cancel safe.
-    pub(crate) async fn wait_for_obligations(&self) {
+    /// Waits until no [`ShutdownGuard`] is left. Cancel safe.
+    pub(crate) async fn wait_for_shutdown_guards(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.obligations.subscribe().wait_for(|obligations| *obligations == 0).await;
+        let _ = self.shutdown_guards.subscribe().wait_for(|shutdown_guards| *shutdown_guards == 0).await;
     }
 
     /// Tells the lease table whenever the hash ring changes. Runs until the node stops.
@@ -160,7 +160,7 @@ impl Cluster {
         members.claim(request, now)
     }
 
-    pub(crate) fn nodes(&self) -> Arc<Nodes> {
+    pub(crate) fn nodes(&self) -> Arc<Cluster> {
         self.view.load().cluster.clone()
     }
 

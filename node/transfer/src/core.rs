@@ -10,7 +10,7 @@ use flotilla_upstream::{Download, SharedPriority};
 use crate::{
     BlobRequest, Lease, Records, TransferError,
     cluster::{
-        Cluster,
+        ClusterHandle,
         protocol::{WantMode, WantRequest},
     },
     fill::{Fill, Follower, OrphanedFills, urgency::ClientFills},
@@ -35,7 +35,7 @@ pub(crate) struct Core {
     pub blobs: BlobStore,
     pub fetch: Arc<dyn Fetch>,
     pub lease: Arc<dyn Lease>,
-    pub cluster: Cluster,
+    pub cluster: ClusterHandle,
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub client_fills: ClientFills,
@@ -71,7 +71,7 @@ impl Core {
     /// Registers another node as a reader of a download that runs on this node. Returns `None` if the download is about
     /// to end.
     pub(crate) fn attach(&self, fill: Arc<Fill>, request: &WantRequest) -> Option<Follower> {
-        Follower::attach(fill, &request.origins, request.class, self.orphans.clone())
+        Follower::attach(fill, &request.origins, request.priority, self.orphans.clone())
     }
 
     /// Requests the blob from `origin`, or returns the cached error if the same request failed recently.
@@ -98,7 +98,7 @@ impl Core {
             digest: wanted.digest,
             len: wanted.len,
             origins: vec![origin.clone()],
-            class: wanted.class,
+            priority: wanted.priority,
             from: 0,
             mode: WantMode::Lead,
             seen: self.cluster.applied(),
@@ -135,7 +135,7 @@ impl Core {
             opened => opened,
         };
         let (permit, opened) = match self.fetch.upstream_host(origin) {
-            Some(site) => match (self.pass_through_limiter.try_acquire(&site, wanted.class), opened) {
+            Some(site) => match (self.pass_through_limiter.try_acquire(&site, wanted.priority), opened) {
                 (Some(permit), opened) => (Some(permit), opened),
                 (None, opened) => {
                     // Too many blobs are already being streamed from this upstream, so this request must wait. Close
@@ -143,7 +143,12 @@ impl Core {
                     // concurrent requests.
                     drop(opened);
                     (
-                        Some(self.pass_through_limiter.acquire(&site, wanted.class).await.ok_or(TransferError::Busy)?),
+                        Some(
+                            self.pass_through_limiter
+                                .acquire(&site, wanted.priority)
+                                .await
+                                .ok_or(TransferError::Busy)?,
+                        ),
                         None,
                     )
                 }
@@ -152,7 +157,7 @@ impl Core {
         };
         let download = match opened {
             Some(download) => download,
-            None => self.open_origin(origin, &digest, 0, wanted.class.into()).await?,
+            None => self.open_origin(origin, &digest, 0, wanted.priority.into()).await?,
         };
         if len.is_some_and(|len| len != download.len) {
             let error = TransferError::length_mismatch(origin.rule.as_str());

@@ -52,7 +52,7 @@ pub(crate) struct Fill {
     /// waiting for the blob.
     rate_limit: Option<ByteLen>,
     /// The highest priority of any request that has joined this download so far.
-    class: watch::Sender<Priority>,
+    priority: watch::Sender<Priority>,
     urgency: watch::Sender<Urgency>,
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
@@ -137,7 +137,7 @@ impl Fill {
             len,
             bound_origin,
             rate_limit: None,
-            class: watch::Sender::new(Priority::Background),
+            priority: watch::Sender::new(Priority::Background),
             urgency: watch::Sender::new(Urgency::Nobody),
             stage: watch::Sender::new(FillStage::Deciding),
             followers: watch::Sender::new(0),
@@ -170,7 +170,7 @@ impl Fill {
     ///
     /// `origins` are the upstream repositories that this reader may pull from. They become possible sources for the
     /// download.
-    pub(crate) fn attach(&self, origins: &[Origin], class: Priority) -> bool {
+    pub(crate) fn attach(&self, origins: &[Origin], priority: Priority) -> bool {
         let mut shared = self.lock();
         if shared.closed {
             return false;
@@ -183,14 +183,14 @@ impl Fill {
             }
         }
         self.followers.send_modify(|followers| *followers += 1);
-        self.raise_priority(class);
+        self.raise_priority(priority);
         true
     }
 
-    pub(crate) fn raise_priority(&self, class: Priority) {
-        self.class.send_if_modified(|best| {
-            let rises = class > *best;
-            *best = class.max(*best);
+    pub(crate) fn raise_priority(&self, priority: Priority) {
+        self.priority.send_if_modified(|best| {
+            let rises = priority > *best;
+            *best = priority.max(*best);
             rises
         });
     }
@@ -287,20 +287,20 @@ impl Fill {
         !self.lock().sources.is_empty()
     }
 
-    pub(crate) fn class(&self) -> Priority {
-        *self.class.borrow()
+    pub(crate) fn priority(&self) -> Priority {
+        *self.priority.borrow()
     }
 
     /// Resolves when a client is waiting for the download, so that it is no longer just a prefetch. Cancel safe.
     pub(crate) async fn wait_for_client(&self) {
         // This cannot fail, because `self` holds the sender.
-        let _ = self.class.subscribe().wait_for(|class| *class > Priority::Background).await;
+        let _ = self.priority.subscribe().wait_for(|priority| *priority > Priority::Background).await;
     }
 
     /// Returns the download's priority in the queue for the upstream. It rises when a request with a higher priority
     /// joins.
     pub(crate) fn shared_priority(&self) -> SharedPriority {
-        SharedPriority::following(&self.class)
+        SharedPriority::following(&self.priority)
     }
 
     #[cfg(test)]
@@ -523,10 +523,10 @@ impl Follower {
     pub(crate) fn attach(
         fill: Arc<Fill>,
         origins: &[Origin],
-        class: Priority,
+        priority: Priority,
         orphans: Arc<OrphanedFills>,
     ) -> Option<Self> {
-        fill.attach(origins, class).then_some(Self { fill, orphans })
+        fill.attach(origins, priority).then_some(Self { fill, orphans })
     }
 
     pub(crate) fn fill(&self) -> &Arc<Fill> {

@@ -68,7 +68,7 @@ impl Protocol for ReadRange {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RangeRequest {
     pub wanted: BlobRange,
-    pub class: Priority,
+    pub priority: Priority,
 }
 
 /// Identifies a shared range. It includes the sources, so that unverified bytes from one origin never reach a client of
@@ -295,7 +295,7 @@ impl SharedFetch {
 
     /// Tries the sources in turn. Each continues where the previous one stopped.
     async fn fetch(&mut self) -> Option<()> {
-        let (core, class) = (self.core.clone(), self.request.class);
+        let (core, priority) = (self.core.clone(), self.request.priority);
         let BlobRange { digest, len, sources, .. } = self.request.wanted.clone();
         if !matches!(sources, Sources::OnlyOrigin(_)) {
             self.request.wanted.sources = Sources::Store;
@@ -311,10 +311,10 @@ impl SharedFetch {
         if core.failures.get(&digest, origin).is_some() {
             return None;
         }
-        let _slot = core.ranges.upstream_requests.try_acquire(core.fetch.upstream_host(origin)?.host, class)?;
+        let _slot = core.ranges.upstream_requests.try_acquire(core.fetch.upstream_host(origin)?.host, priority)?;
         let range = self.request.wanted.range;
         // A failure is not added to `failures`, because an upstream that refuses ranges may still serve the fill.
-        let body = core.fetch.open_range(origin, &digest, range, len, class).await;
+        let body = core.fetch.open_range(origin, &digest, range, len, priority).await;
         let body = body.inspect_err(|error| tracing::debug!(%digest, %error, "failed to fetch a range")).ok()?;
         self.append(RangeBody::new(body, range)).await
     }

@@ -97,7 +97,7 @@ impl FillCompletion {
 pub(crate) struct ReadFallback {
     pub core: Arc<Core>,
     pub origin: Option<Origin>,
-    pub class: Priority,
+    pub priority: Priority,
     pub reason: PassThroughReason,
     /// Whether the reader continues from another copy if the local copy is damaged.
     pub resumes: bool,
@@ -343,7 +343,7 @@ impl ReadFallback {
     /// where the reader `damaged` stopped, and ends at `end`.
     fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
         let (digest, len) = (*damaged.digest(), damaged.len());
-        let wanted = BlobRequest { digest, len: Some(len), origin: self.origin.clone(), class: self.class };
+        let wanted = BlobRequest { digest, len: Some(len), origin: self.origin.clone(), priority: self.priority };
         let (hashes, start) = (damaged.pieces().unwrap_or_default().to_vec(), damaged.position());
         tracing::debug!(%digest, at = start, "the local copy is damaged, continuing the read from another copy");
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
@@ -354,10 +354,10 @@ impl ReadFallback {
     /// `unverified` describes what the client has already received from the first download. The second download fails
     /// if its bytes differ from those.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
-        let (origin, Self { core, class, reason, .. }) = (origin.clone(), self.clone());
+        let (origin, Self { core, priority, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();
         ReadSource::Opening(Box::pin(async move {
-            let wanted = BlobRequest { digest, len: Some(len), origin: None, class };
+            let wanted = BlobRequest { digest, len: Some(len), origin: None, priority };
             let passing = core.pass_through(&wanted, &origin, reason, None, Box::new(|_| ())).await;
             passing.map(|(_, body)| match unverified {
                 Some(unverified) => unverified.check(digest, body),

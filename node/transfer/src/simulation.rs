@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 use crate::{
     Fetch, Records, Transfer,
-    cluster::{Cluster, lease_table::LeaseRules},
+    cluster::{ClusterHandle, lease_table::LeaseRules},
 };
 
 /// Like [`crate::TransferParts`], with a scripted [`Fetch`] instead of real origins.
@@ -42,7 +42,7 @@ pub enum Bug {
 impl Transfer {
     pub fn simulated(parts: SimulatedParts, registry: &mut Registry) -> Arc<Self> {
         let SimulatedParts { node, host, blobs, fetch, peers, health, view, records } = parts;
-        let cluster = Cluster::new(node, host, peers, health, view);
+        let cluster = ClusterHandle::new(node, host, peers, health, view);
         Self::from_cluster(cluster, blobs, fetch, records, registry)
     }
 

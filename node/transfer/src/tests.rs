@@ -36,7 +36,7 @@ fn wanted(bytes: &Bytes, rule: &str) -> BlobRequest {
         digest: fake::digest_of(bytes),
         len: None,
         origin: Some(origin(rule)),
-        class: Priority::Authenticated,
+        priority: Priority::Authenticated,
     }
 }
 
@@ -82,7 +82,7 @@ async fn an_authenticated_caller_raises_the_priority_of_an_anonymous_fill() {
     let bytes = blob_of(1, LEN);
     let gate = bench.fetch.script_gated("a", Reply::body(&bytes));
     let signed_in = wanted(&bytes, "a");
-    let anonymous = BlobRequest { class: Priority::Anonymous, ..signed_in.clone() };
+    let anonymous = BlobRequest { priority: Priority::Anonymous, ..signed_in.clone() };
     assert!(bench.transfer.open_if_started(&anonymous).await.unwrap().is_none(), "nothing is begun for it");
     assert!(bench.fetch.opened().is_empty());
     let first = tokio::spawn({
@@ -108,17 +108,17 @@ async fn anonymous_callers_cannot_take_all_fill_slots() {
     let bench = TestNode::new().await;
     let mut gates = Vec::new();
     let mut requesters = tokio::task::JoinSet::new();
-    let mut ask = |n: usize, rule: &'static str, class| {
+    let mut ask = |n: usize, rule: &'static str, priority| {
         let bytes = blob_of(u64::try_from(n).unwrap(), 10);
         gates.push(bench.fetch.script_gated(rule, Reply::body(&bytes)));
-        let (transfer, wanted) = (bench.transfer.clone(), BlobRequest { class, ..wanted(&bytes, rule) });
+        let (transfer, wanted) = (bench.transfer.clone(), BlobRequest { priority, ..wanted(&bytes, rule) });
         requesters.spawn(async move { transfer.open(&wanted).await.map(|_| ()) });
     };
     for n in 0..MAX_ANONYMOUS_FILLS {
         ask(n, ["a", "b"][n % 2], Priority::Anonymous);
     }
     bench.fetch.wait_for_request_count(MAX_ANONYMOUS_FILLS).await;
-    let one_more = BlobRequest { class: Priority::Anonymous, ..wanted(&blob_of(1000, 10), "c") };
+    let one_more = BlobRequest { priority: Priority::Anonymous, ..wanted(&blob_of(1000, 10), "c") };
     assert!(matches!(bench.transfer.open(&one_more).await, Err(TransferError::Busy)), "of all fills");
     // Anonymous callers have also used up their quota for upstream `a`. Authenticated callers can still start fills
     // there and elsewhere.

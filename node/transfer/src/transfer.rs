@@ -13,7 +13,7 @@ use prometheus_client::registry::Registry;
 use crate::{
     BlobRequest, Lease, NoRecords, Origins, Reader, Records, TransferError,
     cluster::{
-        Cluster,
+        ClusterHandle,
         lease::MajorityLease,
         protocol,
         protocol::{Attach, Claim, Release},
@@ -136,12 +136,12 @@ impl Transfer {
     /// nodes.
     pub fn new(parts: TransferParts, registry: &mut Registry) -> Arc<Self> {
         let TransferParts { node, host, blobs, origins, peers, health, view, records } = parts;
-        let cluster = Cluster::new(node, host, peers, health, view);
+        let cluster = ClusterHandle::new(node, host, peers, health, view);
         Self::from_cluster(cluster, blobs, origins, records, registry)
     }
 
     pub(crate) fn from_cluster(
-        cluster: Cluster,
+        cluster: ClusterHandle,
         blobs: BlobStore,
         fetch: Arc<dyn Fetch>,
         records: Arc<dyn Records>,
@@ -333,7 +333,7 @@ impl Transfer {
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
     pub async fn open_local(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
-        let wanted = BlobRequest { digest: *digest, len: None, origin: None, class: Priority::Authenticated };
+        let wanted = BlobRequest { digest: *digest, len: None, origin: None, priority: Priority::Authenticated };
         match self.core.blobs.peek(digest).await? {
             BlobLookup::Complete(reader) => Ok(Some(self.reader(reader, &wanted, None))),
             BlobLookup::Partial(_) | BlobLookup::Absent => Ok(None),
@@ -354,11 +354,11 @@ impl Transfer {
 
     /// Raises the priority of the running download of `digest`, if any. Use this when a request will need the blob but
     /// is not reading from the download yet.
-    pub fn raise_priority(&self, digest: &Digest, class: Priority) {
+    pub fn raise_priority(&self, digest: &Digest, priority: Priority) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
         {
-            fill.raise_priority(class);
+            fill.raise_priority(priority);
         }
     }
 
@@ -382,7 +382,7 @@ impl Transfer {
     ///
     /// Meanwhile this node starts no new downloads. Its running downloads continue for a while if they have readers.
     pub async fn wait_until_idle(&self) {
-        self.core.cluster.wait_for_obligations().await;
+        self.core.cluster.wait_for_shutdown_guards().await;
     }
 
     /// Returns the number of running downloads.
@@ -443,8 +443,8 @@ impl Transfer {
         let reason = follow.as_ref().map_or(PassThroughReason::StoreFailedMidRead, |follow| {
             follow.fill().pass_through_reason(PassThroughReason::StoreFailedMidRead)
         });
-        let (core, origin, class) = (self.core.clone(), wanted.origin.clone(), wanted.class);
-        Reader::new(reader, ReadFallback { core, origin, class, reason, resumes: true, on_ahead: None }, follow)
+        let (core, origin, priority) = (self.core.clone(), wanted.origin.clone(), wanted.priority);
+        Reader::new(reader, ReadFallback { core, origin, priority, reason, resumes: true, on_ahead: None }, follow)
     }
 
     async fn pass_through(

@@ -14,5 +14,5 @@ pub struct BlobRequest {
     pub origin: Option<Origin>,
     /// The priority of the upstream request, if one is needed.
     #[serde(default)]
-    pub class: Priority,
+    pub priority: Priority,
 }

@@ -9,7 +9,7 @@ use crate::{
     Resolver,
     net::{
         destinations::Destinations,
-        origin::{Origin, authority},
+        origin::{UrlOrigin, authority},
         proxy::Proxies,
     },
 };
@@ -216,7 +216,7 @@ impl HostConfig {
 }
 
 fn check_url(name: &str, key: &'static str, url: &Url) -> Result<(), UpstreamConfigError> {
-    let reason = if Origin::of(url).is_none() {
+    let reason = if UrlOrigin::of(url).is_none() {
         "must begin with https:// or http:// and name a host"
     } else if !url.username().is_empty() || url.password().is_some() {
         "must not contain a credential: set that on the cache rule"

@@ -14,7 +14,7 @@ use crate::{
     net::{
         destinations::NamedBy,
         http_client::{ClientProfile, OutgoingRequest},
-        origin::Origin,
+        origin::UrlOrigin,
     },
     session::SharedState,
 };
@@ -42,7 +42,7 @@ pub struct KeyService {
     shared: Arc<SharedState>,
     profile: ClientProfile,
     url: Url,
-    origin: Origin,
+    origin: UrlOrigin,
     region: String,
 }
 
@@ -63,7 +63,7 @@ impl KeyService {
         region: &str,
     ) -> Result<Self, &'static str> {
         let url = Url::parse(endpoint).map_err(|_| "is not a URL")?;
-        let origin = Origin::of(&url).ok_or("must begin with https://")?;
+        let origin = UrlOrigin::of(&url).ok_or("must begin with https://")?;
         if !origin.https && !shared.http.lists(&origin) {
             return Err("may use http:// only for a host in upstream.allow_hosts, because the replies contain keys");
         }

@@ -30,7 +30,7 @@ use crate::{
     lru_map::LruMap,
     net::{
         http_client::{Body, ClientProfile, HttpClient, OutgoingRequest, UpstreamResponse},
-        origin::Origin,
+        origin::UrlOrigin,
     },
     requests::{gzip::Gunzip, headers},
 };
@@ -59,7 +59,7 @@ pub(crate) struct SharedState {
     pub(crate) realm_allow: Vec<String>,
     /// The upstream hosts that are named in the configuration, each with its scheme and port. The operator chose these
     /// hosts, so redirects to them are allowed even if they have private addresses.
-    pub(crate) listed: Vec<Origin>,
+    pub(crate) listed: Vec<UrlOrigin>,
     /// The blocked destinations that were logged recently, so that the warning is not repeated for every request.
     logged_blocks: TtlCache<(Arc<str>, Arc<str>, &'static str), ()>,
     numbers: AtomicU64,
@@ -70,7 +70,7 @@ impl SharedState {
         host: &Host,
         config: &UpstreamConfig,
         tls: Arc<ClientConfig>,
-        listed: Vec<Origin>,
+        listed: Vec<UrlOrigin>,
     ) -> Result<Self, UpstreamConfigError> {
         Ok(Self {
             http: HttpClient::new(host, config, tls)?,
@@ -97,9 +97,9 @@ pub(crate) struct HostState {
     /// The upstream's host name, in canonical form. It identifies the upstream, even if requests are sent to a
     /// different URL (`base`).
     pub(crate) name: Arc<str>,
-    /// The upstream's base URL, to which `/v2/...` paths are appended. The `Origin` holds that URL's scheme, host and
+    /// The upstream's base URL, to which `/v2/...` paths are appended. The origin holds that URL's scheme, host and
     /// port. `None` if `name` is not a valid host.
-    pub(crate) base: Option<(Url, Origin)>,
+    pub(crate) base: Option<(Url, UrlOrigin)>,
     pub(crate) profile: ClientProfile,
     /// The endpoint that issues passwords, if the upstream is an Amazon ECR registry.
     pub(crate) ecr: Option<EcrEndpoint>,
@@ -107,7 +107,7 @@ pub(crate) struct HostState {
     pub(crate) breaker: Arc<Breaker>,
 }
 
-pub(crate) struct Session {
+pub(crate) struct UpstreamSession {
     pub(crate) shared: Arc<SharedState>,
     pub(crate) site: Arc<HostState>,
     /// A number that identifies this session in the shared token cache, so that one account never gets another's
@@ -160,7 +160,7 @@ impl Authorization {
     }
 }
 
-impl Session {
+impl UpstreamSession {
     pub(crate) fn new(
         shared: Arc<SharedState>,
         site: Arc<HostState>,
@@ -240,7 +240,7 @@ impl Session {
     /// Waits for a token, for at most `token_timeout`.
     pub(crate) async fn with_token_timeout(
         &self,
-        origin: &Origin,
+        origin: &UrlOrigin,
         granted: impl Future<Output = Result<GrantedToken, UpstreamError>>,
     ) -> Result<GrantedToken, UpstreamError> {
         let late = |_| {
@@ -283,7 +283,7 @@ impl Session {
         UpstreamError::Blocked { host: host.clone(), target, reason }
     }
 
-    pub(crate) fn base(&self) -> Result<&(Url, Origin), UpstreamError> {
+    pub(crate) fn base(&self) -> Result<&(Url, UrlOrigin), UpstreamError> {
         self.site.base.as_ref().ok_or_else(|| UpstreamError::Malformed {
             host: self.site.name.clone(),
             reason: "the upstream's name is not a host with an optional port",
@@ -301,7 +301,7 @@ impl Session {
         })
     }
 
-    /// Reads a JSON body like [`Session::read_body`], and decompresses it if necessary. A body counts as compressed if
+    /// Reads a JSON body like [`UpstreamSession::read_body`], and decompresses it if necessary. A body counts as compressed if
     /// the headers say gzip and it also starts with gzip's magic bytes.
     pub(crate) async fn read_decoded_body(
         &self,

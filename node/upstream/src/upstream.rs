@@ -18,13 +18,13 @@ use crate::{
         scan::hash_function,
         stat::stat,
     },
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// A client for one upstream registry, with one account and one priority. All calls are cancel safe: dropping one
 /// closes its connection.
 pub struct Upstream {
-    session: Arc<Session>,
+    session: Arc<UpstreamSession>,
     priority: SharedPriority,
 }
 
@@ -80,7 +80,7 @@ const MANIFEST_TYPES: &str = "application/vnd.oci.image.manifest.v1+json, applic
      application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 
 impl Upstream {
-    pub(crate) fn new(session: Session) -> Self {
+    pub(crate) fn new(session: UpstreamSession) -> Self {
         Self { session: Arc::new(session), priority: Priority::default().into() }
     }
 
@@ -90,7 +90,7 @@ impl Upstream {
         Self { session: self.session.clone(), priority: priority.into() }
     }
 
-    pub(crate) fn session(&self) -> &Session {
+    pub(crate) fn session(&self) -> &UpstreamSession {
         &self.session
     }
 

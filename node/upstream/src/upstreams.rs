@@ -24,10 +24,10 @@ use crate::{
     metrics::Metrics,
     net::{
         http_client::ClientProfile,
-        origin::{Origin, authority},
+        origin::{UrlOrigin, authority},
         tls::TrustedRoots,
     },
-    session::{HostState, Session, SharedState},
+    session::{HostState, SharedState, UpstreamSession},
 };
 
 /// Maximum number of upstream accounts, and of upstream hosts, whose state is kept in memory. An entry that is dropped
@@ -154,7 +154,8 @@ impl Upstreams {
         let site = self.site(&mut clients, &key.host);
         let shared = &self.0.shared;
         let pauses = clients.pauses(key.number());
-        let session = Session::new(shared.clone(), site, shared.next_number(), account.credential.clone(), pauses);
+        let session =
+            UpstreamSession::new(shared.clone(), site, shared.next_number(), account.credential.clone(), pauses);
         let upstream = Arc::new(Upstream::new(session));
         clients.accounts.insert(key, upstream.clone());
         upstream
@@ -287,11 +288,11 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Returns the base URL and origin for requests to `host`.
-fn base(host: &str, host_config: Option<&HostConfig>) -> Option<(Url, Origin)> {
+fn base(host: &str, host_config: Option<&HostConfig>) -> Option<(Url, UrlOrigin)> {
     let url = match host_config.and_then(|host_config| host_config.base_url.clone()) {
         Some(url) => url,
         None => Url::parse(&format!("https://{}/", authority(host)?)).ok()?,
     };
-    let origin = Origin::of(&url)?;
+    let origin = UrlOrigin::of(&url)?;
     Some((url, origin))
 }

@@ -15,7 +15,7 @@ use crate::{
     net::{
         destinations::NamedBy,
         http_client::{ClientProfile, OutgoingRequest},
-        origin::Origin,
+        origin::UrlOrigin,
     },
     session::SharedState,
 };
@@ -111,9 +111,9 @@ impl Webhooks {
         }
     }
 
-    fn receiver(&self, url: &str) -> Result<(Url, Origin), WebhookError> {
+    fn receiver(&self, url: &str) -> Result<(Url, UrlOrigin), WebhookError> {
         let url = Url::parse(url).map_err(|_| WebhookError::Url)?;
-        let origin = Origin::of(&url).ok_or(WebhookError::Url)?;
+        let origin = UrlOrigin::of(&url).ok_or(WebhookError::Url)?;
         if !url.username().is_empty() || url.password().is_some() || url.fragment().is_some() {
             return Err(WebhookError::Url);
         }

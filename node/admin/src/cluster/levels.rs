@@ -45,11 +45,11 @@ impl Cluster {
         if levels.possible > levels.level {
             self.proposer.propose(permit, Op::RaiseClusterVersion { to: levels.possible }).await?;
         }
-        Ok((levels.level, self.view.load().meta.cluster_version))
+        Ok((levels.level, self.view.load().meta.level))
     }
 
     fn known_levels(&self) -> ClusterLevels {
-        let level = self.view.load().meta.cluster_version;
+        let level = self.view.load().meta.level;
         let nodes: Vec<SupportedLevel> = self
             .all_nodes()
             .into_iter()
@@ -57,7 +57,7 @@ impl Cluster {
             .map(|node| SupportedLevel {
                 node: node.record.id,
                 name: node.record.name,
-                supported: node.record.speaks,
+                supported: node.record.max_level,
                 suspect: node.suspect,
             })
             .collect();

@@ -66,7 +66,7 @@ impl Cluster {
         Overview {
             isolated: membership.is_isolated,
             cluster_epoch: view.meta.cluster_epoch.0,
-            level: view.meta.cluster_version,
+            level: view.meta.level,
             ring_epoch: view.meta.ring_epoch,
             unsettled_epochs: unsettled,
             fills_in_flight: reports().map(|report| report.fills_in_flight).sum(),
@@ -124,8 +124,8 @@ impl Cluster {
             self.add_node_warnings(node, &mut warnings);
         }
         let view = self.view.load();
-        let possible = nodes.iter().map(|node| node.record.speaks).min().unwrap_or_default();
-        if possible > view.meta.cluster_version {
+        let possible = nodes.iter().map(|node| node.record.max_level).min().unwrap_or_default();
+        if possible > view.meta.level {
             warnings.push(format!(
                 "all nodes support level {possible}: `flotilla upgrade finalize` raises the cluster to it"
             ));

@@ -285,11 +285,11 @@ impl Cluster {
 
     async fn run_promotion(&self, options: &PromotionOptions) -> Result<PromotionOutcome, ServiceError> {
         let view = self.view.load();
-        let cluster = view.meta.cluster.filter(|_| view.meta.cluster_version >= MIN_PROMOTION_LEVEL);
+        let cluster = view.meta.cluster.filter(|_| view.meta.level >= MIN_PROMOTION_LEVEL);
         let cluster = cluster.ok_or_else(|| {
             ServiceError::NotNow(format!(
                 "the cluster is at level {}, and this needs {MIN_PROMOTION_LEVEL}",
-                view.meta.cluster_version
+                view.meta.level
             ))
         })?;
         let participants = self.participants(&view, options)?;

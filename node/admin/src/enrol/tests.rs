@@ -18,7 +18,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Clock, Host, MemoryDisk};
 use flotilla_service::{Caller, Permit, test_machine::unchecked_permit};
-use flotilla_state::{CLUSTER_VERSION, ClusterNode, Founding, JoinToken, Op, Promotion};
+use flotilla_state::{ClusterNode, Founding, JoinToken, MAX_LEVEL, Op, Promotion};
 use flotilla_storage::Keyring;
 use prometheus_client::registry::Registry;
 
@@ -65,7 +65,7 @@ impl World {
             node: FOUNDER,
             peer_addresses: vec!["n1.example:7000".into()],
             http_addresses: Vec::new(),
-            speaks: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
         };
         consensus.propose(&PrincipalArn::system(), None, announce).await.unwrap();
         let key = NodeKey::generate().unwrap();
@@ -124,7 +124,7 @@ fn founding(now: Timestamp) -> Founding {
             name: "n1".into(),
             region: "eu".into(),
             zone: "a".into(),
-            speaks: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
             state: NodeState::Active,
             joined_at: now,
         },
@@ -149,7 +149,7 @@ fn join_params(key: &NodeKey, secret: &[u8]) -> JoinParams {
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec!["n2.example:7000".into()],
         http_addresses: vec!["http://n2.example:5000".into()],
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
         weight: 2,
         dr: false,
     }
@@ -328,7 +328,7 @@ async fn a_node_that_lost_its_log_rejoins_under_a_new_id() {
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec!["n2.example:7001".into()],
         http_addresses: Vec::new(),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
     };
     let proven = ProvenIdentity { node: Some(NEWCOMER), spki: key.pin() };
     let other = NodeKey::generate().unwrap();
@@ -357,7 +357,7 @@ async fn a_lost_node_can_return_only_through_a_node_that_lists_it_as_lost() {
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec!["n2.example:7000".into()],
         http_addresses: Vec::new(),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
     }));
     let proven = ProvenIdentity { node: Some(NEWCOMER), spki: key.pin() };
     let elsewhere = world.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await.unwrap_err();

@@ -53,7 +53,7 @@ pub struct JoinParams {
     pub certificate_request: Bytes,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
-    pub speaks: u16,
+    pub max_level: u16,
     pub weight: u32,
     pub dr: bool,
 }
@@ -65,7 +65,7 @@ pub struct RejoinParams {
     pub certificate_request: Bytes,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
-    pub speaks: u16,
+    pub max_level: u16,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

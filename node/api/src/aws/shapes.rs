@@ -15,7 +15,7 @@ use flotilla_registry::{
 };
 
 use super::{AwsError, Call, Failure};
-use crate::http::Origin;
+use crate::http::PublicUrl;
 
 pub(super) type Filters = Vec<ImageTagMutabilityExclusionFilter>;
 
@@ -110,7 +110,7 @@ pub(super) fn distinct<T, K: Ord>(mut items: Vec<T>, key: impl Fn(&T) -> K) -> V
 impl Call<'_> {
     /// Returns the registry address to show in the image URIs of a reply. If `http.ecr_hosts` is configured, this is
     /// the entry that best matches the caller's region. Otherwise it is this node's address.
-    pub(super) fn registry_origin(&self) -> Origin {
+    pub(super) fn registry_origin(&self) -> PublicUrl {
         self.context.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.context.origin.clone())
     }
 

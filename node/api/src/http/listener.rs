@@ -13,7 +13,7 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    BindError, HttpConfig, ListenerKind, ListenersConfig, Origin,
+    BindError, HttpConfig, ListenerKind, ListenersConfig, PublicUrl,
     origin::public_origin,
     reloadable::ReloadableSettings,
     socket,
@@ -155,14 +155,14 @@ impl BoundListeners {
 
     /// Returns the best address at which a browser can sign in. It is the first of `public_url`, `advertise` and the
     /// registry listeners that uses TLS or loopback, or else the first of them.
-    pub(crate) fn browser_origin(&self) -> Option<Origin> {
+    pub(crate) fn browser_origin(&self) -> Option<PublicUrl> {
         let configured = self.config.public_url.iter().chain(&self.config.advertise);
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let bound = self.addresses().into_iter().map(|mut address| {
             if address.ip().is_unspecified() {
                 address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
             }
-            Origin { scheme, authority: address.to_string() }
+            PublicUrl { scheme, authority: address.to_string() }
         });
         let all = configured.filter_map(|url| public_origin(url).ok()).chain(bound);
         all.min_by_key(|origin| origin.scheme != "https" && !origin.is_loopback())

@@ -17,13 +17,13 @@ use super::{HttpConfig, ListenerKind, MirrorConfig};
 
 /// Scheme and authority of this node, as a client reaches it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Origin {
+pub struct PublicUrl {
     pub scheme: &'static str,
     /// The host, with its port if one was given.
     pub authority: String,
 }
 
-impl Origin {
+impl PublicUrl {
     pub(crate) fn is_loopback(&self) -> bool {
         parse_authority(&self.authority).is_some_and(|host| match address(&host) {
             Some(ip) => ip.to_canonical().is_loopback(),
@@ -32,7 +32,7 @@ impl Origin {
     }
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for PublicUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}://{}", self.scheme, self.authority)
     }
@@ -67,7 +67,7 @@ pub(crate) enum HostRefused {
 
 #[derive(Clone, Debug)]
 pub(crate) struct HostPolicy {
-    public: Option<Origin>,
+    public: Option<PublicUrl>,
     allowed: Vec<Authority>,
     /// The host names under which this node acts as a mirror of another registry (`mirror.hosts`).
     mirror: Vec<Authority>,
@@ -86,10 +86,10 @@ impl EcrHosts {
 
     /// Returns the configured ECR host for `region`, such as `<account>.dkr.ecr.<region>.amazonaws.com`. If no host
     /// name contains that region, returns the first host.
-    pub(crate) fn of_region(&self, region: &str) -> Option<Origin> {
+    pub(crate) fn of_region(&self, region: &str) -> Option<PublicUrl> {
         let has_region = |host: &&Authority| host.host().split('.').any(|label| label.eq_ignore_ascii_case(region));
         let host = self.0.iter().find(has_region).or(self.0.first())?;
-        Some(Origin { scheme: "https", authority: host.to_string() })
+        Some(PublicUrl { scheme: "https", authority: host.to_string() })
     }
 }
 
@@ -156,7 +156,7 @@ impl HostPolicy {
         local: SocketAddr,
         tls: bool,
         listener_kind: ListenerKind,
-    ) -> Origin {
+    ) -> PublicUrl {
         if let Some(public) = self.public.as_ref().filter(|_| listener_kind == ListenerKind::Registry) {
             return public.clone();
         }
@@ -167,7 +167,7 @@ impl HostPolicy {
             Some(host) => host.to_string(),
             None => local.to_string(),
         };
-        Origin { scheme, authority }
+        PublicUrl { scheme, authority }
     }
 
     /// Returns all host names and addresses of this node, without ports, given the addresses on which it listens.
@@ -234,7 +234,7 @@ fn is_dns_name(name: &str) -> bool {
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))
 }
 
-pub(super) fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
+pub(super) fn public_origin(text: &str) -> Result<PublicUrl, InvalidHost> {
     let invalid = || InvalidHost::PublicUrl(text.to_owned());
     let url = Url::parse(text).map_err(|_| invalid())?;
     let scheme = match url.scheme() {
@@ -249,7 +249,7 @@ pub(super) fn public_origin(text: &str) -> Result<Origin, InvalidHost> {
     }
     let host = url.host_str().ok_or_else(invalid)?;
     let authority = url.port().map_or_else(|| host.to_owned(), |port| format!("{host}:{port}"));
-    Ok(Origin { scheme, authority })
+    Ok(PublicUrl { scheme, authority })
 }
 
 fn parse_authority(text: &str) -> Option<Authority> {
@@ -341,7 +341,7 @@ mod tests {
         assert_eq!(origin(&policy(Some("https://r.example:8443/"), &[]), "node1"), "https://r.example:8443");
     }
 
-    fn origin_of(policy: &HostPolicy, host: &str, local: SocketAddr, listener_kind: ListenerKind) -> Origin {
+    fn origin_of(policy: &HostPolicy, host: &str, local: SocketAddr, listener_kind: ListenerKind) -> PublicUrl {
         policy.origin(parse_authority(host).as_ref(), local, false, listener_kind)
     }
 

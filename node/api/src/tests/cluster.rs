@@ -20,7 +20,7 @@ use flotilla_aws::{
 use flotilla_base::NodeId;
 use flotilla_peer::{Enrol, NodeKey, ProvenIdentity, fingerprint};
 use flotilla_registry::access::PrincipalArn;
-use flotilla_state::{CLUSTER_VERSION, Op};
+use flotilla_state::{MAX_LEVEL, Op};
 use serde_json::json;
 
 use super::{push::manifest, world::World};
@@ -40,7 +40,7 @@ async fn a_single_node_lists_itself_as_leader_with_its_report() {
     let status = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap();
     assert_eq!(status.cluster.voters, [ID]);
     assert_eq!((status.cluster.learners.len(), status.cluster.isolated), (0, false));
-    assert_eq!((status.cluster.level, status.cluster.ring_epoch), (CLUSTER_VERSION.into(), 1));
+    assert_eq!((status.cluster.level, status.cluster.ring_epoch), (MAX_LEVEL.into(), 1));
     assert!(status.cluster.unsettled_epochs.is_empty() && status.warnings.is_empty(), "{:?}", status.warnings);
     assert_eq!((status.nodes.len(), status.raft.state.as_str()), (1, "Leader"));
 }
@@ -92,7 +92,7 @@ async fn the_last_node_cannot_be_drained_or_removed() {
 async fn finalizing_an_upgrade_at_the_highest_level_changes_nothing() {
     let world = World::new(false).await;
     let status = world.call::<GetUpgradeStatus>(&GetUpgradeStatusInput {}).await.unwrap();
-    let level = u64::from(CLUSTER_VERSION);
+    let level = u64::from(MAX_LEVEL);
     assert_eq!((status.level, status.possible, status.highest), (level, level, level));
     assert_eq!((status.nodes[0].node_name.as_str(), status.nodes[0].speaks), ("n1", level));
     let done = world.call::<FinalizeUpgrade>(&FinalizeUpgradeInput {}).await.unwrap();
@@ -173,7 +173,7 @@ async fn found_authority(world: &World) {
     world.admin.authorities.create_first().await.unwrap();
     let node = world.admin.cluster.node().node;
     let (peer_addresses, http_addresses) = (vec!["n1.example:7000".to_owned()], Vec::new());
-    let announce = Op::Announce { node, peer_addresses, http_addresses, speaks: CLUSTER_VERSION };
+    let announce = Op::Announce { node, peer_addresses, http_addresses, max_level: MAX_LEVEL };
     world.consensus.propose(&PrincipalArn::system(), None, announce).await.unwrap();
     let key = NodeKey::generate().unwrap();
     world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
@@ -212,7 +212,7 @@ async fn join_for(world: &World, key: &NodeKey, name: &str, node: u64, token: &J
         certificate_request: key.request().unwrap().into(),
         peer_addresses: vec![format!("{name}.example:7000")],
         http_addresses: Vec::new(),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
         weight: 1,
         dr,
     };

@@ -6,7 +6,7 @@ use flotilla_aws::{
 };
 use flotilla_runtime::Host;
 use flotilla_service::AccessConfig;
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 use serde_json::json;
 
 use super::{push::manifest, world::World};
@@ -26,7 +26,7 @@ async fn with_image(level: u16) -> (World, String) {
 
 #[tokio::test]
 async fn the_layer_cannot_be_deleted_before_or_after_the_upgrade() {
-    for level in [10, CLUSTER_VERSION] {
+    for level in [10, MAX_LEVEL] {
         let (world, layer) = with_image(level).await;
         assert_eq!(world.push("DELETE", &layer, &[], b"").await.status, 409, "level {level}");
     }
@@ -34,7 +34,7 @@ async fn the_layer_cannot_be_deleted_before_or_after_the_upgrade() {
 
 #[tokio::test]
 async fn the_layer_is_blocked_with_its_image() {
-    let (world, layer) = with_image(CLUSTER_VERSION).await;
+    let (world, layer) = with_image(MAX_LEVEL).await;
     assert_eq!(world.pull(&layer, &[]).await.status, 200);
     let block = BlockImageInput {
         repository_name: "own/app".into(),

@@ -12,7 +12,7 @@ use flotilla_aws::{
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Clock, Host};
 use flotilla_service::AccessConfig;
-use flotilla_state::{CLUSTER_VERSION, Op};
+use flotilla_state::{MAX_LEVEL, Op};
 use serde_json::json;
 
 use super::{push::manifest, upstream::digest_of, world::World};
@@ -37,7 +37,7 @@ fn requests(periods: &[TrafficPeriod]) -> Vec<[u64; 3]> {
 
 #[tokio::test]
 async fn cached_repositories_count_requests_and_bytes_and_pushed_ones_only_pulls() {
-    let (world, clock) = world(CLUSTER_VERSION).await;
+    let (world, clock) = world(MAX_LEVEL).await;
     let (start, layer) = (world.host.clock.now().seconds(), vec![7; 100_000]);
     let (_, cached) = world.upstream.put_image("library/app", "v1", &layer);
     let blob = format!("/v2/quay/library/app/blobs/{}", digest_of(&layer));
@@ -74,7 +74,7 @@ async fn counts_wait_for_the_upgrade_and_an_idle_node_proposes_nothing() {
     assert_eq!(requests(&flushed(&world, 300, 1).await), [[0, 0, 0]]);
     clock.fetch_add(300_000, Ordering::Relaxed);
     let node = world.admin.cluster.node().node;
-    let announce = Op::Announce { node, peer_addresses: vec![], http_addresses: vec![], speaks: 10 };
+    let announce = Op::Announce { node, peer_addresses: vec![], http_addresses: vec![], max_level: 10 };
     for op in [announce, Op::RaiseClusterVersion { to: 10 }] {
         world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();
     }
@@ -92,7 +92,7 @@ async fn counts_wait_for_the_upgrade_and_an_idle_node_proposes_nothing() {
 
 #[tokio::test]
 async fn periods_are_whole_buckets_within_30_days() {
-    let (world, _) = world(CLUSTER_VERSION).await;
+    let (world, _) = world(MAX_LEVEL).await;
     for (seconds, periods) in [(0u64, 1), (301, 1), (300, 0), (300, 1_001), (86_400, 31), (300 << 40, 1_000)] {
         let input = json!({ "periodSeconds": seconds, "periods": periods });
         assert_eq!(world.refusal(Flotilla, "GetTraffic", input).await, "InvalidParameterException");

@@ -12,7 +12,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{Host, MemoryDisk, Publisher};
 use flotilla_service::{ACCESS_KEY_PURPOSE, AccessConfig, Anonymous, NodeIdentity, Services, ServicesConfig};
-use flotilla_state::{CLUSTER_VERSION, Founding};
+use flotilla_state::{Founding, MAX_LEVEL};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobStore, Keyring, Watermarks};
 use flotilla_transfer::{Origins, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
@@ -81,7 +81,7 @@ impl World {
         access: AccessConfig,
         listeners: impl FnOnce(ListenersConfig) -> ListenersConfig,
     ) -> Self {
-        Self::at_level(CLUSTER_VERSION, host, access, listeners).await
+        Self::at_level(MAX_LEVEL, host, access, listeners).await
     }
 
     /// Like [`World::open`], for a cluster that was founded at an older level and not upgraded.
@@ -292,7 +292,7 @@ fn founding(host: &Host, keyring: &Keyring, level: u16) -> Founding {
             name: "n1".into(),
             region: "eu-central-1".into(),
             zone: "a".into(),
-            speaks: level,
+            max_level: level,
             state: NodeState::Active,
             joined_at: now,
         },

@@ -77,7 +77,7 @@ pub(crate) enum MembershipStep {
     /// Remove these nodes from the Raft group.
     RemoveMembers(BTreeSet<NodeId>),
     /// Raise the cluster version.
-    RaiseVersion(u16),
+    RaiseLevel(u16),
 }
 
 /// The lowest cluster version at which a node's state and the desired set of voters can be changed. Older versions lack
@@ -98,7 +98,7 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
         return Some(MembershipStep::AddLearners(newcomers));
     }
     if let Some(to) = snapshot.raise_to {
-        return Some(MembershipStep::RaiseVersion(to));
+        return Some(MembershipStep::RaiseLevel(to));
     }
     if snapshot.level < MIN_LEVEL {
         return None;
@@ -329,6 +329,6 @@ mod tests {
         old.level = 2;
         assert_eq!(plan(&old), None);
         old.raise_to = Some(3);
-        assert_eq!(plan(&old), Some(MembershipStep::RaiseVersion(3)));
+        assert_eq!(plan(&old), Some(MembershipStep::RaiseLevel(3)));
     }
 }

@@ -146,7 +146,7 @@ impl LeaderWriter {
         match &self.lone_clock {
             Some(lone_clock) if view.is_founded() && self.is_only_voter() => {
                 let reading = lone_clock.read(now, view.meta.time);
-                Reading { undoes_step: reading.undoes_step && view.meta.cluster_version >= TIME_UNDO_LEVEL, ..reading }
+                Reading { undoes_step: reading.undoes_step && view.meta.level >= TIME_UNDO_LEVEL, ..reading }
             }
             _ => Reading { now, undoes_step: false, certain: None },
         }

@@ -22,7 +22,7 @@ use flotilla_registry::{
     cache_rule::CacheRule,
 };
 use flotilla_runtime::{Blocking, Clock, Entropy, Host, MemoryDisk, Tasks};
-use flotilla_state::{CLUSTER_VERSION, Founding, Op, Outcome};
+use flotilla_state::{Founding, MAX_LEVEL, Op, Outcome};
 use prometheus_client::registry::Registry;
 
 use crate::{
@@ -280,7 +280,7 @@ pub fn founding(node: NodeId) -> Founding {
             name: "n1".into(),
             region: "eu-central-1".into(),
             zone: "a".into(),
-            speaks: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
             state: NodeState::Active,
             joined_at: Timestamp(NOON),
         },

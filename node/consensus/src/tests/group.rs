@@ -13,7 +13,7 @@ use flotilla_base::{NodeId, Timestamp};
 use flotilla_peer::{Health, HealthSample, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeRecord, NodeState, access::PrincipalArn};
 use flotilla_runtime::{Published, Publisher};
-use flotilla_state::{CLUSTER_VERSION, Op, View};
+use flotilla_state::{MAX_LEVEL, Op, View};
 use tokio::time::Instant;
 
 use super::{
@@ -138,7 +138,7 @@ impl Group {
             config: machine.config.clone(),
             connect: Box::new(connect),
             health,
-            max_level: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
             clock_may_jump: machine.clock_may_jump,
         };
         machine.start_with(parts).await.unwrap()

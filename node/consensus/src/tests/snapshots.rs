@@ -1,5 +1,5 @@
 use flotilla_base::{ByteLen, LogIndex, NodeId, store::StoreError};
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 use openraft::storage::RaftStateMachine;
 
 use super::fixtures::{Machine, NODE, create, has_rule, state_hash};
@@ -167,7 +167,7 @@ async fn a_snapshot_of_a_higher_level_stops_an_older_release() {
     let sent = built(&consensus).await;
     let machine = Machine::new(NodeId(8));
     let alone = ConsensusParts::alone(machine.node, machine.host(), Machine::dir(), machine.config.clone());
-    let old = machine.start_with(ConsensusParts { max_level: CLUSTER_VERSION - 1, ..alone }).await.unwrap();
+    let old = machine.start_with(ConsensusParts { max_level: MAX_LEVEL - 1, ..alone }).await.unwrap();
     let vote = Vote::new_committed(consensus.status().term, NODE);
     let snapshot = received(&old, &sent, false).await;
     old.raft.install_full_snapshot(vote, snapshot).await.unwrap_err();
@@ -277,7 +277,7 @@ async fn a_state_written_by_a_newer_release_is_not_treated_as_damaged() {
     // A cluster level that is too high must be reported even if another row is unreadable.
     let level = machine_with_changed_row(encoded_meta, |row| {
         let mut newer: flotilla_state::Meta = flotilla_base::codec::decode(ByteLen::kib(1), row).unwrap().1;
-        newer.cluster_version += 1;
+        newer.level += 1;
         *row = flotilla_base::codec::encode(1, &newer).unwrap();
     })
     .await;

@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc};
 
 use flotilla_base::NodeId;
 use flotilla_runtime::Host;
-use flotilla_state::CLUSTER_VERSION;
+use flotilla_state::MAX_LEVEL;
 use flotilla_storage::SegmentLogConfig;
 use openraft::testing::{StoreBuilder, Suite};
 use prometheus_client::registry::Registry;
@@ -46,8 +46,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, ()> for InMemory {
     async fn build(&self) -> Result<((), LogStore, StateMachine), StorageError> {
         let machine = Machine::new(NodeId(0));
         let home: Arc<dyn StoreFactory> = Arc::new(machine.stores.clone());
-        let found =
-            recover(&machine.host(), &Machine::dir(), &machine.config, home, control(), CLUSTER_VERSION).unwrap();
+        let found = recover(&machine.host(), &Machine::dir(), &machine.config, home, control(), MAX_LEVEL).unwrap();
         let log = reopen_purgeable(&machine.host(), &Machine::dir(), found.log);
         Ok(((), log, found.state))
     }
@@ -60,7 +59,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for OnDisk {
         let dir = tempfile::tempdir().unwrap();
         let home: Arc<dyn StoreFactory> = Arc::new(SledStoreFactory::open(&dir.path().join("state")).unwrap());
         let (host, config) = (Host::system(), ConsensusConfig::default());
-        let found = recover(&host, dir.path(), &config, home, control(), CLUSTER_VERSION).unwrap();
+        let found = recover(&host, dir.path(), &config, home, control(), MAX_LEVEL).unwrap();
         let log = reopen_purgeable(&host, dir.path(), found.log);
         Ok((dir, log, found.state))
     }

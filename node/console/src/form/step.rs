@@ -50,7 +50,7 @@ impl Step {
     }
 
     pub(crate) fn command(&self, cx: &Context<'_>) -> String {
-        let region = self.call.region.unwrap_or(&cx.visit.home_region);
+        let region = self.call.region.unwrap_or(&cx.request.home_region);
         self.command.clone().unwrap_or_else(|| aws_command(&self.call, region, &cx.endpoint()))
     }
 

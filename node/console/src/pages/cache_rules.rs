@@ -73,7 +73,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     let table = table(["Prefix", "Upstream", "Credential", "Created", "Actions"], rows, "There are no rules yet.");
     let may_create = cx.allows::<CreatePullThroughCacheRule>(Scope::Registry);
     let page = Page::new(TITLE)
-        .intro(format!("A pull of `{}/PREFIX/IMAGE` fetches the image from the rule's upstream once.", cx.visit.host))
+        .intro(format!("A pull of `{}/PREFIX/IMAGE` fetches the image from the rule's upstream once.", cx.request.host))
         .action(may_create.then(|| button(Tone::Accent, "Add rule", &url("/registry/cache-rules/create", &[]))));
     let validation = if cx.submission.is_some() { Some(validate(cx, cx.query.get("prefix")).await) } else { None };
     Ok(page.add(validation).add(card("", None, table)).into())

@@ -32,7 +32,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     // The key puts the home region first.
     let mut regions = BTreeMap::<(bool, &str), Vec<&ClusterNode>>::new();
     for node in &status.nodes {
-        regions.entry((node.region != cx.visit.home_region, &node.region)).or_default().push(node);
+        regions.entry((node.region != cx.request.home_region, &node.region)).or_default().push(node);
     }
     let mut page = Page::new("Cluster").live().intro(format!(
         "{} in {}. To add, drain, remove or promote a node, use the `flotilla` command.",
@@ -65,7 +65,7 @@ fn region(cx: &Context<'_>, name: &str, nodes: &[&ClusterNode]) -> Html {
         NodePicture { name: &node.node_name, badges: badges(cx, node), facts: node_facts(node), arc_start, arc_length }
     });
     let used = nodes.iter().filter_map(|node| node.report.as_ref()).map(|report| report.storage.used_bytes).sum();
-    let home = (name == cx.visit.home_region).then(|| badge(Tone::Plain, "Home region"));
+    let home = (name == cx.request.home_region).then(|| badge(Tone::Plain, "Home region"));
     Html::of(&RegionPicture {
         name,
         summary: muted(format!("{} stored", bytes(used))) + home,
@@ -81,7 +81,7 @@ fn badges(cx: &Context<'_>, node: &ClusterNode) -> Html {
         NodeRole::None => None,
     };
     let state = match node.state {
-        _ if node.maintenance_until.is_some_and(|until| until > cx.visit.now.seconds()) => {
+        _ if node.maintenance_until.is_some_and(|until| until > cx.request.now.seconds()) => {
             (Tone::Warning, "In maintenance")
         }
         _ if node.report.is_none() => (Tone::Bad, "Unreachable"),
@@ -146,7 +146,7 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
     let table = table(["Region", "Nodes answering", "Changes behind", "Blobs behind", "Has everything"], rows, "");
     let partial = (!status.complete).then(|| paragraph("There are too many blobs to check them all."));
     // Live updates do not repeat this check, so the card says how old it is.
-    let aside = muted("Checked at") + exact_time(cx.visit.now) + muted("UTC") + badge(tone, verdict);
+    let aside = muted("Checked at") + exact_time(cx.request.now) + muted("UTC") + badge(tone, verdict);
     let card = card("Disaster recovery", aside, paragraph(why) + partial + table);
     Ok(Page::new("Disaster recovery").below("Cluster", url("/cluster", &[])).add(card).into())
 }

@@ -68,5 +68,8 @@ pub(super) fn chosen(cx: &Context<'_>, form: &mut Form<'_>, prefix: &str) -> (Op
         .shown_as(create("YOUR_TOKEN").command(cx))
         .about("secretName")
         .undone_by(Step::new::<DeleteSecret>(&delete));
-    (Some(format!("arn:aws:secretsmanager:{}:{}:secret:{name}", cx.visit.home_region, cx.visit.account_id)), Some(step))
+    (
+        Some(format!("arn:aws:secretsmanager:{}:{}:secret:{name}", cx.request.home_region, cx.request.account_id)),
+        Some(step),
+    )
 }

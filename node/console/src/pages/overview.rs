@@ -99,7 +99,7 @@ fn upstream_badge(upstream: &UpstreamStatus) -> Html {
 
 /// Tells the user of an empty registry what to do first.
 async fn next_step(cx: &Context<'_>) -> Result<Html, ApiError> {
-    let (endpoint, region, host) = (quote(&cx.endpoint()), quote(&cx.visit.home_region), quote(&cx.visit.host));
+    let (endpoint, region, host) = (quote(&cx.endpoint()), quote(&cx.request.home_region), quote(&cx.request.host));
     let rules = cache_rules::visible_rules(cx).await?;
     let is_docker_hub = |rule: &&PullThroughCacheRule| rule.upstream_registry.as_deref() == Some("docker-hub");
     let Some(rule) = rules.iter().find(is_docker_hub).or(rules.first()) else {
@@ -115,7 +115,7 @@ async fn next_step(cx: &Context<'_>) -> Result<Html, ApiError> {
     };
     let prefix =
         if rule.ecr_repository_prefix == "ROOT" { "" } else { rule.ecr_repository_prefix.trim_end_matches('/') };
-    let name = [cx.visit.host.as_str(), prefix, if is_docker_hub(&rule) { "library/alpine" } else { "IMAGE" }];
+    let name = [cx.request.host.as_str(), prefix, if is_docker_hub(&rule) { "library/alpine" } else { "IMAGE" }];
     let name: Vec<&str> = name.into_iter().filter(|part| !part.is_empty()).collect();
     let body = paragraph("Sign docker in, unless anonymous pulls are allowed:")
         + command(&format!(

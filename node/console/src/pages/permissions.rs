@@ -8,7 +8,7 @@ const REGISTRY_PATH: &str = "/registry/permissions";
 fn editor(cx: &Context<'_>, policy: Option<&str>, example_statement: &str) -> (Field, Option<Html>) {
     let field =
         Field::json("policyText", "Policy (JSON)", if policy.is_some() { 22 } else { 9 }, policy.unwrap_or_default());
-    let account = &cx.visit.account_id;
+    let account = &cx.request.account_id;
     let example = format!(
         "{{\"Version\": \"2012-10-17\", \"Statement\": [{{\n  \"Effect\": \"Allow\",\n  \
          \"Principal\": {{\"AWS\": \"arn:aws:iam::{account}:user/ci\"}},\n  {example_statement}\n}}]}}"
@@ -21,7 +21,7 @@ pub(crate) async fn edit_registry(cx: &Context<'_>) -> Reply {
     let statement = format!(
         "\"Action\": [\"ecr:BatchImportUpstreamImage\", \"ecr:CreateRepository\"],\n  \
          \"Resource\": \"arn:aws:ecr:{}:{}:repository/docker-hub/*\"",
-        cx.visit.home_region, cx.visit.account_id
+        cx.request.home_region, cx.request.account_id
     );
     let (field, example) = editor(cx, policy.as_deref(), &statement);
     let form = Form::new(cx, "Save policy", vec![field]);

@@ -40,7 +40,7 @@ pub(super) async fn lag(cx: &Context<'_>) -> Result<Option<Html>, ApiError> {
             (_, true) => badge(Tone::Accent, "Copying"),
             (_, false) => badge(Tone::Bad, "Failing") + failures.collect::<Html>(),
         };
-        let lag = region.oldest_at.map(|at| crate::format::duration((cx.visit.now.seconds() - at) as u64));
+        let lag = region.oldest_at.map(|at| crate::format::duration((cx.request.now.seconds() - at) as u64));
         let waiting =
             format!("{}{}", if region.has_more { "over " } else { "" }, count(region.waiting_images, "image"));
         [
@@ -74,7 +74,7 @@ fn prefixes(rule: &ReplicationRule) -> Vec<&str> {
 }
 
 fn put(cx: &Context<'_>, rules: Vec<ReplicationRule>) -> Step {
-    let names_home = rules.iter().flat_map(|rule| &rule.destinations).any(|to| to.region == cx.visit.home_region);
+    let names_home = rules.iter().flat_map(|rule| &rule.destinations).any(|to| to.region == cx.request.home_region);
     let input =
         PutReplicationConfigurationInput { replication_configuration: Some(ReplicationConfiguration { rules }) };
     Step::new::<PutReplicationConfiguration>(&input).signed_for(names_home.then_some(NO_REGION))
@@ -140,7 +140,7 @@ pub(crate) async fn edit(cx: &Context<'_>) -> Reply {
     rule.destinations.retain(|to| regions.contains(&to.region));
     for region in regions {
         if rule.destinations.iter().all(|to| to.region != region) {
-            rule.destinations.push(ReplicationDestination { region, registry_id: cx.visit.account_id.clone() });
+            rule.destinations.push(ReplicationDestination { region, registry_id: cx.request.account_id.clone() });
         }
     }
     let filter = |filter| RepositoryFilter { filter, filter_type: "PREFIX_MATCH".to_owned() };

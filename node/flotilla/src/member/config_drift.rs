@@ -44,7 +44,7 @@ mod tests {
             name: config.name.clone(),
             region: config.region.clone(),
             zone: config.zone.clone(),
-            speaks: 1,
+            max_level: 1,
             state: NodeState::Active,
             joined_at: Timestamp(0),
         };

@@ -68,7 +68,7 @@ async fn try_certify(
         node,
         peer_addresses: addresses.peer.clone(),
         http_addresses: addresses.http.clone(),
-        speaks: consensus.max_level(),
+        max_level: consensus.max_level(),
     };
     consensus.propose(&PrincipalArn::system(), None, announce).await.map_err(MemberError::Found)?;
     let identity = issue_certificate(authorities, node, key).await?;

@@ -152,7 +152,7 @@ fn request(
         certificate_request: key.request()?.into(),
         peer_addresses: options.addresses.peer.clone(),
         http_addresses: options.addresses.http.clone(),
-        speaks: options.max_level,
+        max_level: options.max_level,
         weight: 1,
         dr: node.dr,
     };

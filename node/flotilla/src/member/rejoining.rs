@@ -136,7 +136,7 @@ pub(crate) async fn rejoin(
         certificate_request: identity.key().request()?.into(),
         peer_addresses: addresses.peer.clone(),
         http_addresses: addresses.http.clone(),
-        speaks: max_level,
+        max_level,
     };
     let plain_rejoin = EnrolRequest::Rejoin(Box::new(ask.clone())).encode().map_err(MemberError::Answer)?;
     let mut request = match is_lost {
@@ -236,7 +236,7 @@ mod tests {
             Admitted {
                 cluster,
                 node: NodeId(7),
-                level: flotilla_state::CLUSTER_VERSION,
+                level: flotilla_state::MAX_LEVEL,
                 account_id: String::new(),
                 home_region: String::new(),
                 certificate: issued.certificate,

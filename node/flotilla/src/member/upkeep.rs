@@ -55,7 +55,7 @@ impl MembershipUpkeep {
                         node,
                         peer_addresses: addresses.peer.clone(),
                         http_addresses: addresses.http.clone(),
-                        speaks: max_level,
+                        max_level,
                     };
                     match consensus.propose(&PrincipalArn::system(), None, op).await {
                         Ok(_) => sleep(ISOLATION_CHECK_INTERVAL).await,
@@ -102,7 +102,7 @@ fn is_announced(view: &View, node: NodeId, addresses: &Addresses, max_level: u16
         let same = |member: &flotilla_registry::Member| {
             member.peer_addresses == addresses.peer && member.http_addresses == addresses.http
         };
-        known.record.speaks == max_level && known.member.as_ref().is_some_and(same)
+        known.record.max_level == max_level && known.member.as_ref().is_some_and(same)
     })
 }
 

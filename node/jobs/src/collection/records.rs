@@ -69,7 +69,7 @@ impl Collection {
         let (mut after, mut ended, mut uncounted) = (None, 0, UncountedLayers::default());
         loop {
             let view = self.view.load();
-            if view.meta.cluster_version < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
+            if view.meta.level < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
                 return Ok(());
             }
             let page = view.tables().links_page(after.as_ref(), PAGE_SIZE)?;
@@ -103,7 +103,7 @@ impl Collection {
         loop {
             let view = self.view.load();
             // Skip this while the cluster may have nodes of an older release, which cannot apply the operation.
-            if view.meta.cluster_version < Op::Condemn(Vec::new()).properties().level {
+            if view.meta.level < Op::Condemn(Vec::new()).properties().level {
                 return Ok(());
             }
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;

@@ -83,7 +83,7 @@ async fn check(
         database: newest_database(&scanners),
         revision: gates.max().max(scanning),
         vex_version: documents.vex_version(),
-        level: view.meta.cluster_version,
+        level: view.meta.level,
     };
     if last_pass.is_none_or(|(last, at)| last != inputs || at.elapsed() >= PASS_INTERVAL) {
         queue_due(parts, &view, inputs.database).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::{Digest, MediaType, Name};
-use flotilla_state::{CLUSTER_VERSION, Op, Placement, PushBlob, PushImage};
+use flotilla_state::{MAX_LEVEL, Op, Placement, PushBlob, PushImage};
 use flotilla_storage::{BlobLookup, UploadError};
 use flotilla_transfer::BlobRequest;
 use flotilla_upstream::Priority;
@@ -274,7 +274,7 @@ async fn a_pull_finds_a_durable_blob_on_a_node_outside_the_ring() {
     fleet.admit("r", N2).await;
     let digest = fleet.upload(N2, PUSHED).await.unwrap();
     fleet.run(fleet.link("a", digest, &[N1]));
-    let wanted = BlobRequest { digest, len: Some(ByteLen(LEN)), origin: None, class: Priority::default() };
+    let wanted = BlobRequest { digest, len: Some(ByteLen(LEN)), origin: None, priority: Priority::default() };
     fleet.node(N1).transfer.open(&wanted).await.map(drop).unwrap();
 }
 
@@ -308,7 +308,7 @@ async fn blobs_of_interrupted_pushes_are_deleted_after_the_grace_period() {
 
 #[tokio::test(start_paused = true)]
 async fn an_uploaded_foreign_layer_is_not_collected_before_or_after_the_upgrade() {
-    for level in [10, CLUSTER_VERSION] {
+    for level in [10, MAX_LEVEL] {
         let fleet = Fleet::in_world(World::at_level(level), RepairConfig::default()).await;
         fleet.run(Op::CreateRepository { name: APP.parse().unwrap(), settings: Box::default() });
         let [config, layer, unused] = [0, 1, 2].map(|seed| digest_of(&content(PUSHED + seed)));

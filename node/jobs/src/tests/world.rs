@@ -18,7 +18,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::{BoxFuture, Published, Publisher};
 use flotilla_state::{
-    Authority, CLUSTER_VERSION, Command, CommandBatch, Founding, JoinToken, Op, Overlay, Reply, View, apply,
+    Authority, Command, CommandBatch, Founding, JoinToken, MAX_LEVEL, Op, Overlay, Reply, View, apply,
 };
 
 use super::N1;
@@ -47,7 +47,7 @@ pub(super) struct GroupMember {
 
 impl World {
     pub(crate) fn new() -> Arc<Self> {
-        Self::at_level(CLUSTER_VERSION)
+        Self::at_level(MAX_LEVEL)
     }
 
     pub(super) fn at_level(level: u16) -> Arc<Self> {
@@ -67,7 +67,7 @@ impl World {
                 cluster: ClusterId(7),
                 account_id: "000000000000".into(),
                 home_region: "r".into(),
-                node: NodeRecord { speaks: level, ..record(N1, "r") },
+                node: NodeRecord { max_level: level, ..record(N1, "r") },
                 root_key: AccessKey {
                     id: "FLOTILLA0001".into(),
                     principal: PrincipalArn::root("000000000000"),
@@ -155,7 +155,7 @@ pub(super) fn record(id: NodeId, region: &str) -> NodeRecord {
         name: format!("n{}", id.0),
         region: region.into(),
         zone: format!("z{}", id.0),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
         state: NodeState::Active,
         joined_at: START,
     }

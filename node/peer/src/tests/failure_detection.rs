@@ -25,7 +25,7 @@ pub(super) fn record_in(id: u64, region: &str, state: flotilla_registry::NodeSta
         name: format!("n{id}"),
         region: region.into(),
         zone: "a".into(),
-        speaks: 3,
+        max_level: 3,
         state,
         joined_at: Default::default(),
     };

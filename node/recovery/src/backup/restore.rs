@@ -109,7 +109,7 @@ pub(super) async fn restore(
     progress.show(&ProgressUpdate { text: "reading the state".into(), ..ProgressUpdate::default() });
     let state = BackupState::open(folder, entry)?;
     let contents = state.summarize()?;
-    let level = contents.meta.cluster_version;
+    let level = contents.meta.level;
     if level > target.max_level {
         return Err(RefoundError::State(SnapshotError::Newer { state: level, program: target.max_level }).into());
     }
@@ -128,7 +128,7 @@ pub(super) async fn restore(
             name: target.name.to_owned(),
             region: region.clone(),
             zone: target.zone.to_owned(),
-            speaks: target.max_level,
+            max_level: target.max_level,
             state: NodeState::Active,
             joined_at: host.clock.now(),
         },

@@ -12,7 +12,7 @@ use flotilla_oci::{Digest, MediaType, Name};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Host, MemoryDisk};
 use flotilla_service::ACCESS_KEY_PURPOSE;
-use flotilla_state::{CLUSTER_VERSION, Op, PushBlob, PushImage};
+use flotilla_state::{MAX_LEVEL, Op, PushBlob, PushImage};
 use flotilla_storage::{Keyring, Passphrase, data_folder::DataFolder};
 use tempfile::TempDir;
 
@@ -61,7 +61,7 @@ impl Fixture {
         let keyring = Keyring::open_or_create(&host, &data.join("keyring")).unwrap();
         // Use an in-memory disk: a busy machine can take seconds to sync, and a proposal times out after five.
         let in_memory = Host { disk: Arc::new(MemoryDisk::default()), ..host.clone() };
-        let consensus = restore::start(&in_memory, &data, CLUSTER_VERSION).await.unwrap();
+        let consensus = restore::start(&in_memory, &data, MAX_LEVEL).await.unwrap();
         test_node::found(&host, &data, &keyring, &consensus).await;
         let fixture = Self { dir, host, consensus, keyring, _data: data };
         fixture.push().await;
@@ -168,7 +168,7 @@ impl Fixture {
         let folder = BackupFolder::open(&self.backups())?;
         let data = self.dir.path().join(to);
         let place =
-            RestoreTarget { data: &data, name: "n9", region: Some("eu-west-1"), zone: "a", max_level: CLUSTER_VERSION };
+            RestoreTarget { data: &data, name: "n9", region: Some("eu-west-1"), zone: "a", max_level: MAX_LEVEL };
         let passphrase = passphrase.map(|file| Passphrase::of(file.expose()));
         let passphrase = passphrase.as_ref();
         restore::restore(&folder, folder.find(None)?, passphrase, &place, &mut Progress::new()).await
@@ -178,7 +178,7 @@ impl Fixture {
     async fn serve(&self, to: &str, restored: &RestoreReport) -> ImageCounts {
         let (data, mut scratch) = (self.dir.path().join(to), Scratch::default());
         let images =
-            drill::serve(&data, restored, CLUSTER_VERSION, test_node::start, &mut scratch, &mut Progress::new()).await;
+            drill::serve(&data, restored, MAX_LEVEL, test_node::start, &mut scratch, &mut Progress::new()).await;
         scratch.stop_node().await;
         images.unwrap()
     }
@@ -214,7 +214,7 @@ async fn a_restored_node_starts_with_its_images_and_keys() {
     assert_ne!(restored.cluster_id, old.meta.cluster.unwrap().to_string());
     let data = fixture.lock_folder("new");
     let keyring = Keyring::open_or_create(&fixture.host, &data.join("keyring")).unwrap();
-    let consensus = restore::start(&fixture.host, &data, CLUSTER_VERSION).await.unwrap();
+    let consensus = restore::start(&fixture.host, &data, MAX_LEVEL).await.unwrap();
     let view = consensus.view().load();
     let keys = view.tables().access_keys(None, 10).unwrap();
     assert_eq!(keys, old.tables().access_keys(None, 10).unwrap());
@@ -267,7 +267,7 @@ async fn without_the_keys_root_gets_new_ones() {
     let data = fixture.lock_folder("new");
     assert!(restored.text().contains(&data.join("credentials").display().to_string()), "{}", restored.text());
     let keyring = Keyring::open_or_create(&fixture.host, &data.join("keyring")).unwrap();
-    let consensus = restore::start(&fixture.host, &data, CLUSTER_VERSION).await.unwrap();
+    let consensus = restore::start(&fixture.host, &data, MAX_LEVEL).await.unwrap();
     let keys = consensus.view().load().tables().access_keys(None, 10).unwrap();
     assert_eq!(keys.len(), 1);
     let secret = keyring.decrypt(ACCESS_KEY_PURPOSE, &keys[0].secret).unwrap();

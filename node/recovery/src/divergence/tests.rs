@@ -6,7 +6,7 @@ use flotilla_consensus::{Consensus, ConsensusConfig, ConsensusParts};
 use flotilla_oci::MediaType;
 use flotilla_registry::image::ImageId;
 use flotilla_runtime::{Host, MemoryDisk, read_file};
-use flotilla_state::{CLUSTER_VERSION, View};
+use flotilla_state::{MAX_LEVEL, View};
 use flotilla_storage::{BlobStore, Keyring, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
 
@@ -108,7 +108,7 @@ async fn with_layer(host: &Host, dir: &Path) -> BlobStore {
 /// Starts the folder's node again, in a new cluster that has none of the earlier state.
 async fn restart_in_new_cluster(host: &Host, dir: &Path) -> RunningNode {
     let folder = DataFolder::acquire(host, dir).unwrap();
-    test_node::start(host.clone(), folder, test_node::REGION.into(), CLUSTER_VERSION).await.unwrap()
+    test_node::start(host.clone(), folder, test_node::REGION.into(), MAX_LEVEL).await.unwrap()
 }
 
 #[tokio::test]

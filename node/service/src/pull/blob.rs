@@ -153,11 +153,11 @@ impl BlobProver {
     pub(super) async fn find_blob(
         self: &Arc<Self>,
         caller: &Caller,
-        class: Priority,
+        priority: Priority,
         target: &Target,
         digest: &Digest,
     ) -> Result<Blob, Failure> {
-        let mut wanted = BlobRequest { digest: *digest, len: None, origin: target.origin.clone(), class };
+        let mut wanted = BlobRequest { digest: *digest, len: None, origin: target.origin.clone(), priority };
         for _ in 0..MAX_ATTEMPTS {
             if let Some(size) = self.link(&target.repository, digest)? {
                 wanted.len = Some(size);
@@ -200,7 +200,7 @@ impl BlobProver {
             return self.open(caller, wanted).await.map(Some);
         }
         let key = (target.repository.clone(), *digest);
-        let priority = self.proof_priorities.join(&key, wanted.class);
+        let priority = self.proof_priorities.join(&key, wanted.priority);
         let mut flight = match self.proofs.follow(&key) {
             Some(flight) => flight,
             None => {
@@ -227,7 +227,7 @@ impl BlobProver {
             // Another request was already asking the upstream for the blob, and this one waited for its result. That
             // request was turned away by a capacity limit. This caller may have a higher priority, so try again.
             Some(ProofResult::Failed(failure))
-                if failure.is_priority_specific() && wanted.class > Priority::Anonymous => {}
+                if failure.is_priority_specific() && wanted.priority > Priority::Anonymous => {}
             // Another client's request failed because caches seemed to forward it in a circle. This request only waited
             // for that result, and may not be part of the circle. So try again.
             Some(ProofResult::Failed(failure)) if failure.is_loop() => {}
@@ -419,7 +419,7 @@ impl BlobProver {
         let shared_priority = priority.for_upstream();
         tokio::select! {
             opened = self.context.transfer.open_unproven(wanted, &shared_priority, done) => opened,
-            () = priority.watch_increases(|class| self.context.transfer.raise_priority(&wanted.digest, class)) => Ok(None),
+            () = priority.watch_increases(|to| self.context.transfer.raise_priority(&wanted.digest, to)) => Ok(None),
         }
     }
 

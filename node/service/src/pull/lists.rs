@@ -165,12 +165,12 @@ impl ListFetcher {
             let progress = match self.lists.fetches.follow(key) {
                 Some(progress) => progress,
                 None => {
-                    let class = self.pay_for_list(caller, options)?;
+                    let priority = self.pay_for_list(caller, options)?;
                     match self.lists.fetches.claim(key.clone()) {
                         Flight::Follow(progress) => progress,
                         Flight::Lead(lead) => {
                             may_retry = false;
-                            self.spawn_list_fetch(target, class, lead)
+                            self.spawn_list_fetch(target, priority, lead)
                         }
                     }
                 }
@@ -197,7 +197,7 @@ impl ListFetcher {
     fn spawn_list_fetch(
         self: &Arc<Self>,
         target: &Target,
-        class: Priority,
+        priority: Priority,
         lead: Lead<ListKey, Progress>,
     ) -> watch::Receiver<Option<Progress>> {
         lead.publish(Progress::Active(Instant::now()));
@@ -208,7 +208,7 @@ impl ListFetcher {
                 (lead.key(), fetcher.context.host.tasks.drain(), fetcher.context.rule_version(&target));
             let on_page = || lead.publish(Progress::Active(Instant::now()));
             let outcome = tokio::select! {
-                outcome = fetcher.read_list(&target, key, class, &on_page) => outcome,
+                outcome = fetcher.read_list(&target, key, priority, &on_page) => outcome,
                 () = drain.begun() => return,
             };
             match &outcome {
@@ -241,12 +241,12 @@ impl ListFetcher {
         &self,
         target: &Target,
         key: &ListKey,
-        class: Priority,
+        priority: Priority,
         on_page: &(impl Fn() + Sync),
     ) -> Result<List, Failure> {
         let (resolved, listed_at) =
             (self.importer.read_import_basis(target, None)?.resolved, self.context.host.clock.now());
-        let upstream = resolved.upstream.with_priority(class);
+        let upstream = resolved.upstream.with_priority(priority);
         let read = async {
             match key {
                 ListKey::Tags(_) => tag_list::fetch(&upstream, &resolved.name, on_page).await,

@@ -69,10 +69,10 @@ impl Pull {
         digest: &Digest,
     ) -> Result<Blob, ServiceError> {
         self.check_key(&target.repository).await?;
-        let class =
+        let priority =
             if self.context.view.load().meta.knows_prefetch() { Priority::Background } else { Priority::Anonymous };
         self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
-        let blob = self.blobs.find_blob(caller, class, target, digest).await;
+        let blob = self.blobs.find_blob(caller, priority, target, digest).await;
         blob.map_err(|failure| failure.into_blob_error(&target.repository, digest))
     }
 }

@@ -141,7 +141,7 @@ impl ScanBlobs {
     /// Returns a blob as it is stored, from this node or another.
     pub(super) async fn read(&self, blob: &ScanBlob) -> Result<Vec<u8>, ServiceError> {
         let wanted =
-            BlobRequest { digest: blob.digest, len: Some(blob.len), origin: None, class: Priority::Authenticated };
+            BlobRequest { digest: blob.digest, len: Some(blob.len), origin: None, priority: Priority::Authenticated };
         let unavailable = || ServiceError::Unavailable { retry_after: READ_TIMEOUT };
         let read = async {
             let mut stream = self.transfer.open(&wanted).await.map_err(ServiceError::Transfer)?.into_stream();

@@ -25,7 +25,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, Outcome, View};
 use tokio::{task::JoinSet, time::Instant};
 
-use crate::{Access, Caller, Parts, Permit, ServiceError, Warm, WarmProgress, WarmRequest, proposer::Proposer};
+use crate::{Access, Caller, Parts, Permit, ServiceError, WarmProgress, WarmRequest, Warmer, proposer::Proposer};
 
 const WARM: Action = Action("flotilla:WarmImage");
 /// Number of images fetched at once. `flotilla cache warm` uses the same number when it runs without `--background`.
@@ -42,11 +42,11 @@ const SPARE_BYTES: usize = 10 << 10;
 /// cancellation.
 const MAX_ATTEMPTS: usize = 8;
 
-pub struct Warmings {
+pub struct BackgroundWarmer {
     host: Host,
     view: Published<View>,
     access: Arc<Access>,
-    warm: Arc<Warm>,
+    warm: Arc<Warmer>,
     proposer: Proposer,
 }
 
@@ -79,8 +79,8 @@ impl StoredWarming {
     }
 }
 
-impl Warmings {
-    pub(crate) fn new(parts: &Parts, access: Arc<Access>, warm: Arc<Warm>, proposer: Proposer) -> Self {
+impl BackgroundWarmer {
+    pub(crate) fn new(parts: &Parts, access: Arc<Access>, warm: Arc<Warmer>, proposer: Proposer) -> Self {
         Self { host: parts.host.clone(), view: parts.view.clone(), access, warm, proposer }
     }
 
@@ -153,7 +153,7 @@ impl Warmings {
     /// ended.
     ///
     /// # Errors
-    /// As [`Warmings::find`].
+    /// As [`BackgroundWarmer::find`].
     pub async fn cancel(&self, permit: Permit<'_>, id: &str) -> Result<StoredWarming, ServiceError> {
         for _ in 0..MAX_ATTEMPTS {
             let job = self.find(permit, id).await?;

@@ -38,7 +38,7 @@ const MAX_CONCURRENT_COPIES: usize = 8;
 const MAX_MANIFESTS: usize = 256;
 const MAX_BLOBS: usize = 16_384;
 
-pub struct Warm {
+pub struct Warmer {
     node: NodeId,
     view: Published<View>,
     health: Published<Health>,
@@ -94,7 +94,7 @@ struct LocalProgress {
 /// The blobs of an image, with their lengths.
 type Contents = BTreeMap<Digest, ByteLen>;
 
-impl Warm {
+impl Warmer {
     pub(crate) fn new(parts: &Parts, access: Arc<Access>, pull: Arc<Pull>) -> Self {
         Self {
             node: parts.node.node,

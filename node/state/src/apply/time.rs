@@ -44,7 +44,7 @@ impl Applier<'_, '_> {
             _ => (batch.at, allowed(batch.at)),
         };
         if accepted {
-            let is_undo = to < batch.at && self.meta.cluster_version >= TIME_UNDO_LEVEL;
+            let is_undo = to < batch.at && self.meta.level >= TIME_UNDO_LEVEL;
             self.meta.time = if is_undo { to } else { self.meta.time.max(to) };
         }
         Ok(accepted)

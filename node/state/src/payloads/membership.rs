@@ -52,7 +52,7 @@ pub struct JoinRequest {
     pub zone: String,
     pub peer_addresses: Vec<String>,
     pub http_addresses: Vec<String>,
-    pub speaks: u16,
+    pub max_level: u16,
     /// The address from which the request came.
     pub source: String,
     /// When the request was recorded. This is filled in when the operation is applied, with the leader's time from the

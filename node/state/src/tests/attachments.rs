@@ -7,9 +7,7 @@ use flotilla_registry::{
 };
 
 use super::foreign_layers::{raise_level, world_at};
-use crate::{
-    CLUSTER_VERSION, Op, ReplicationOutcome, ReplicationReport, ReplicationState, WaitingImage, tests::support::*,
-};
+use crate::{MAX_LEVEL, Op, ReplicationOutcome, ReplicationReport, ReplicationState, WaitingImage, tests::support::*};
 
 const APP: &str = "own/app";
 const FAR: &str = "far";
@@ -50,7 +48,7 @@ fn unqueued(world: &World, image: &Image) -> Vec<Digest> {
 
 #[test]
 fn an_index_is_complete_only_with_the_signatures_of_its_children() {
-    let (mut world, child) = (world_at(CLUSTER_VERSION), image(&[1], None));
+    let (mut world, child) = (world_at(MAX_LEVEL), image(&[1], None));
     let list = index(&[&child]);
     for image in [&child, &list] {
         push(&mut world, None, image);
@@ -76,7 +74,7 @@ fn an_index_is_complete_only_with_the_signatures_of_its_children() {
 
 #[test]
 fn tags_that_form_a_cycle_end_the_search() {
-    let (mut world, a, b) = (world_at(CLUSTER_VERSION), image(&[1], None), image(&[2], None));
+    let (mut world, a, b) = (world_at(MAX_LEVEL), image(&[1], None), image(&[2], None));
     set_replicated_prefix(&mut world, "other/");
     push(&mut world, Some(&tag_for(&b, ".sig")), &a);
     push(&mut world, Some(&tag_for(&a, ".sig")), &b);

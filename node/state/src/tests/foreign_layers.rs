@@ -5,7 +5,7 @@ use std::time::Duration;
 use flotilla_registry::image::ImageId;
 
 use super::recount;
-use crate::{CLUSTER_VERSION, Op, Outcome, ReplicationState, tests::support::*};
+use crate::{MAX_LEVEL, Op, Outcome, ReplicationState, tests::support::*};
 
 const APP: &str = "own/app";
 const LAYER: u8 = 1;
@@ -13,7 +13,7 @@ const LAYER: u8 = 1;
 /// Returns a state at `level` whose repository is replicated, and has the config of [`foreign_image`].
 pub(super) fn world_at(level: u16) -> World {
     let (mut world, mut founding) = (World::unfounded(), founding());
-    founding.node.speaks = level;
+    founding.node.max_level = level;
     world.ok(Op::Found(Box::new(founding)));
     world.ok(replicate(0, "own/", &["far"]));
     world.ok(Op::CreateRepository { name: name(APP), settings: Box::default() });
@@ -23,7 +23,7 @@ pub(super) fn world_at(level: u16) -> World {
 
 pub(super) fn raise_level(world: &mut World) {
     world.ok(Op::PutNode(Box::new(node(1))));
-    world.ok(Op::RaiseClusterVersion { to: CLUSTER_VERSION });
+    world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
     recount::check(&world.replica);
 }
 
@@ -55,7 +55,7 @@ fn collect(world: &mut World, repository: &str) -> bool {
 #[test]
 fn an_uploaded_layer_stays_as_long_as_its_image_whichever_came_first() {
     for is_layer_first in [true, false] {
-        let (mut world, image) = (world_at(CLUSTER_VERSION), foreign_image(&[LAYER]));
+        let (mut world, image) = (world_at(MAX_LEVEL), foreign_image(&[LAYER]));
         if is_layer_first {
             upload(&mut world, APP, LAYER);
         }
@@ -69,7 +69,7 @@ fn an_uploaded_layer_stays_as_long_as_its_image_whichever_came_first() {
 
 #[test]
 fn an_image_has_no_hold_on_a_layer_that_its_repository_lacks() {
-    let mut world = world_at(CLUSTER_VERSION);
+    let mut world = world_at(MAX_LEVEL);
     push(&mut world, &foreign_image(&[LAYER]));
     assert_eq!(world.tables().blob(&blob(LAYER)).unwrap(), None, "backups and repairs would miss the layer");
     world.ok(Op::CreateRepository { name: name("other"), settings: Box::default() });
@@ -79,7 +79,7 @@ fn an_image_has_no_hold_on_a_layer_that_its_repository_lacks() {
 
 #[test]
 fn a_late_layer_voids_a_running_replication() {
-    let (mut world, image) = (world_at(CLUSTER_VERSION), foreign_image(&[LAYER]));
+    let (mut world, image) = (world_at(MAX_LEVEL), foreign_image(&[LAYER]));
     push(&mut world, &image);
     let record = |world: &World| world.tables().replication(&name(APP), &image.digest, "far").unwrap().unwrap();
     let before = record(&world);
@@ -90,7 +90,7 @@ fn a_late_layer_voids_a_running_replication() {
 
 #[test]
 fn a_deleted_image_is_restored_with_its_layer_even_if_it_was_deleted_below_level_11() {
-    for level in [10, CLUSTER_VERSION] {
+    for level in [10, MAX_LEVEL] {
         let (mut world, image) = (world_at(level), foreign_image(&[LAYER]));
         upload(&mut world, APP, LAYER);
         push(&mut world, &image);

@@ -106,7 +106,7 @@ fn record_encodings_match_the_stored_fixtures() {
             cluster: Some(flotilla_base::ClusterId(7)),
             cluster_epoch: flotilla_base::Epoch(1),
             ring_epoch: 2,
-            cluster_version: 1,
+            level: 1,
             time: START,
             last_incarnation: 3,
             last_tag_version: 4,
@@ -168,23 +168,23 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record("rule-options", &(prefix("hub"), CacheRuleOptions { mirror: true, ..CacheRuleOptions::default() }));
     fixtures.record("secret", &secret("ecr-pullthroughcache/a"));
     fixtures.record("robot", &robot("ci"));
-    fixtures.record("node", &NodeRecord { speaks: 1, ..node(1) });
+    fixtures.record("node", &NodeRecord { max_level: 1, ..node(1) });
     fixtures.record("process", &ProposerSession { boot: BootId(2), floor: 3, kept: 4, last_at: START });
     fixtures.record::<Reply>("reply-refused", &Err(Refusal::PartsMissing(blob(3))));
     fixtures.record::<Reply>("reply", &Ok(Outcome::Repository(Box::new(repository))));
     fixtures.record("kept-outcome", &StoredOutcome { at: START, outcome: Outcome::Done });
 
     // The following records were added in cluster version 3.
-    fixtures.record("node-lost", &NodeRecord { speaks: 3, state: NodeState::Lost, ..node(2) });
+    fixtures.record("node-lost", &NodeRecord { max_level: 3, state: NodeState::Lost, ..node(2) });
     fixtures.record("member", &Member { maintenance_until: Some(at(3)), placed: 300, ..member(2) });
     fixtures.record("authority", &authority(300));
     fixtures.record("join-token", &JoinToken { name: Some("n2".into()), approve: true, ..join_token(1) });
-    fixtures.record("join-request", &JoinRequest { speaks: 3, ..join_request(2) });
+    fixtures.record("join-request", &JoinRequest { max_level: 3, ..join_request(2) });
     fixtures.record("ring", &vec![member_on_ring(1), member_on_ring(300)]);
     fixtures.record("voters", &DesiredVoters { version: 300, set: [NodeId(1), NodeId(u64::MAX)].into() });
     fixtures.record("blob-root", &[7u8; 32]);
     fixtures.record("deletions", &300u64);
-    let joined = ClusterNode { record: NodeRecord { speaks: 3, ..node(2) }, member: Some(member(2)) };
+    let joined = ClusterNode { record: NodeRecord { max_level: 3, ..node(2) }, member: Some(member(2)) };
     fixtures.record::<Reply>("reply-joined", &Ok(Outcome::Joined(Box::new(joined))));
     fixtures.record::<Reply>("reply-blobs", &Ok(Outcome::Blobs(vec![blob(1)])));
     for (name, refusal) in [

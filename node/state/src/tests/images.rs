@@ -283,7 +283,7 @@ fn a_stale_import_does_not_restore_a_deleted_tag() {
 fn deletions_are_counted_from_level_four_on() {
     let mut world = World::unfounded();
     let mut founding = founding();
-    founding.node.speaks = 3;
+    founding.node.max_level = 3;
     world.ok(Op::Found(Box::new(founding)));
     world.ok(Op::CreateCacheRule(Box::new(rule("hub"))));
     let a = image(&[1], None);

@@ -76,7 +76,7 @@ fn each_invalid_join_gets_its_specific_refusal() {
         (record(|record| record.name = String::new()), bad("name")),
         (record(|record| record.zone = "a b".into()), bad("name")),
         (record(|record| record.region = "r".repeat(65)), bad("name")),
-        (record(|record| record.speaks -= 1), bad("cluster_version")),
+        (record(|record| record.max_level -= 1), bad("cluster_version")),
         (member(|member| member.node = NodeId(5)), bad("node")),
         (member(|member| member.weight = 17), bad("weight")),
         (member(|member| member.peer_addresses = vec![String::new()]), bad("addresses")),

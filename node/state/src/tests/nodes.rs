@@ -3,11 +3,11 @@ use std::collections::BTreeSet;
 use flotilla_base::{NodeId, Timestamp};
 use flotilla_registry::{Member, NodeRecord, NodeState, NodeState::*, Refusal};
 
-use crate::{CLUSTER_VERSION, DesiredVoters, Op, Outcome, tests::support::*};
+use crate::{DesiredVoters, MAX_LEVEL, Op, Outcome, tests::support::*};
 
-fn announce(id: u64, address: &str, speaks: u16) -> Op {
+fn announce(id: u64, address: &str, max_level: u16) -> Op {
     let (peer_addresses, http_addresses) = (vec![address.to_owned()], vec![]);
-    Op::Announce { node: NodeId(id), peer_addresses, http_addresses, speaks }
+    Op::Announce { node: NodeId(id), peer_addresses, http_addresses, max_level }
 }
 
 fn certificate(id: u64, spki: u8, authority: u64) -> Op {
@@ -57,16 +57,16 @@ fn the_founding_node_gets_its_member_record_by_announcing_itself() {
     let mut world = World::with_join_token();
     assert_eq!(world.tables().member(NodeId(1)).unwrap(), None);
     let epoch = world.cluster().map.epoch();
-    world.ok(announce(1, "a:1", CLUSTER_VERSION));
+    world.ok(announce(1, "a:1", MAX_LEVEL));
     world.ok(certificate(1, 1, 1));
     let stored = world.tables().member(NodeId(1)).unwrap().unwrap();
     assert_eq!((stored.peer_addresses, stored.spki, stored.serial, stored.weight), (vec!["a:1".into()], [1; 32], 5, 1));
     assert_eq!(world.cluster().map.epoch(), epoch, "its share is what it was");
-    assert_eq!(world.run(announce(1, "a:1", CLUSTER_VERSION - 1)), Err(Refusal::BadSetting("cluster_version".into())));
-    assert_eq!(world.run(announce(1, "", CLUSTER_VERSION)), Err(Refusal::BadSetting("addresses".into())));
-    assert_eq!(world.run(announce(2, "a:1", CLUSTER_VERSION)), Err(Refusal::NoNode(NodeId(2))));
-    world.ok(announce(1, "b:1", CLUSTER_VERSION + 1));
-    assert_eq!(world.tables().node(NodeId(1)).unwrap().unwrap().speaks, CLUSTER_VERSION + 1);
+    assert_eq!(world.run(announce(1, "a:1", MAX_LEVEL - 1)), Err(Refusal::BadSetting("cluster_version".into())));
+    assert_eq!(world.run(announce(1, "", MAX_LEVEL)), Err(Refusal::BadSetting("addresses".into())));
+    assert_eq!(world.run(announce(2, "a:1", MAX_LEVEL)), Err(Refusal::NoNode(NodeId(2))));
+    world.ok(announce(1, "b:1", MAX_LEVEL + 1));
+    assert_eq!(world.tables().node(NodeId(1)).unwrap().unwrap().max_level, MAX_LEVEL + 1);
 }
 
 #[test]
@@ -147,16 +147,16 @@ fn put_node_updates_the_ring_but_cannot_revive_a_lost_node() {
 }
 
 #[test]
-fn only_current_members_block_raising_the_cluster_version() {
+fn only_current_members_block_raising_the_level() {
     let mut world = World::with_join_token();
-    let old = |state| Box::new(NodeRecord { speaks: 1, state, ..node(2) });
+    let old = |state| Box::new(NodeRecord { max_level: 1, state, ..node(2) });
     for state in [Joining, Active, Draining] {
         world.ok(Op::PutNode(old(state)));
         let refused = Err(Refusal::BadSetting("cluster_version".into()));
-        assert_eq!(world.run(Op::RaiseClusterVersion { to: CLUSTER_VERSION }), refused, "{state}");
+        assert_eq!(world.run(Op::RaiseClusterVersion { to: MAX_LEVEL }), refused, "{state}");
     }
     world.ok(Op::PutNode(old(Lost)));
-    world.ok(Op::RaiseClusterVersion { to: CLUSTER_VERSION });
+    world.ok(Op::RaiseClusterVersion { to: MAX_LEVEL });
 }
 
 #[test]

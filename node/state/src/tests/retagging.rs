@@ -14,7 +14,7 @@ const FAR: &str = "far";
 
 fn at_level(level: u16) -> World {
     let mut world = World::unfounded();
-    world.ok(Op::Found(Box::new(Founding { node: NodeRecord { speaks: level, ..node(1) }, ..founding() })));
+    world.ok(Op::Found(Box::new(Founding { node: NodeRecord { max_level: level, ..node(1) }, ..founding() })));
     world.ok(Op::CreateCacheRule(Box::new(rule("hub"))));
     world.ok(Op::CreateRepository { name: name(APP), settings: Box::default() });
     let config = world.push_blob(APP, blob(0), 100);

@@ -124,7 +124,7 @@ fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
 fn a_state_of_level_two_gets_no_rows_of_level_three() {
     let mut world = World::unfounded();
     let mut founding = founding();
-    founding.node.speaks = 2;
+    founding.node.max_level = 2;
     world.ok(Op::Found(Box::new(founding)));
     world.ok(Op::PutNode(Box::new(node(1))));
     world.ok(Op::PutNode(Box::new(node(2))));

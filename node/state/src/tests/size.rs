@@ -10,8 +10,8 @@ use flotilla_base::{
 
 use super::foreign_layers::world_at;
 use crate::{
-    CLUSTER_VERSION, CommandBatch, DueImage, LifecycleRun, MAX_LIFECYCLE_IMAGES, Op, Overlay, apply, policy_hash,
-    tags_hash, tests::support::*,
+    CommandBatch, DueImage, LifecycleRun, MAX_LEVEL, MAX_LIFECYCLE_IMAGES, Op, Overlay, apply, policy_hash, tags_hash,
+    tests::support::*,
 };
 
 const APP: &str = "own/app";
@@ -45,7 +45,7 @@ fn rows_read_by(world: &mut World, op: Op) -> usize {
 
 /// Returns a replicated repository with `count` tagged images, and each image as a lifecycle run names it.
 fn with_images(count: usize) -> (World, Vec<DueImage>) {
-    let (mut world, mut due) = (world_at(CLUSTER_VERSION), Vec::new());
+    let (mut world, mut due) = (world_at(MAX_LEVEL), Vec::new());
     for number in 0..count {
         let image = Image::of(format!(r#"{{"config":{{"digest":"{}","size":{number}}}}}"#, blob(0)));
         let push = world.push_image(APP, Some(&format!("v{number}")), &image);

@@ -297,7 +297,7 @@ pub(crate) fn node(id: u64) -> NodeRecord {
         name: format!("n{id}"),
         region: "local".into(),
         zone: "a".into(),
-        speaks: CLUSTER_VERSION,
+        max_level: MAX_LEVEL,
         state: NodeState::Active,
         joined_at: START,
     }
@@ -350,7 +350,7 @@ pub(crate) fn join_request(id: u64) -> JoinRequest {
         zone: record.zone,
         peer_addresses: member.peer_addresses,
         http_addresses: member.http_addresses,
-        speaks: record.speaks,
+        max_level: record.max_level,
         source: "10.0.0.7".into(),
         at: START,
     }

@@ -86,7 +86,7 @@ fn a_large_step_needs_the_clocks_of_more_than_half_of_the_nodes() {
 fn a_step_can_be_undone_from_level_11() {
     for (level, expected) in [(10, at(600)), (11, at(5))] {
         let mut world = World::unfounded();
-        world.ok(Op::Found(Box::new(Founding { node: NodeRecord { speaks: level, ..node(1) }, ..founding() })));
+        world.ok(Op::Found(Box::new(Founding { node: NodeRecord { max_level: level, ..node(1) }, ..founding() })));
         let step = |to| Op::AdvanceTime { to, clocks: vec![(NodeId(1), to)] };
         world.ok(step(at(600)));
         world.ok(step(at(599)));
@@ -117,12 +117,12 @@ fn an_undecodable_entry_or_one_of_an_unknown_version_stops_the_node() {
 }
 
 #[test]
-fn an_unsupported_cluster_version_stops_the_node() {
+fn an_unsupported_level_stops_the_node() {
     let mut world = World::new();
-    let next = crate::CLUSTER_VERSION + 1;
+    let next = crate::MAX_LEVEL + 1;
     assert_eq!(world.run(Op::RaiseClusterVersion { to: next }), Err(Refusal::BadSetting("cluster_version".into())));
     let mut newer = node(1);
-    newer.speaks = next;
+    newer.max_level = next;
     world.ok(Op::PutNode(Box::new(newer)));
     let command = world.command(Op::RaiseClusterVersion { to: next });
     let entry = CommandBatch { at: world.now, commands: vec![command] }.encode().unwrap();

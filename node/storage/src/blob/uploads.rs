@@ -19,7 +19,7 @@ use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
 use flotilla_registry::kms::PublicKey;
 pub use session::Upload;
-use session::{Session, SessionState};
+use session::{SessionState, UploadSession};
 use tokio::time::Instant;
 
 use super::{BlobStore, StorageError, layout::io_error, store::Inner};
@@ -89,7 +89,7 @@ impl FromStr for UploadId {
 
 #[derive(Default)]
 pub(super) struct Uploads {
-    sessions: BTreeMap<UploadId, Arc<Session>>,
+    sessions: BTreeMap<UploadId, Arc<UploadSession>>,
     /// Whether the task that removes abandoned uploads is running.
     is_sweeper_running: bool,
 }
@@ -97,7 +97,8 @@ pub(super) struct Uploads {
 impl Uploads {
     /// Restores the sessions of an earlier process, given the id and length of each upload file.
     pub(super) fn load(found: Vec<(UploadId, u64)>) -> Self {
-        let sessions = found.into_iter().map(|(id, len)| (id, Arc::new(Session::new(SessionState::recovered(len)))));
+        let sessions =
+            found.into_iter().map(|(id, len)| (id, Arc::new(UploadSession::new(SessionState::recovered(len)))));
         Self { sessions: sessions.collect(), is_sweeper_running: false }
     }
 }
@@ -136,7 +137,7 @@ impl BlobStore {
 }
 
 impl Inner {
-    fn create_upload(&self, id: UploadId, recipients: &[PublicKey]) -> Result<Session, UploadError> {
+    fn create_upload(&self, id: UploadId, recipients: &[PublicKey]) -> Result<UploadSession, UploadError> {
         // If the store is full, try to free some space first. The upload's size is not known yet, so ask for just one
         // byte.
         drop(self.make_room(None, 1, true)?);
@@ -144,7 +145,7 @@ impl Inner {
         let folder = self.layout.uploads();
         let file = self.create_data(&path, recipients).map_err(io_error("create", &path))?;
         self.host.disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
-        Ok(Session::new(SessionState::new(&self.host, path, file)))
+        Ok(UploadSession::new(SessionState::new(&self.host, path, file)))
     }
 
     /// Removes a session from the table. The caller is responsible for its file.

@@ -9,7 +9,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    COPIES, Cluster, blob_key,
+    COPIES, ClusterHandle, blob_key,
     protocol::{Have, Holding},
     reports_disk_trouble,
 };
@@ -40,7 +40,7 @@ impl Holder {
     }
 }
 
-impl Cluster {
+impl ClusterHandle {
     /// Returns the nodes that may have the blob:
     /// - Its owners according to the current hash ring, and according to earlier ones.
     /// - The nodes that the blob's record lists as having a copy.

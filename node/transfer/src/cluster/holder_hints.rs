@@ -12,7 +12,7 @@ use flotilla_runtime::TtlCache;
 use tokio::sync::Semaphore;
 
 use super::{
-    Cluster, SurveyScope,
+    ClusterHandle, SurveyScope,
     protocol::{Holding, MAX_HAVE_DIGESTS},
 };
 use crate::{Transfer, cluster::have::Holder};
@@ -38,7 +38,7 @@ impl Default for HolderHints {
     }
 }
 
-impl Cluster {
+impl ClusterHandle {
     /// Returns the nearest node that was recently seen to have the complete blob, and forgets this hint. Returns `None`
     /// if there is no hint, or if that node seems to be down or has disk trouble.
     pub(crate) fn take_hint(&self, digest: &Digest) -> Option<NodeId> {
@@ -65,7 +65,7 @@ impl Cluster {
     }
 
     /// Returns the nodes that probably have the blob. If a recent lookup found such a node, returns only that one.
-    /// Otherwise asks the other nodes with [`Cluster::holders`].
+    /// Otherwise asks the other nodes with [`ClusterHandle::holders`].
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.take_hint(digest) {
             // A hint names only the node, so fill in zeros for the blob's length and BLAKE3 hash (`root`). That node

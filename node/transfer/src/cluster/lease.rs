@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use super::{
-    Cluster, Obligation,
+    ClusterHandle, ShutdownGuard,
     protocol::{Claim, ClaimAnswer, ClaimId, ClaimRequest, Release, ReleaseRequest},
     ring_key,
 };
@@ -55,7 +55,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
-    cluster: Cluster,
+    cluster: ClusterHandle,
     boot: u64,
     counter: AtomicU64,
     metrics: Metrics,
@@ -81,7 +81,7 @@ enum RoundResult {
 }
 
 impl MajorityLease {
-    pub(crate) fn new(cluster: Cluster, metrics: Metrics) -> Self {
+    pub(crate) fn new(cluster: ClusterHandle, metrics: Metrics) -> Self {
         let boot = cluster.host.entropy.u64();
         Self { cluster, boot, counter: AtomicU64::new(0), metrics }
     }
@@ -137,24 +137,24 @@ impl Lease for MajorityLease {
 /// One attempt to get a lease. A few nodes vote on it, and a majority of them must agree. Dropping an unfinished
 /// attempt tells those nodes to release their votes.
 struct ClaimAttempt {
-    cluster: Cluster,
+    cluster: ClusterHandle,
     key: LeaseKey,
     fill_id: ClaimId,
     /// The voting nodes that may have received the claim, and so must be told when it is released.
     contacted: Vec<NodeId>,
     done: bool,
-    _obligation: Obligation,
+    _shutdown_guard: ShutdownGuard,
 }
 
 impl ClaimAttempt {
-    fn new(cluster: &Cluster, key: &LeaseKey, fill_id: ClaimId) -> Self {
+    fn new(cluster: &ClusterHandle, key: &LeaseKey, fill_id: ClaimId) -> Self {
         Self {
             cluster: cluster.clone(),
             key: key.clone(),
             fill_id,
             contacted: Vec::new(),
             done: false,
-            _obligation: cluster.begin_obligation(),
+            _shutdown_guard: cluster.shutdown_guard(),
         }
     }
 
@@ -317,9 +317,9 @@ impl Drop for ClaimAttempt {
         if others.is_empty() {
             return;
         }
-        let (cluster, obligation) = (self.cluster.clone(), self.cluster.begin_obligation());
+        let (cluster, shutdown_guard) = (self.cluster.clone(), self.cluster.shutdown_guard());
         self.cluster.host.tasks.spawn("lease release", async move {
-            let _obligation = obligation;
+            let _shutdown_guard = shutdown_guard;
             let release = &release;
             let releases = others.iter().map(|member| cluster.peers.call::<Release>(*member, release));
             let mut releases: FuturesUnordered<_> = releases.collect();
@@ -330,7 +330,7 @@ impl Drop for ClaimAttempt {
 }
 
 struct LeaseState {
-    cluster: Cluster,
+    cluster: ClusterHandle,
     base: Instant,
     /// The end of the lease's validity, in milliseconds after `base`.
     valid_ms: AtomicU64,

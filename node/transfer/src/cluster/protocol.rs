@@ -146,7 +146,7 @@ pub(crate) struct WantRequest {
     pub len: Option<ByteLen>,
     /// The upstream repositories that the requester's clients are allowed to fetch the blob from.
     pub origins: Vec<Origin>,
-    pub class: upstream::Priority,
+    pub priority: upstream::Priority,
     pub from: u64,
     pub mode: WantMode,
     /// The requester's applied log index. Once the receiver has applied this index, it knows the cache rules that

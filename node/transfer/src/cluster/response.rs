@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{
-    Obligation,
+    ShutdownGuard,
     failure_reason::FailureReason,
     frames,
     frames::{BlobHead, End},
@@ -50,12 +50,12 @@ pub(super) struct OpenedBlob {
 /// Returns a response that sends keep-alives until `opening` has opened the blob, and then the blob.
 pub(super) fn respond(
     opening: BoxFuture<'static, Result<OpenedBlob, End>>,
-    obligation: Option<Obligation>,
+    shutdown_guard: Option<ShutdownGuard>,
 ) -> Answer<()> {
     let mut keep_alives = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
     keep_alives.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (state, ready) = (ResponseState::Opening(opening), VecDeque::new());
-    let response = Response { state, ready, keep_alives, slot: None, _obligation: obligation };
+    let response = Response { state, ready, keep_alives, slot: None, _shutdown_guard: shutdown_guard };
     Answer { head: (), body: ByteStream::new(futures_util::stream::unfold(response, Response::next)) }
 }
 
@@ -64,7 +64,7 @@ struct Response {
     ready: VecDeque<Bytes>,
     keep_alives: Interval,
     slot: Option<Slot>,
-    _obligation: Option<Obligation>,
+    _shutdown_guard: Option<ShutdownGuard>,
 }
 
 enum ResponseState {

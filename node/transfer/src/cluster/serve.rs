@@ -14,7 +14,7 @@ use tokio::{
 };
 
 use super::{
-    Cluster,
+    ClusterHandle,
     failure_reason::FailureReason,
     frames::End,
     protocol::{
@@ -43,7 +43,7 @@ pub(super) fn malformed(message: &str) -> Fault {
     Fault::new(FaultKind::Malformed, message)
 }
 
-impl Serve<Claim> for Cluster {
+impl Serve<Claim> for ClusterHandle {
     async fn serve(
         self: Arc<Self>,
         from: Peer,
@@ -57,7 +57,7 @@ impl Serve<Claim> for Cluster {
     }
 }
 
-impl Serve<Release> for Cluster {
+impl Serve<Release> for ClusterHandle {
     async fn serve(self: Arc<Self>, from: Peer, request: ReleaseRequest, _: ByteStream) -> Result<Answer<()>, Fault> {
         if request.fill_id.node != from.node {
             return Err(malformed("the released claim id belongs to another node"));
@@ -139,9 +139,9 @@ impl Serve<Want> for Transfer {
         }
         // Make this node's shutdown wait until the response has been sent. Rate-limited copies are the exception: they
         // can take hours, and no client waits for them.
-        let obligation =
-            (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.begin_obligation());
-        Ok(respond(Box::pin(open(self, from, request)), obligation))
+        let shutdown_guard =
+            (!matches!(request.mode, WantMode::CopySlowly { .. })).then(|| self.core.cluster.shutdown_guard());
+        Ok(respond(Box::pin(open(self, from, request)), shutdown_guard))
     }
 }
 
@@ -251,7 +251,7 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
             digest: request.digest,
             len: request.len,
             origins: &request.origins,
-            class: request.class,
+            priority: request.priority,
             bound_origin: only,
             urgency: Urgency::Cluster,
             role: FillRole::Fetcher,

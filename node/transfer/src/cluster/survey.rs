@@ -8,7 +8,7 @@ use flotilla_oci::Digest;
 use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 
 use super::{
-    Cluster,
+    ClusterHandle,
     protocol::{Have, Holding, MAX_HAVE_DIGESTS},
     reports_disk_trouble,
 };
@@ -38,7 +38,7 @@ pub(crate) enum SurveyScope {
     AllNodes,
 }
 
-impl Cluster {
+impl ClusterHandle {
     /// Asks the nodes in `scope` which of the blobs they have, and returns one result per digest, in order. Nodes that
     /// are suspected to be down are not asked. Only a few batches are in flight at a time. Cancel safe.
     pub(crate) async fn survey(&self, digests: &[Digest], scope: SurveyScope) -> Vec<SurveyResult> {

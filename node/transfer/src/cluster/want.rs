@@ -19,7 +19,7 @@ use flotilla_storage::{BlobChunk, PieceVerifier};
 use tokio::time::{error::Elapsed, timeout};
 
 use super::{
-    Cluster,
+    ClusterHandle,
     failure_reason::FailureReason,
     frames::{BlobHead, End, Frame, FrameError, FrameReader},
     protocol::{Want, WantRequest},
@@ -96,13 +96,13 @@ pub(crate) struct PeerBody {
     unit: BytesMut,
     /// The offset in the blob up to which bytes have arrived.
     position: Arc<AtomicU64>,
-    /// See [`Cluster::received`].
+    /// See [`ClusterHandle::received`].
     received: Arc<AtomicU64>,
     /// The error to return after the chunks in `ready`.
     error: Option<PeerDownloadError>,
 }
 
-impl Cluster {
+impl ClusterHandle {
     /// Requests a blob from `node` and waits for the frame that announces it. There is no time limit while the node
     /// sends keep-alives. Cancel safe.
     ///
@@ -113,7 +113,7 @@ impl Cluster {
         self.read_head(node, request, answer).await
     }
 
-    /// Like [`Cluster::want`], but takes part in the blob's rollout. The request or its body may end with
+    /// Like [`ClusterHandle::want`], but takes part in the blob's rollout. The request or its body may end with
     /// [`PeerDownloadError::Redirect`] or [`PeerDownloadError::Requeue`] before the first byte.
     ///
     /// If `node` is too old for rollouts, a request to join becomes a plain `Want` request.

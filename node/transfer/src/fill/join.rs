@@ -30,7 +30,7 @@ pub(crate) struct FillRequest<'a> {
     pub digest: Digest,
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
-    pub class: Priority,
+    pub priority: Priority,
     /// If set, the bytes must come from this upstream repository. This is used for an untrusted upstream, which must
     /// send the whole blob to prove that it has it.
     pub bound_origin: Option<&'a Origin>,
@@ -65,9 +65,9 @@ impl Transfer {
             digest: wanted.digest,
             len: wanted.len,
             origins: wanted.origin.as_slice(),
-            class: wanted.class,
+            priority: wanted.priority,
             bound_origin,
-            urgency: Urgency::of_pull(shared_priority.map_or(wanted.class, SharedPriority::priority)),
+            urgency: Urgency::of_pull(shared_priority.map_or(wanted.priority, SharedPriority::priority)),
             role: FillRole::Requester,
             rate_limit: None,
         };
@@ -84,7 +84,7 @@ impl Transfer {
         // Boxed, so that the download task is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
             let core = &self.core;
-            let class = shared_priority.map_or(request.class, SharedPriority::priority);
+            let priority = shared_priority.map_or(request.priority, SharedPriority::priority);
             match core.fills.claim(request.digest) {
                 Flight::Lead(lead) => {
                     if request.origins.is_empty() && core.cluster.is_alone() {
@@ -93,12 +93,14 @@ impl Transfer {
                     if core.host.tasks.drain().is_begun() {
                         return Err(TransferError::Stopping);
                     }
-                    let limit = if class <= Priority::Anonymous { MAX_ANONYMOUS_FILLS } else { MAX_FILLS };
+                    let limit = if priority <= Priority::Anonymous { MAX_ANONYMOUS_FILLS } else { MAX_FILLS };
                     if core.fills.len() > limit {
                         return Err(TransferError::Busy);
                     }
                     let share = match request.origins.first().and_then(|origin| core.fetch.upstream_host(origin)) {
-                        Some(site) => Some(core.fill_quotas.try_acquire(site.host, class).ok_or(TransferError::Busy)?),
+                        Some(site) => {
+                            Some(core.fill_quotas.try_acquire(site.host, priority).ok_or(TransferError::Busy)?)
+                        }
                         None => None,
                     };
                     let fill = Arc::new(
@@ -108,14 +110,14 @@ impl Transfer {
                     fill.raise_urgency(request.urgency);
                     lead.publish(fill.clone());
                     let flight = lead.follow();
-                    let Some(follow) = Follower::attach(fill.clone(), request.origins, class, core.orphans.clone())
+                    let Some(follow) = Follower::attach(fill.clone(), request.origins, priority, core.orphans.clone())
                     else {
                         return Ok(None);
                     };
                     // Apply the latest priority. A more urgent request may have started to wait for this blob while the
                     // download was being set up. That request updated `shared_priority`, but had no download yet on
                     // which to call `raise_priority`.
-                    fill.raise_priority(shared_priority.map_or(request.class, SharedPriority::priority));
+                    fill.raise_priority(shared_priority.map_or(request.priority, SharedPriority::priority));
                     core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                     Ok(Some(JoinedFill { follow, started: true, flight }))
                 }
@@ -144,7 +146,7 @@ impl Transfer {
                         while flight.changed().await.is_ok() {}
                         return Ok(None);
                     }
-                    let attach = |fill| Follower::attach(fill, request.origins, class, core.orphans.clone());
+                    let attach = |fill| Follower::attach(fill, request.origins, priority, core.orphans.clone());
                     if let Some(follow) = fill.and_then(attach) {
                         follow.fill().raise_urgency(request.urgency);
                         // The running download may be too slow or indirect for this request. Make it fetch the blob

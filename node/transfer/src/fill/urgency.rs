@@ -24,8 +24,8 @@ pub(crate) enum Urgency {
 
 impl Urgency {
     /// Returns the urgency of a pull with this priority.
-    pub(crate) fn of_pull(class: Priority) -> Self {
-        if class > Priority::Background { Self::Client } else { Self::Nobody }
+    pub(crate) fn of_pull(priority: Priority) -> Self {
+        if priority > Priority::Background { Self::Client } else { Self::Nobody }
     }
 }
 

@@ -64,8 +64,8 @@ impl FillQuotas {
     }
 
     /// Takes a slot for a download from `host`. Returns `None` if the upstream's quota is used up.
-    pub(crate) fn try_acquire(self: &Arc<Self>, host: String, class: Priority) -> Option<FillSlot> {
-        let limit = if class <= Priority::Anonymous { self.anonymous_limit } else { self.limit };
+    pub(crate) fn try_acquire(self: &Arc<Self>, host: String, priority: Priority) -> Option<FillSlot> {
+        let limit = if priority <= Priority::Anonymous { self.anonymous_limit } else { self.limit };
         let mut taken = self.lock();
         let count = taken.entry(host.clone()).or_default();
         if *count >= limit {
@@ -120,8 +120,8 @@ impl HostSlots {
     ///
     /// Anonymous and background callers also need a permit from `anonymous`. They take it first, so that they do not
     /// occupy a permit from `all` while they wait.
-    async fn acquire(self: Arc<Self>, class: Priority) -> Option<PassThroughSlot> {
-        let anonymous = match class {
+    async fn acquire(self: Arc<Self>, priority: Priority) -> Option<PassThroughSlot> {
+        let anonymous = match priority {
             Priority::Anonymous | Priority::Background => Some(self.anonymous.clone().acquire_owned().await.ok()?),
             _ => None,
         };
@@ -142,9 +142,9 @@ impl PassThroughLimiter {
         slots
     }
 
-    pub(crate) fn try_acquire(&self, site: &UpstreamHost, class: Priority) -> Option<PassThroughSlot> {
+    pub(crate) fn try_acquire(&self, site: &UpstreamHost, priority: Priority) -> Option<PassThroughSlot> {
         let slots = self.slots_for(site);
-        let anonymous = match class {
+        let anonymous = match priority {
             Priority::Anonymous | Priority::Background => Some(slots.anonymous.clone().try_acquire_owned().ok()?),
             _ => None,
         };
@@ -153,8 +153,8 @@ impl PassThroughLimiter {
     }
 
     /// Waits for a slot. Returns `None` if none becomes free in time. Cancel safe.
-    pub(crate) async fn acquire(&self, site: &UpstreamHost, class: Priority) -> Option<PassThroughSlot> {
-        tokio::time::timeout(SLOT_TIMEOUT, self.slots_for(site).acquire(class)).await.ok()?
+    pub(crate) async fn acquire(&self, site: &UpstreamHost, priority: Priority) -> Option<PassThroughSlot> {
+        tokio::time::timeout(SLOT_TIMEOUT, self.slots_for(site).acquire(priority)).await.ok()?
     }
 }
 

@@ -75,7 +75,7 @@ impl AheadRead {
     async fn request_part(&mut self) -> Option<RangeBody> {
         let (core, ByteRange { start, end }) = (&self.reader.core, self.rest.range);
         let range = ByteRange { start, end: end.min(start.saturating_add(MAX_RANGE_LEN.0)) };
-        let request = RangeRequest { wanted: BlobRange { range, ..self.rest.clone() }, class: self.reader.class };
+        let request = RangeRequest { wanted: BlobRange { range, ..self.rest.clone() }, priority: self.reader.priority };
         core.ranges.spend(Budget::Clients, &request.wanted)?;
         self.rest.range.start = range.end;
         let body = match core.cluster.region_head(&self.rest.digest, &[]) {

@@ -118,7 +118,7 @@ impl ResumedRead {
             origins: Vec::new(),
             // Priorities only affect upstream requests, so the choice does not matter here. Just do not use
             // `Background`, because nodes older than cluster version 6 cannot decode it.
-            class: Priority::Authenticated,
+            priority: Priority::Authenticated,
             from,
             mode: WantMode::Copy,
             seen: cluster.applied(),

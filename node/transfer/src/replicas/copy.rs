@@ -193,7 +193,7 @@ impl Transfer {
                 digest: *digest,
                 len,
                 origins: &[],
-                class: Priority::Anonymous,
+                priority: Priority::Anonymous,
                 bound_origin: None,
                 urgency: Urgency::Cluster,
                 role,

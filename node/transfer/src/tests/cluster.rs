@@ -23,7 +23,7 @@ use crate::{
 };
 
 async fn open_unproven(fleet: &Fleet, node: NodeId, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
-    fleet.node(node).transfer.open_unproven(wanted, &wanted.class.into(), &ignore_delivery()).await
+    fleet.node(node).transfer.open_unproven(wanted, &wanted.priority.into(), &ignore_delivery()).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -331,7 +331,7 @@ async fn bytes_from_an_untrusted_origin_are_not_sent_to_other_nodes() {
     let leading = {
         let (transfer, unproven) = (fleet.node(order[2]).transfer.clone(), unproven.clone());
         tokio::spawn(async move {
-            let turn = flotilla_upstream::SharedPriority::from(unproven.class);
+            let turn = flotilla_upstream::SharedPriority::from(unproven.priority);
             let done: crate::OnDelivered = Arc::new(|_| ());
             transfer.open_unproven(&unproven, &turn, &done).await
         })
@@ -379,7 +379,7 @@ async fn a_copy_from_a_fill_ends_when_that_fill_loses_its_lease() {
         digest: wanted.digest,
         len: None,
         origins: vec![origin("a")],
-        class: wanted.class,
+        priority: wanted.priority,
         from: 0,
         mode: WantMode::Copy,
         seen: LogIndex(0),

@@ -125,7 +125,7 @@ async fn a_join_only_request_skips_a_fill_that_it_would_have_to_restart() {
     let bytes = blob_of(240, LEN);
     let gate = bench.fetch.script_gated("unbelieved", Reply::body(&bytes));
     let (transfer, unproven) = (bench.transfer.clone(), wanted(&bytes, "unbelieved"));
-    let turn = SharedPriority::from(unproven.class);
+    let turn = SharedPriority::from(unproven.priority);
     let fill = tokio::spawn(async move {
         let done: OnDelivered = Arc::new(|_| ());
         transfer.open_unproven(&unproven, &turn, &done).await.map(|blob| blob.map(expect_local))

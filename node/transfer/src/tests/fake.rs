@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
     Blob, NoRecords, Proof, Reader, Transfer, TransferError,
-    cluster::Cluster,
+    cluster::ClusterHandle,
     origins::{fetch::Fetch, limits::UpstreamHost},
 };
 
@@ -62,7 +62,7 @@ impl TestNode {
         let fetch = Arc::new(FakeFetch::default());
         let view = unfounded_view();
         let (_, health) = Publisher::new(Health::default());
-        let cluster = Cluster::new(NodeId(1), host.clone(), Peers::none(view.clone()), health, view);
+        let cluster = ClusterHandle::new(NodeId(1), host.clone(), Peers::none(view.clone()), health, view);
         let transfer =
             Transfer::from_cluster(cluster, blobs.clone(), fetch.clone(), Arc::new(NoRecords), &mut registry);
         Self { transfer, fetch, blobs, host, registry, _dir: None }

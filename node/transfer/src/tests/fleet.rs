@@ -21,7 +21,7 @@ use flotilla_peer::{
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{BoxFuture, ByteStream, Host, Publisher, StreamError, Tasks};
-use flotilla_state::{CLUSTER_VERSION, Cluster as Nodes, Command, CommandBatch, Op, Overlay, View};
+use flotilla_state::{Cluster, Command, CommandBatch, MAX_LEVEL, Op, Overlay, View};
 use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
 use prometheus_client::registry::Registry;
 use tokio::time::Instant;
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use super::{fake::FakeFetch, hanging_disk::HangingDisk};
 use crate::{
     NoRecords, Transfer,
-    cluster::{Cluster, blob_key, relay::Relay},
+    cluster::{ClusterHandle, blob_key, relay::Relay},
 };
 
 pub(super) struct Fleet {
@@ -69,8 +69,8 @@ fn view_of(map: ClusterMap) -> View {
 
 fn view_over(store: InMemoryStore, map: ClusterMap) -> View {
     let mut view = View::load(Arc::new(store)).unwrap();
-    view.cluster = Arc::new(Nodes { map, ..Nodes::default() });
-    view.meta.cluster_version = CLUSTER_VERSION;
+    view.cluster = Arc::new(Cluster { map, ..Cluster::default() });
+    view.meta.level = MAX_LEVEL;
     view
 }
 
@@ -121,7 +121,7 @@ impl Fleet {
         let (dead, old) = (self.dead.clone(), self.old.clone());
         let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old });
         let peers = Peers::new(network, views.clone());
-        let cluster = Cluster::new(id, host.clone(), peers.clone(), lives, views.clone());
+        let cluster = ClusterHandle::new(id, host.clone(), peers.clone(), lives, views.clone());
         let transfer =
             Transfer::from_cluster(cluster, blobs.clone(), self.fetch.clone(), Arc::new(NoRecords), &mut registry);
         peers.serve(Arc::new(transfer.mount(Router::new(views))));

@@ -150,7 +150,7 @@ async fn a_request_bound_to_its_origin_does_not_wait_for_the_last_lease_holder()
     tokio::time::sleep(Duration::from_millis(100)).await;
     let begun = Instant::now();
     let requester = &fleet.node(order[0]).transfer;
-    let blob = requester.open_unproven(&wanted, &wanted.class.into(), &ignore_delivery()).await.unwrap();
+    let blob = requester.open_unproven(&wanted, &wanted.priority.into(), &ignore_delivery()).await.unwrap();
     assert!(begun.elapsed() < Duration::from_millis(300), "{:?}", begun.elapsed());
     assert_eq!(read_all(expect_local(blob.unwrap())).await.unwrap(), bytes);
 }
@@ -170,7 +170,7 @@ async fn a_following_node_serves_its_partial_copy_at_once() {
         digest: wanted.digest,
         len: None,
         origins: Vec::new(),
-        class: wanted.class,
+        priority: wanted.priority,
         from: 0,
         mode: WantMode::Copy,
         seen: LogIndex(0),

@@ -163,12 +163,12 @@ async fn a_copy_in_another_region_is_used_before_the_upstream() {
     store_blob(&fleet.node(NodeId(4)).blobs, &bytes).await;
     let head = fleet.node(fleet.candidates(&digest_of(&bytes))[0]);
     let core = &fleet.node(fleet.candidates(&digest_of(&bytes))[2]).transfer.core;
-    let BlobRequest { digest, origin, class, .. } = wanted(&bytes, "a");
+    let BlobRequest { digest, origin, priority, .. } = wanted(&bytes, "a");
     let origin = origin.unwrap();
     let read = async |sources| {
         let wanted =
             BlobRange { digest, len: flotilla_base::ByteLen(LEN as u64), range: range(LEN - 50, LEN), sources };
-        core.request_range(head.id, &RangeRequest { wanted, class }).await.unwrap().chunk().await
+        core.request_range(head.id, &RangeRequest { wanted, priority }).await.unwrap().chunk().await
     };
     assert_eq!(read(Sources::Nodes).await.unwrap(), bytes[LEN - 50..]);
     assert_eq!(read(Sources::NodesOrOrigin(origin.clone())).await.unwrap(), bytes[LEN - 50..]);
@@ -199,7 +199,7 @@ async fn an_unproven_origin_gets_its_own_bytes_although_a_node_has_the_blob() {
     let _feed = stall(&fleet, &forged);
     let wanted = wanted(&secret, "a");
     let opened =
-        fleet.node(candidates[2]).transfer.open_unproven(&wanted, &wanted.class.into(), &ignore_delivery()).await;
+        fleet.node(candidates[2]).transfer.open_unproven(&wanted, &wanted.priority.into(), &ignore_delivery()).await;
     assert_eq!(footer(expect_local(opened.unwrap().unwrap())).await, forged[LEN - 50..]);
 }
 

@@ -35,7 +35,7 @@ async fn open_in_turn(fleet: &Fleet, nodes: &[NodeId], wanted: &BlobRequest) -> 
     let mut readers = Vec::new();
     for node in nodes {
         let (transfer, done) = (&fleet.node(*node).transfer, ignore_delivery());
-        let blob = transfer.open_unproven(wanted, &wanted.class.into(), &done).await;
+        let blob = transfer.open_unproven(wanted, &wanted.priority.into(), &done).await;
         readers.push(expect_local(blob.unwrap().unwrap()));
         sleep(Duration::from_secs(1)).await;
     }
@@ -69,7 +69,8 @@ async fn attach(
     mode: WantMode,
 ) -> Option<PeerDownloadError> {
     let (digest, origins) = (wanted.digest, wanted.origin.iter().cloned().collect());
-    let request = WantRequest { digest, len: None, origins, class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+    let request =
+        WantRequest { digest, len: None, origins, priority: wanted.priority, from: 0, mode, seen: LogIndex(0) };
     let options = RelayOptions { step: Step::Attach(rank), skipped: Vec::new() };
     fleet.node(rank.node).transfer.core.cluster.relay(parent, &request, options).await.err()
 }
@@ -124,7 +125,8 @@ async fn a_response_gives_the_reason_that_its_download_records_after_discarding_
     let (digest, origin, head) = (wanted.digest, wanted.origin.unwrap(), &fleet.nodes[0]);
     let (_lead, fill, writer) = start_fill_by_hand(head, &digest).await;
     let (origins, mode) = (vec![origin.clone()], WantMode::Lead);
-    let request = WantRequest { digest, len: None, origins, class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+    let request =
+        WantRequest { digest, len: None, origins, priority: wanted.priority, from: 0, mode, seen: LogIndex(0) };
     let mut response = fleet.nodes[1].transfer.core.cluster.want(head.id, &request).await.unwrap();
 
     writer.discard().await;
@@ -195,8 +197,15 @@ async fn a_skipped_child_must_join_again_unless_a_background_copy_skipped_it() {
         let mut skipper = second;
         (skipper.node, skipper.is_background) = (order[4], is_background);
         let (digest, mode) = (wanted.digest, WantMode::Follow);
-        let request =
-            WantRequest { digest, len: None, origins: vec![], class: wanted.class, from: 0, mode, seen: LogIndex(0) };
+        let request = WantRequest {
+            digest,
+            len: None,
+            origins: vec![],
+            priority: wanted.priority,
+            from: 0,
+            mode,
+            seen: LogIndex(0),
+        };
         let options = RelayOptions { step: Step::Attach(skipper), skipped: vec![order[2]] };
         let _stream = fleet.node(order[4]).transfer.core.cluster.relay(order[0], &request, options).await.unwrap();
         sleep(Duration::from_secs(1)).await;
@@ -294,7 +303,7 @@ async fn a_prefetch_makes_way_for_a_client_until_it_is_needed_or_has_waited_too_
         fleet.fetch.script("a", [Reply::body(&bytes)]);
         let wanted = wanted(&bytes, "a");
         let _prefetch =
-            node.transfer.open(&BlobRequest { class: Priority::Background, ..wanted.clone() }).await.unwrap();
+            node.transfer.open(&BlobRequest { priority: Priority::Background, ..wanted.clone() }).await.unwrap();
         let stored_within =
             |seconds| timeout(Duration::from_secs(seconds), node.transfer.wait_for_fill(&wanted.digest));
         assert!(stored_within(10).await.is_err(), "{waiter}");

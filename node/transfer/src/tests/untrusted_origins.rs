@@ -140,9 +140,9 @@ async fn a_request_bound_to_an_origin_gets_no_bytes_from_other_sources() {
 
     for bytes in [&stored, &arriving] {
         for mode in [WantMode::FromOrigin, WantMode::LeadFromOrigin] {
-            let BlobRequest { digest, class, .. } = wanted(bytes, "hostile");
+            let BlobRequest { digest, priority, .. } = wanted(bytes, "hostile");
             let origins = vec![origin("hostile")];
-            let request = WantRequest { digest, len: None, origins, class, from: 0, mode, seen: LogIndex(0) };
+            let request = WantRequest { digest, len: None, origins, priority, from: 0, mode, seen: LogIndex(0) };
             assert!(other.transfer.core.cluster.want(head.id, &request).await.is_err(), "{mode:?}");
         }
     }
@@ -157,7 +157,8 @@ async fn a_node_without_space_passes_through_the_download_of_the_region_head() {
     let fleet =
         Fleet::with_store_sizes(&nodes, |node| if node == requester { ByteLen::mib(1) } else { ByteLen::gib(1) }).await;
     fleet.fetch.script("added", [Reply::body(&bytes)]);
-    let opened = fleet.node(requester).transfer.open_unproven(&wanted, &wanted.class.into(), &ignore_delivery()).await;
+    let opened =
+        fleet.node(requester).transfer.open_unproven(&wanted, &wanted.priority.into(), &ignore_delivery()).await;
     assert_eq!(fake::read_stream(expect_pass_through(opened.unwrap().unwrap()).1).await.unwrap(), bytes);
     assert_eq!(fleet.fetch.opened().len(), 1);
 }
@@ -168,7 +169,7 @@ async fn a_linked_repository_of_the_same_host_joins_a_fill_without_preempting_it
     let (reply, feed) = Reply::fed(LEN);
     bench.fetch.script("added", [reply, Reply::body(&bytes)]);
     let unproven = wanted(&bytes, "added");
-    let opened = bench.transfer.open_unproven(&unproven, &unproven.class.into(), &ignore_delivery()).await;
+    let opened = bench.transfer.open_unproven(&unproven, &unproven.priority.into(), &ignore_delivery()).await;
     let first = expect_local(opened.unwrap().unwrap());
     let other = Origin { name: "other".parse().unwrap(), ..origin("added") };
     let second = expect_local(bench.transfer.open(&BlobRequest { origin: Some(other), ..unproven }).await.unwrap());
@@ -187,7 +188,7 @@ async fn the_requester_resumes_an_untrusted_download_when_the_region_head_dies_o
         let order = fleet.candidates(&wanted.digest);
         feed.send(Ok(bytes.slice(..1_500_000))).await.unwrap();
         let opened =
-            fleet.node(order[2]).transfer.open_unproven(&wanted, &wanted.class.into(), &ignore_delivery()).await;
+            fleet.node(order[2]).transfer.open_unproven(&wanted, &wanted.priority.into(), &ignore_delivery()).await;
         let mut reader = expect_local(opened.unwrap().unwrap());
         let full_reader = reader.reopen();
         reader.chunk().await.unwrap().unwrap();

@@ -18,10 +18,10 @@ use crate::{
     net::{
         destinations::NamedBy,
         http_client::{OutgoingRequest, UpstreamResponse},
-        origin::Origin,
+        origin::UrlOrigin,
     },
     requests::headers,
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// Maximum size of the reply. A password is a few KiB.
@@ -35,7 +35,7 @@ const DEFAULT_REGION: &str = "us-east-1";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct EcrEndpoint {
     pub(crate) url: Url,
-    pub(crate) origin: Origin,
+    pub(crate) origin: UrlOrigin,
     pub(crate) region: String,
 }
 
@@ -49,7 +49,7 @@ impl EcrEndpoint {
             (None, Some(region)) => Url::parse(&format!("https://api.ecr.{region}{HOST_SUFFIX}/")).ok()?,
             (None, None) => return None,
         };
-        let origin = Origin::of(&url)?;
+        let origin = UrlOrigin::of(&url)?;
         Some(Self { url, origin, region: region.unwrap_or(DEFAULT_REGION).to_owned() })
     }
 }
@@ -63,7 +63,7 @@ fn region(host: &str) -> Option<&str> {
     (twelve_digits && registry == "dkr" && service == "ecr" && plain && labels.next().is_none()).then_some(region)
 }
 
-impl Session {
+impl UpstreamSession {
     /// Returns the registry's password as an `Authorization` header value, from the cache or from ECR.
     pub(crate) async fn ecr_password(&self, keys: &Credentials) -> Result<(TokenKey, GrantedToken), UpstreamError> {
         let refused = UpstreamError::Unauthorized { host: self.site.name.clone(), reason: AuthFailure::NotEcr };

@@ -1,6 +1,6 @@
 use crate::{
     BlockReason,
-    net::{destinations::NamedBy, origin::Origin},
+    net::{destinations::NamedBy, origin::UrlOrigin},
 };
 
 /// Well-known upstreams whose token service is on another host, as (upstream, service) pairs. Any other token service
@@ -24,8 +24,8 @@ const KNOWN_TOKEN_SERVICES: [(&str, &str); 6] = [
 /// Fails with the reason if the service must not receive the credential.
 pub(crate) fn check_realm(
     host: &str,
-    base: &Origin,
-    realm: &Origin,
+    base: &UrlOrigin,
+    realm: &UrlOrigin,
     allow: &[String],
     from_loopback: bool,
 ) -> Result<NamedBy, BlockReason> {
@@ -57,7 +57,7 @@ pub(crate) fn check_realm(
 ///
 /// Only the upstream itself and well-known or configured token services may get the credential. Another port on the
 /// upstream's host is not trusted, because it often belongs to a separate storage service.
-pub(crate) fn gets_credential_after_redirect(host: &str, base: &Origin, to: &Origin, allow: &[String]) -> bool {
+pub(crate) fn gets_credential_after_redirect(host: &str, base: &UrlOrigin, to: &UrlOrigin, allow: &[String]) -> bool {
     let is_named = |name: &str| to.matches_authority(name);
     let is_known =
         is_named(host) || KNOWN_TOKEN_SERVICES.iter().any(|(upstream, service)| *upstream == host && is_named(service));
@@ -71,14 +71,14 @@ mod tests {
     use super::*;
 
     fn ask(host: &str, base: &str, realm: &str, allow: &[&str]) -> Result<NamedBy, BlockReason> {
-        let origin = |url| Origin::of(&Url::parse(url).unwrap()).unwrap();
+        let origin = |url| UrlOrigin::of(&Url::parse(url).unwrap()).unwrap();
         let allow: Vec<String> = allow.iter().map(|&host| host.to_owned()).collect();
         check_realm(host, &origin(base), &origin(realm), &allow, false)
     }
 
     #[test]
     fn a_redirect_takes_the_credential_only_to_the_upstream_and_its_token_services() {
-        let origin = |url| Origin::of(&Url::parse(url).unwrap()).unwrap();
+        let origin = |url| UrlOrigin::of(&Url::parse(url).unwrap()).unwrap();
         for (to, gets) in [
             ("https://lscr.io/", true),
             ("https://ghcr.io/", true),

@@ -10,7 +10,7 @@ use crate::{
     auth::{challenge, challenge::Challenge},
     net::http_client::{OutgoingRequest, UpstreamResponse},
     requests::{block_page::is_block_page, exchange::RegistryRequest, headers, redirect::Hop},
-    session::{Authorization, CachedChallenge, Session},
+    session::{Authorization, CachedChallenge, UpstreamSession},
 };
 
 /// Maximum number of requests to one host while authenticating. At worst four are needed: without a token, with a
@@ -23,7 +23,7 @@ const PING_PAUSE: Duration = Duration::from_secs(60);
 /// A response, and the authorization that its request carried.
 pub(crate) type AuthorizedResponse = (UpstreamResponse, Option<Authorization>);
 
-impl Session {
+impl UpstreamSession {
     /// Sends a request to the upstream registry. If an earlier request has shown how to authenticate there, that method
     /// is tried first.
     pub(crate) async fn send_to_upstream(

@@ -18,10 +18,10 @@ use crate::{
     net::{
         destinations::NamedBy,
         http_client::{OutgoingRequest, UpstreamResponse},
-        origin::Origin,
+        origin::UrlOrigin,
     },
     requests::{block_page::is_block_page, headers, redirect::Hop},
-    session::{Authorization, CachedChallenge, Session},
+    session::{Authorization, CachedChallenge, UpstreamSession},
 };
 
 /// Maximum size of a token service's reply. The tokens of large organisations are tens of KiB.
@@ -29,7 +29,7 @@ const REPLY_LIMIT: ByteLen = ByteLen::kib(256);
 /// The user name by which Docker's credential stores mark a password as an OAuth2 refresh token.
 const REFRESH_TOKEN_USER: &str = "<token>";
 
-impl Session {
+impl UpstreamSession {
     /// Signs in as the `WWW-Authenticate` challenge `learned` demands. Returns the authorization for pulling from the
     /// repository `name`. `hop` is the host that sent the challenge.
     pub(crate) async fn authorize(
@@ -59,7 +59,8 @@ impl Session {
     /// Checks that the token service at `realm` may be contacted, and decides whether to send it the credential.
     /// `challenger` is the host whose authentication challenge named that service.
     fn token_service(&self, realm: &Url, from_loopback: bool, challenger: &Hop) -> Result<Hop, UpstreamError> {
-        let Some(mut origin) = Origin::of(realm).filter(|_| realm.username().is_empty() && realm.password().is_none())
+        let Some(mut origin) =
+            UrlOrigin::of(realm).filter(|_| realm.username().is_empty() && realm.password().is_none())
         else {
             return Err(self.blocked("a token service".into(), BlockReason::RealmUrl));
         };

@@ -20,7 +20,7 @@ use crate::{
     HttpError, Resolver,
     net::{
         destinations::{Destinations, NamedBy},
-        origin::Origin,
+        origin::UrlOrigin,
         proxy::{Proxies, Proxy},
         tunnel,
     },
@@ -77,7 +77,7 @@ impl Connector {
     /// Opens a connection to `origin`, if the destination rules allow it. Cancel safe.
     pub(crate) async fn connect(
         &self,
-        origin: &Origin,
+        origin: &UrlOrigin,
         tls: &Arc<ClientConfig>,
         named_by: NamedBy,
     ) -> Result<(Stream, RemoteEnd), HttpError> {
@@ -97,7 +97,7 @@ impl Connector {
     /// This prevents reuse from bypassing the address rules, which depend on who chose the destination (`named_by`).
     /// For example, a private address is allowed if the operator configured it. The same address can be forbidden as
     /// the target of an upstream's redirect.
-    pub(crate) fn permits(&self, named_by: NamedBy, origin: &Origin, peer: RemoteEnd) -> bool {
+    pub(crate) fn permits(&self, named_by: NamedBy, origin: &UrlOrigin, peer: RemoteEnd) -> bool {
         match peer {
             RemoteEnd::Direct(address) => self.destinations.check_address(named_by, origin, address).is_ok(),
             RemoteEnd::Proxied(checked) => checked == named_by,
@@ -106,7 +106,7 @@ impl Connector {
 
     async fn connect_direct(
         &self,
-        origin: &Origin,
+        origin: &UrlOrigin,
         tls: &Arc<ClientConfig>,
         named_by: NamedBy,
     ) -> Result<(Stream, RemoteEnd), HttpError> {
@@ -121,7 +121,7 @@ impl Connector {
     async fn connect_via_proxy(
         &self,
         proxy: &Proxy,
-        origin: &Origin,
+        origin: &UrlOrigin,
         tls: &Arc<ClientConfig>,
         named_by: NamedBy,
     ) -> Result<(Stream, RemoteEnd), HttpError> {
@@ -148,7 +148,7 @@ impl Connector {
     /// all its addresses to be allowed. Host names that the operator configured are not checked.
     ///
     /// If the name cannot be resolved here, the check passes and only the proxy's own rules apply.
-    async fn check_proxied_destination(&self, origin: &Origin, named_by: NamedBy) -> Result<(), HttpError> {
+    async fn check_proxied_destination(&self, origin: &UrlOrigin, named_by: NamedBy) -> Result<(), HttpError> {
         let addresses = match (origin.address(), named_by) {
             (Some(address), _) => vec![SocketAddr::new(address, origin.port)],
             (None, NamedBy::Operator) => return Ok(()),
@@ -163,7 +163,7 @@ impl Connector {
     }
 
     /// Connects to one of the allowed addresses of `origin`.
-    async fn dial(&self, origin: &Origin, named_by: NamedBy) -> Result<(TcpStream, SocketAddr), HttpError> {
+    async fn dial(&self, origin: &UrlOrigin, named_by: NamedBy) -> Result<(TcpStream, SocketAddr), HttpError> {
         let target: Arc<str> = origin.to_string().into();
         let mut addresses = self.resolve(origin, &target).await?;
         let mut refused = None;
@@ -184,7 +184,7 @@ impl Connector {
         Ok((tcp, peer))
     }
 
-    async fn resolve(&self, origin: &Origin, target: &Arc<str>) -> Result<Vec<SocketAddr>, HttpError> {
+    async fn resolve(&self, origin: &UrlOrigin, target: &Arc<str>) -> Result<Vec<SocketAddr>, HttpError> {
         if let Some(address) = origin.address() {
             return Ok(vec![SocketAddr::new(address, origin.port)]);
         }
@@ -193,7 +193,7 @@ impl Connector {
     }
 }
 
-async fn handshake<S: Io>(origin: &Origin, tls: &Arc<ClientConfig>, stream: S) -> Result<TlsStream<S>, HttpError> {
+async fn handshake<S: Io>(origin: &UrlOrigin, tls: &Arc<ClientConfig>, stream: S) -> Result<TlsStream<S>, HttpError> {
     let failed = |error| HttpError::Tls { target: origin.to_string().into(), source: Arc::new(error) };
     let name = ServerName::try_from(origin.host.to_string()).map_err(|error| failed(io::Error::other(error)))?;
     TlsConnector::from(tls.clone()).connect(name, stream).await.map_err(failed)

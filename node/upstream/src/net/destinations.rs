@@ -10,7 +10,7 @@ use crate::{
     net::{
         address::kind,
         blocked::AddressKind,
-        origin::{HostEntry, Origin},
+        origin::{HostEntry, UrlOrigin},
     },
 };
 
@@ -50,7 +50,7 @@ impl Destinations {
         })
     }
 
-    pub(crate) fn lists(&self, origin: &Origin) -> bool {
+    pub(crate) fn lists(&self, origin: &UrlOrigin) -> bool {
         self.hosts.iter().any(|host| host.matches(origin))
     }
 
@@ -65,7 +65,7 @@ impl Destinations {
     pub(crate) fn check_address(
         &self,
         named_by: NamedBy,
-        origin: &Origin,
+        origin: &UrlOrigin,
         address: SocketAddr,
     ) -> Result<(), BlockReason> {
         if self.is_own(address) {
@@ -125,8 +125,8 @@ mod tests {
         .unwrap()
     }
 
-    fn origin(url: &str) -> Origin {
-        Origin::of(&Url::parse(url).unwrap()).unwrap()
+    fn origin(url: &str) -> UrlOrigin {
+        UrlOrigin::of(&Url::parse(url).unwrap()).unwrap()
     }
 
     fn check_address(at: &Destinations, named_by: NamedBy, url: &str, ip: &str) -> Result<(), &'static str> {

@@ -19,7 +19,7 @@ use crate::{
     net::{
         connector::Connector,
         destinations::{Destinations, NamedBy},
-        origin::Origin,
+        origin::UrlOrigin,
         pool::{Connection, Pool, PoolKey, start},
         proxy::Proxies,
     },
@@ -57,7 +57,7 @@ pub(crate) struct ClientProfile {
 pub(crate) struct OutgoingRequest<'a> {
     pub(crate) method: Method,
     pub(crate) url: &'a Url,
-    pub(crate) origin: &'a Origin,
+    pub(crate) origin: &'a UrlOrigin,
     pub(crate) named_by: NamedBy,
     pub(crate) headers: HeaderMap,
 }
@@ -100,7 +100,7 @@ impl HttpClient {
     }
 
     /// Returns whether the host is listed in `allow_hosts`.
-    pub(crate) fn lists(&self, origin: &Origin) -> bool {
+    pub(crate) fn lists(&self, origin: &UrlOrigin) -> bool {
         self.connector.destinations.lists(origin)
     }
 

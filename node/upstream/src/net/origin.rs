@@ -4,14 +4,14 @@ use url::Url;
 
 /// A scheme, host and port: the target of a connection, and the scope of a credential.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Origin {
+pub(crate) struct UrlOrigin {
     pub(crate) https: bool,
     /// The host in lowercase; an IPv6 address has no brackets.
     pub(crate) host: Arc<str>,
     pub(crate) port: u16,
 }
 
-impl Origin {
+impl UrlOrigin {
     /// Returns the origin of an http or https URL, and `None` for any other.
     pub(crate) fn of(url: &Url) -> Option<Self> {
         let https = match url.scheme() {
@@ -68,11 +68,11 @@ impl HostEntry {
         // explicit 443 or 80 survives in only one of the two.
         let url = Url::parse(&format!("https://{}/", authority(text)?)).ok()?;
         let plain = Url::parse(&format!("http://{text}/")).ok()?;
-        let host = Origin::of(&url)?.host.as_ref().into();
+        let host = UrlOrigin::of(&url)?.host.as_ref().into();
         Some(Self { host, port: url.port().or(plain.port()) })
     }
 
-    pub(crate) fn matches(&self, origin: &Origin) -> bool {
+    pub(crate) fn matches(&self, origin: &UrlOrigin) -> bool {
         let default_port = if origin.https { 443 } else { 80 };
         *self.host == *origin.host && origin.port == self.port.unwrap_or(default_port)
     }
@@ -85,7 +85,7 @@ pub(crate) fn authority(host: &str) -> Option<&str> {
     (plain && parsed.path() == "/" && parsed.host().is_some()).then_some(host)
 }
 
-impl fmt::Display for Origin {
+impl fmt::Display for UrlOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
             write!(f, "[{}]", self.host)?;
@@ -102,8 +102,8 @@ mod tests {
 
     use super::*;
 
-    fn origin(url: &str) -> Option<Origin> {
-        Origin::of(&Url::parse(url).unwrap())
+    fn origin(url: &str) -> Option<UrlOrigin> {
+        UrlOrigin::of(&Url::parse(url).unwrap())
     }
 
     #[test]

@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::net::{
     connector::{RemoteEnd, Stream},
-    origin::Origin,
+    origin::UrlOrigin,
 };
 
 /// How long an idle connection is kept. Registries and their CDNs close idle connections after 60 s or more. Closing
@@ -39,7 +39,7 @@ const READ_BUFFER_BYTES: usize = 512 << 10;
 /// because they may trust different root certificates.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct PoolKey {
-    pub(crate) origin: Origin,
+    pub(crate) origin: UrlOrigin,
     pub(crate) upstream: u64,
 }
 

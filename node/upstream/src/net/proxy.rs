@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use percent_encoding::percent_decode_str;
 use url::Url;
 
-use crate::{UpstreamConfig, UpstreamConfigError, net::origin::Origin};
+use crate::{UpstreamConfig, UpstreamConfigError, net::origin::UrlOrigin};
 
 #[derive(Default)]
 pub(crate) struct Proxies {
@@ -21,7 +21,7 @@ pub(crate) struct Proxies {
 }
 
 pub(crate) struct Proxy {
-    pub(crate) origin: Origin,
+    pub(crate) origin: UrlOrigin,
     /// The value of `Proxy-Authorization`.
     pub(crate) authorization: Option<HeaderValue>,
 }
@@ -53,7 +53,7 @@ impl Proxies {
 
     /// Returns the proxy for `origin`, or `None` for a direct connection. Loopback hosts are always direct, because a
     /// proxy would connect to its own machine instead.
-    pub(crate) fn of(&self, origin: &Origin) -> Option<&Arc<Proxy>> {
+    pub(crate) fn of(&self, origin: &UrlOrigin) -> Option<&Arc<Proxy>> {
         let proxy = if origin.https { self.https.as_ref() } else { self.http.as_ref() }?;
         let is_local = &*origin.host == "localhost"
             || origin.host.ends_with(".localhost")
@@ -75,7 +75,7 @@ impl Proxy {
         }
         let url = if text.contains("://") { Url::parse(text) } else { Url::parse(&format!("http://{text}")) };
         let url = url.map_err(|_| wrong("is not a URL"))?;
-        let origin = Origin::of(&url).ok_or(wrong("must begin with http:// or https:// and name a host"))?;
+        let origin = UrlOrigin::of(&url).ok_or(wrong("must begin with http:// or https:// and name a host"))?;
         if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
             return Err(wrong("must have nothing after its host and port"));
         }
@@ -110,7 +110,7 @@ impl NoProxyEntry {
         plain.then(|| Self::Host { name: name.to_owned(), port })
     }
 
-    fn matches(&self, origin: &Origin) -> bool {
+    fn matches(&self, origin: &UrlOrigin) -> bool {
         match self {
             Self::All => true,
             Self::Network(network) => origin.address().is_some_and(|address| network.contains(&address.to_canonical())),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     fn via(proxies: &Proxies, url: &str) -> Option<u16> {
-        proxies.of(&Origin::of(&Url::parse(url).unwrap()).unwrap()).map(|proxy| proxy.origin.port)
+        proxies.of(&UrlOrigin::of(&Url::parse(url).unwrap()).unwrap()).map(|proxy| proxy.origin.port)
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{
     HttpError,
-    net::{origin::Origin, proxy::Proxy},
+    net::{origin::UrlOrigin, proxy::Proxy},
 };
 
 /// Maximum size of the headers of a response to CONNECT.
@@ -18,7 +18,7 @@ const HEAD_LIMIT_BYTES: usize = 8 << 10;
 pub(crate) async fn open(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     proxy: &Proxy,
-    origin: &Origin,
+    origin: &UrlOrigin,
     user_agent: &HeaderValue,
 ) -> Result<(), HttpError> {
     let failed = |source| HttpError::Proxy { proxy: proxy.origin.to_string().into(), source: Arc::new(source) };

@@ -10,7 +10,7 @@ use crate::{
     net::{
         destinations::NamedBy,
         http_client::{OutgoingRequest, UpstreamResponse},
-        origin::Origin,
+        origin::UrlOrigin,
     },
 };
 
@@ -21,7 +21,7 @@ impl Upstreams {
     /// Fails if the request fails, the status is not 200, or the document is larger than `limit`.
     pub async fn document(&self, url: &str, limit: ByteLen) -> Result<Bytes, UpstreamError> {
         let url = Url::parse(url).ok();
-        let named = url.and_then(|url| Origin::of(&url).map(|origin| (url, origin)));
+        let named = url.and_then(|url| UrlOrigin::of(&url).map(|origin| (url, origin)));
         let no_url = UpstreamError::Malformed { host: "a document".into(), reason: "its URL is invalid" };
         let (url, origin) = named.ok_or(no_url)?;
         let client = self.client(&Account { host: origin.authority(), credential: None });

@@ -25,7 +25,7 @@ use crate::{
         scan::{Scanned, needs_scan, scan},
         stat::{BlobStat, stat},
     },
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// Maximum consecutive attempts to resume a download. The count restarts whenever bytes arrive. The pauses between the
@@ -55,7 +55,7 @@ enum FirstResponse {
 }
 
 struct ResumingDownload {
-    session: Arc<Session>,
+    session: Arc<UpstreamSession>,
     name: Name,
     digest: Digest,
     total: u64,
@@ -82,7 +82,7 @@ struct ResumingDownload {
 
 /// Starts downloading the blob `digest` at byte `from`. The download holds `permit` until its body ends.
 pub(crate) async fn open(
-    session: &Arc<Session>,
+    session: &Arc<UpstreamSession>,
     permit: ConcurrencyPermit,
     name: &Name,
     digest: &Digest,
@@ -143,7 +143,7 @@ pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> Re
 }
 
 /// Sends one request for a blob and returns its final response, if that is 200 or 206.
-pub(crate) async fn send(session: &Session, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+pub(crate) async fn send(session: &UpstreamSession, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
     let answer = session.exchange(request).await?;
     // Registries often redirect to a signed URL at a storage service. A 4xx from there means that the URL is bad, not
     // the credential, so report it as a temporary failure.
@@ -158,7 +158,7 @@ pub(crate) async fn send(session: &Session, request: &RegistryRequest) -> Result
 }
 
 async fn first_request(
-    session: &Session,
+    session: &UpstreamSession,
     request: &RegistryRequest,
     digest: &Digest,
 ) -> Result<FirstResponse, UpstreamError> {
@@ -172,7 +172,7 @@ async fn first_request(
 
 impl BlobResponse {
     /// Validates the response to a blob request. `from` is the offset of the first requested byte.
-    fn new(session: &Session, answer: FinalResponse, from: u64) -> Result<Self, UpstreamError> {
+    fn new(session: &UpstreamSession, answer: FinalResponse, from: u64) -> Result<Self, UpstreamError> {
         let FinalResponse { status, headers, body, .. } = answer;
         let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };
         let len = headers::content_length(&headers).map(|len| len.0);

@@ -20,7 +20,7 @@ use crate::{
         http_client::{Body, UpstreamResponse},
     },
     requests::{block_page::is_block_page, headers, redirect::Hop},
-    session::{Authorization, Session},
+    session::{Authorization, UpstreamSession},
 };
 
 /// Maximum attempts for a call that keeps failing with transient errors.
@@ -93,7 +93,7 @@ impl RegistryRequest {
     }
 }
 
-impl Session {
+impl UpstreamSession {
     /// Sends the request and returns the final response after redirects, whatever its status. The exception is a 429
     /// from any host on the way, which is an error and pauses requests of this kind. Cancel safe.
     pub(crate) async fn exchange(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use url::Url;
 
-use crate::{Upstream, UpstreamError, net::origin::Origin, requests::exchange::RegistryRequest};
+use crate::{Upstream, UpstreamError, net::origin::UrlOrigin, requests::exchange::RegistryRequest};
 
 /// Maximum number of pages in one list. It is high because some registries send only 50 or 100 tags per page.
 const MAX_PAGES: usize = 2_000;
@@ -198,7 +198,7 @@ impl<'a> Pages<'a> {
             return Ok(format!("/v2/{}{}{query}", self.name, self.endpoint));
         }
         let path = url.path().strip_prefix(base.path().trim_end_matches('/'));
-        match path.filter(|path| path.starts_with('/') && Origin::of(&url).as_ref() == Some(origin)) {
+        match path.filter(|path| path.starts_with('/') && UrlOrigin::of(&url).as_ref() == Some(origin)) {
             Some(path) => Ok(format!("{path}{query}")),
             None => Err(self.malformed("its Link header points outside the registry")),
         }

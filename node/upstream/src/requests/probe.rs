@@ -6,11 +6,11 @@ use crate::{
         exchange::{FinalResponse, RegistryRequest},
         headers,
     },
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// Sends `GET /v2/` from a fresh session, which has no cached challenges or tokens.
-pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
+pub(crate) async fn probe(session: &UpstreamSession) -> Result<Probe, UpstreamError> {
     let fresh = session.fresh();
     let request = RegistryRequest::new(Method::GET, "/v2/".to_owned());
     let answered = fresh.with_retries(|| fresh.exchange_or_unavailable(&request)).await;
@@ -50,7 +50,7 @@ pub(crate) async fn probe(session: &Session) -> Result<Probe, UpstreamError> {
     }
 }
 
-impl Session {
+impl UpstreamSession {
     /// Returns a session for the same account, without its cached challenges and tokens.
     fn fresh(&self) -> Self {
         Self::new(
@@ -62,7 +62,7 @@ impl Session {
         )
     }
 
-    /// Like [`Session::exchange`], but turns 5xx into an error, so that it is retried.
+    /// Like [`UpstreamSession::exchange`], but turns 5xx into an error, so that it is retried.
     async fn exchange_or_unavailable(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
         let answer = self.exchange(request).await?;
         if answer.status.is_server_error() { Err(self.unavailable(&answer)) } else { Ok(answer) }

@@ -16,12 +16,12 @@ use crate::{
         exchange::{FinalResponse, RegistryRequest},
         headers,
     },
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// Requests `range` of a blob of `len` bytes. The returned body holds `permit` until it ends or is dropped.
 pub(crate) async fn open(
-    session: &Arc<Session>,
+    session: &Arc<UpstreamSession>,
     permit: ConcurrencyPermit,
     name: &Name,
     digest: &Digest,

@@ -6,8 +6,8 @@ use url::Url;
 use crate::{
     BlockReason, UpstreamError,
     auth::realm,
-    net::{destinations::NamedBy, http_client::UpstreamResponse, origin::Origin},
-    session::Session,
+    net::{destinations::NamedBy, http_client::UpstreamResponse, origin::UrlOrigin},
+    session::UpstreamSession,
 };
 
 /// Maximum redirects followed for one request. Container engines stop at ten, too.
@@ -16,7 +16,7 @@ const MAX_REDIRECTS: usize = 10;
 /// One address in a chain of redirects.
 pub(crate) struct Hop {
     pub(crate) url: Url,
-    pub(crate) origin: Origin,
+    pub(crate) origin: UrlOrigin,
     pub(crate) named_by: NamedBy,
     /// The number of redirects that led here.
     pub(crate) redirects: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Hop {
     pub(crate) gets_credential: bool,
 }
 
-impl Session {
+impl UpstreamSession {
     /// Returns the target of a redirect, or `None` if `answer` is not a redirect.
     pub(crate) fn redirect(&self, from: &Hop, answer: &UpstreamResponse) -> Result<Option<Hop>, UpstreamError> {
         if !is_redirect(answer.status) {
@@ -37,7 +37,7 @@ impl Session {
         let location = answer.headers.get(header::LOCATION).ok_or(malformed("a redirect without a Location"))?;
         let location = std::str::from_utf8(location.as_bytes()).ok().and_then(|location| from.url.join(location).ok());
         let url = location.ok_or(malformed("a redirect whose Location is not a URL"))?;
-        let origin = Origin::of(&url).ok_or(malformed("a redirect to a scheme other than http or https"))?;
+        let origin = UrlOrigin::of(&url).ok_or(malformed("a redirect to a scheme other than http or https"))?;
         let blocked = |reason| self.blocked(origin.to_string().into(), reason);
         if from.origin.https && !origin.https {
             return Err(blocked(BlockReason::Downgrade));

@@ -12,7 +12,7 @@ use http::HeaderMap;
 use crate::{
     HttpError, UpstreamError,
     requests::{exchange::FinalResponse, gzip::Gunzip, headers},
-    session::Session,
+    session::UpstreamSession,
 };
 
 /// Response bodies up to this size get special treatment:
@@ -47,7 +47,11 @@ pub(crate) fn needs_scan(headers: &HeaderMap, len: Option<u64>, digest: &Digest)
 ///
 /// # Errors
 /// Fails with `NotARegistry` or `Mismatch` if the body is not the blob.
-pub(crate) async fn scan(session: &Session, answer: FinalResponse, digest: &Digest) -> Result<Scanned, UpstreamError> {
+pub(crate) async fn scan(
+    session: &UpstreamSession,
+    answer: FinalResponse,
+    digest: &Digest,
+) -> Result<Scanned, UpstreamError> {
     let FinalResponse { headers, mut body, .. } = answer;
     let stalled = HttpError::Stalled { target: body.target().clone() };
     let mut raw = StreamHasher::new(digest.algorithm());

@@ -21,7 +21,7 @@ use crate::{
         headers,
         scan::{Scanned, needs_scan, scan},
     },
-    session::Session,
+    session::UpstreamSession,
 };
 
 pub(crate) enum BlobStat {
@@ -40,7 +40,7 @@ impl BlobStat {
     }
 }
 
-pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
+pub(crate) async fn stat(session: &UpstreamSession, name: &Name, digest: &Digest) -> Result<BlobStat, UpstreamError> {
     let mut head_refused = false;
     if !session.refuses_blob_head.load(Ordering::Relaxed) {
         // Hide a failure of this HEAD request from the circuit breaker, by setting `failed` in advance. A failed HEAD
@@ -76,7 +76,11 @@ pub(crate) async fn stat(session: &Session, name: &Name, digest: &Digest) -> Res
 ///
 /// If `request` asks only for the first byte, the response may not reveal the length. The result is then `None`, and
 /// the caller should try again with a request for the whole blob.
-async fn get(session: &Session, request: &RegistryRequest, digest: &Digest) -> Result<Option<BlobStat>, UpstreamError> {
+async fn get(
+    session: &UpstreamSession,
+    request: &RegistryRequest,
+    digest: &Digest,
+) -> Result<Option<BlobStat>, UpstreamError> {
     let answer = match send(session, request).await {
         // The request for the first byte failed, so let the caller try again without a range. Some servers reject all
         // ranges, and an empty blob has no first byte (status 416).

@@ -110,7 +110,7 @@ impl BlobProver {
     ) -> Result<Option<Blob>, Failure> {
         let mut opening =
             Box::pin(self.clone().deliver(caller.clone(), target.clone(), origin.clone(), wanted.clone()));
-        if wanted.class == Priority::Background {
+        if wanted.priority == Priority::Background {
             return opening.await;
         }
         let len = async {
@@ -138,7 +138,7 @@ impl BlobProver {
         let open = Box::pin(async move {
             let blob = match opening.await? {
                 Some(blob) => blob,
-                None => prover.find_blob(&caller, wanted.class, &target, &digest).await?,
+                None => prover.find_blob(&caller, wanted.priority, &target, &digest).await?,
             };
             if blob.len() != len {
                 return Err(Failure::Transfer(TransferError::Mismatch(digest)));
@@ -169,7 +169,7 @@ impl BlobProver {
             match self.wait_to_deliver(&target, &origin, &wanted, WAIT_FOR_LINK, can_follow).await? {
                 WaitOutcome::NotNeeded => return Ok(None),
                 // A prefetch can simply be retried later, so it gives up instead of starting a second download.
-                WaitOutcome::TimedOut if wanted.class == Priority::Background => return Err(Failure::Busy),
+                WaitOutcome::TimedOut if wanted.priority == Priority::Background => return Err(Failure::Busy),
                 WaitOutcome::TimedOut => break None,
                 WaitOutcome::Ready { source, delivery } => {
                     if let Some(blob) = self.open_fill(&target, &origin, &wanted, &source, delivery.clone()).await? {
@@ -210,7 +210,7 @@ impl BlobProver {
         delivery: Option<Arc<Delivery>>,
     ) -> Result<Option<Blob>, Failure> {
         let (digest, proven) = (wanted.digest, self.current_proof(origin)?);
-        let priority = self.proof_priorities.join(&(target.repository.clone(), digest), wanted.class);
+        let priority = self.proof_priorities.join(&(target.repository.clone(), digest), wanted.priority);
         if source != origin {
             self.context.transfer.prove(&digest, origin, priority.for_upstream()).await?;
         }

@@ -50,7 +50,7 @@ pub(crate) struct QueryLeaseHolder;
 pub(crate) struct HolderRequest {
     repository: Name,
     reference: Reference,
-    class: Priority,
+    priority: Priority,
 }
 
 impl HolderRequest {
@@ -215,9 +215,9 @@ impl ManifestResolver {
         node: NodeId,
         target: &Target,
         reference: &Reference,
-        class: Priority,
+        priority: Priority,
     ) -> Option<Result<CheckResult, Failure>> {
-        let request = HolderRequest { repository: target.repository.clone(), reference: reference.clone(), class };
+        let request = HolderRequest { repository: target.repository.clone(), reference: reference.clone(), priority };
         let _query_guard = self.peer_queries.claim(request.key());
         let mut health = self.health.clone();
         let answer = tokio::select! {
@@ -290,14 +290,14 @@ impl ManifestResolver {
     /// Returns what this node got from the upstream for the requested tag or digest. If it is still asking the
     /// upstream, waits for the answer. Returns `Err(None)` if it is not asking and has no recent answer.
     async fn local_result(self: &Arc<Self>, request: &HolderRequest) -> Result<CheckResult, Option<Failure>> {
-        let HolderRequest { repository, reference, class } = request;
+        let HolderRequest { repository, reference, priority } = request;
         let key = request.key();
         // Avoid a deadlock: report no result if this node is itself waiting for another node's result. While a lease is
         // being released, two nodes can each be told that the other holds it. Both would then wait forever.
         if self.peer_queries.follow(&key).is_some() {
             return Err(None);
         }
-        let _priority = self.priorities.join(&key, *class);
+        let _priority = self.priorities.join(&key, *priority);
         match reference {
             Reference::Tag(tag) => {
                 if let Some(mut flight) = self.tags.follow(&key) {

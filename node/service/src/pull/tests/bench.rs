@@ -21,7 +21,7 @@ use flotilla_registry::{
     cache_rule::{CacheRule, CacheRuleOptions, Target},
 };
 use flotilla_runtime::{BoxFuture, Clock, Host, MemoryDisk, Publisher};
-use flotilla_state::{CLUSTER_VERSION, Founding, Op, Outcome};
+use flotilla_state::{Founding, MAX_LEVEL, Op, Outcome};
 use flotilla_storage::{BlobConfig, BlobStore, Keyring, Watermarks};
 use flotilla_transfer::{Blob, EvictionPolicy, Origins, Transfer};
 use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
@@ -367,7 +367,7 @@ fn founding(now: Timestamp) -> Founding {
             name: "n1".into(),
             region: "eu-central-1".into(),
             zone: "a".into(),
-            speaks: CLUSTER_VERSION,
+            max_level: MAX_LEVEL,
             state: NodeState::Active,
             joined_at: now,
         },

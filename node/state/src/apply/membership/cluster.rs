@@ -33,11 +33,11 @@ impl Applier<'_, '_> {
             return Err(Refusal::AlreadyFounded.into());
         }
         let Founding { cluster, account_id, home_region, node, root_key } = founding;
-        check_level(node.speaks, self.supported_level)?;
+        check_level(node.max_level, self.supported_level)?;
         self.meta.cluster = Some(cluster);
         self.meta.cluster_epoch = Epoch(1);
         self.meta.ring_epoch = 1;
-        self.meta.cluster_version = node.speaks;
+        self.meta.level = node.max_level;
         let settings = Settings { account_id, home_region, ..self.tables().settings()? };
         self.put(SETTINGS, KEY_SETTINGS.to_vec(), &settings)?;
         self.put_access_key(&root_key)?;
@@ -46,15 +46,15 @@ impl Applier<'_, '_> {
 
     /// Raises the cluster version to `to`. Refused unless every node supports that version. Removed and lost nodes are
     /// ignored.
-    pub(in crate::apply) fn raise_cluster_version(&mut self, to: u16) -> Result<Outcome, OpError> {
+    pub(in crate::apply) fn raise_level(&mut self, to: u16) -> Result<Outcome, OpError> {
         let nodes = self.tables().nodes()?;
-        if nodes.iter().any(|node| !node.state.is_gone() && node.speaks < to) {
+        if nodes.iter().any(|node| !node.state.is_gone() && node.max_level < to) {
             return Err(Refusal::BadSetting("cluster_version".into()).into());
         }
         check_level(to, self.supported_level)?;
         let had_strict_proofs = self.meta.has_strict_proofs();
         let counted_foreign_layers = self.meta.counts_foreign_layers();
-        self.meta.cluster_version = self.meta.cluster_version.max(to);
+        self.meta.level = self.meta.level.max(to);
         if !had_strict_proofs && self.meta.has_strict_proofs() {
             self.drop_unproven_links()?;
         }
@@ -90,7 +90,7 @@ impl Applier<'_, '_> {
     /// starts at cluster version 3. Before that, some nodes may run a release that stores no ring, and their states
     /// would diverge.
     fn has_rings(&self) -> bool {
-        self.meta.cluster_version >= 3
+        self.meta.level >= 3
     }
 
     pub(in crate::apply) fn put_access_key(&mut self, key: &AccessKey) -> Result<Outcome, OpError> {
@@ -108,7 +108,7 @@ impl Applier<'_, '_> {
             ("PULL_THROUGH_REPOSITORY_CREATION", "TEMPLATE_REQUIRED") => {
                 settings.repository_creation = RepositoryCreation::TemplateRequired;
             }
-            (IMPORT_PERMISSION | Settings::OFFLINE, _) if self.meta.cluster_version < 5 => {
+            (IMPORT_PERMISSION | Settings::OFFLINE, _) if self.meta.level < 5 => {
                 return Err(Refusal::TooEarly.into());
             }
             // Without the cluster's key, the setting would claim what is not true. No such key exists below cluster

@@ -191,7 +191,7 @@ impl Applier<'_, '_> {
         check_addresses(&member.peer_addresses)?;
         check_addresses(&member.http_addresses)?;
         check_weight(member.weight)?;
-        self.check_supported_level(record.speaks)?;
+        self.check_supported_level(record.max_level)?;
         self.check_authority(member.authority)?;
         if member.node != record.id {
             return Err(Refusal::BadSetting("node".into()).into());

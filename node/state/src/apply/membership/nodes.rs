@@ -96,12 +96,12 @@ impl Applier<'_, '_> {
         id: NodeId,
         peer_addresses: Vec<String>,
         http_addresses: Vec<String>,
-        speaks: u16,
+        max_level: u16,
     ) -> Result<Outcome, OpError> {
         check_addresses(&peer_addresses)?;
         check_addresses(&http_addresses)?;
-        self.check_supported_level(speaks)?;
-        let record = NodeRecord { speaks, ..self.present_node(id)? };
+        self.check_supported_level(max_level)?;
+        let record = NodeRecord { max_level, ..self.present_node(id)? };
         let member = Member { peer_addresses, http_addresses, ..self.member_or_new(id)? };
         self.put(NODES, node_key(id), &record)?;
         self.put(MEMBERS, node_key(id), &member)?;
@@ -170,8 +170,8 @@ impl Applier<'_, '_> {
     }
 
     /// Checks that a node supports the cluster's current version, so that it can apply the log.
-    pub(in crate::apply) fn check_supported_level(&self, speaks: u16) -> Result<(), Refusal> {
-        if speaks < self.meta.cluster_version {
+    pub(in crate::apply) fn check_supported_level(&self, max_level: u16) -> Result<(), Refusal> {
+        if max_level < self.meta.level {
             return Err(Refusal::BadSetting("cluster_version".into()));
         }
         Ok(())

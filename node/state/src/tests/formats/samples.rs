@@ -78,18 +78,18 @@ pub(crate) fn first_ops() -> Vec<Op> {
 /// Returns the operations of cluster version 3, with the values that nodes of that version wrote.
 pub(crate) fn cluster_ops() -> Vec<Op> {
     let (node_id, spki) = (NodeId(2), [2; 32]);
-    let record = || NodeRecord { speaks: 3, ..node(2) };
+    let record = || NodeRecord { max_level: 3, ..node(2) };
     vec![
         Op::PutAuthority(Box::new(authority(1))),
         Op::RetireAuthority { id: 1 },
         Op::PutJoinToken(Box::new(join_token(1))),
         Op::RevokeJoinToken { id: "t1".into() },
-        Op::RequestJoin(Box::new(JoinRequest { speaks: 3, ..join_request(2) })),
+        Op::RequestJoin(Box::new(JoinRequest { max_level: 3, ..join_request(2) })),
         Op::RefuseJoin { spki },
         Op::Join(Box::new(Join { record: record(), ..join(2, 1) })),
         Op::Rejoin { old: NodeId(1), record: Box::new(record()), member: Box::new(member(2)) },
         Op::PutCertificate { node: node_id, spki, authority: 1, serial: 300, not_after: START },
-        Op::Announce { node: node_id, peer_addresses: vec!["a:1".into()], http_addresses: vec![], speaks: 3 },
+        Op::Announce { node: node_id, peer_addresses: vec!["a:1".into()], http_addresses: vec![], max_level: 3 },
         Op::SetNodeState { node: node_id, state: NodeState::Draining },
         Op::SetMaintenance { node: node_id, until: Some(START) },
         Op::SetWeight { node: node_id, weight: 2 },

@@ -21,7 +21,7 @@ use super::{
     workers::{UploadQueues, UploadWorkers},
 };
 
-pub(super) struct Session {
+pub(super) struct UploadSession {
     pub(super) state: Arc<Mutex<SessionState>>,
     last_active: Lock<Instant>,
 }
@@ -42,11 +42,11 @@ pub(super) struct SessionState {
 pub struct Upload {
     inner: Arc<Inner>,
     id: UploadId,
-    session: Arc<Session>,
+    session: Arc<UploadSession>,
     state: OwnedMutexGuard<SessionState>,
 }
 
-impl Session {
+impl UploadSession {
     pub(super) fn new(state: SessionState) -> Self {
         Self { state: Arc::new(Mutex::new(state)), last_active: Lock::new(Instant::now()) }
     }
@@ -80,7 +80,7 @@ impl Upload {
     pub(super) fn from_locked(
         inner: Arc<Inner>,
         id: UploadId,
-        session: Arc<Session>,
+        session: Arc<UploadSession>,
         state: OwnedMutexGuard<SessionState>,
     ) -> Self {
         Self { inner, id, session, state }
@@ -89,7 +89,7 @@ impl Upload {
     pub(super) async fn open(
         inner: Arc<Inner>,
         id: UploadId,
-        session: Arc<Session>,
+        session: Arc<UploadSession>,
         state: OwnedMutexGuard<SessionState>,
     ) -> Result<Self, UploadError> {
         session.touch();

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     Transfer,
     cluster::{
-        Cluster,
+        ClusterHandle,
         frames::End,
         protocol::{MAX_ORIGINS, WantMode, WantRequest},
         response::{OpenedBlob, respond},
@@ -40,8 +40,8 @@ impl Serve<Relay> for Transfer {
         {
             return Err(malformed("the rank belongs to another node"));
         }
-        let obligation = self.core.cluster.begin_obligation();
-        Ok(respond(Box::pin(open_for_relay(self, from, request, options)), Some(obligation)))
+        let shutdown_guard = self.core.cluster.shutdown_guard();
+        Ok(respond(Box::pin(open_for_relay(self, from, request, options)), Some(shutdown_guard)))
     }
 }
 
@@ -114,7 +114,7 @@ async fn open_as_parent(transfer: &Transfer, key: &RolloutKey, request: WantRequ
     }
 }
 
-impl Cluster {
+impl ClusterHandle {
     fn fan_out(&self, len: ByteLen) -> usize {
         let nodes = self.nodes();
         let region = self.region(&nodes.map);

@@ -16,7 +16,7 @@ use flotilla_base::{NodeId, store::InMemoryStore};
 use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peer, PeerError, PeerNetwork, Peers, Request, Response, Router};
 use flotilla_runtime::{BoxFuture, Entropy, Host, Publisher, Tasks};
-use flotilla_state::{Cluster as Nodes, View};
+use flotilla_state::{Cluster, View};
 use prometheus_client::registry::Registry;
 use tokio::{
     sync::oneshot,
@@ -27,7 +27,7 @@ use super::members::map;
 use crate::{
     Lease, LeaseGuard, LeaseKey,
     cluster::{
-        Cluster,
+        ClusterHandle,
         lease::MajorityLease,
         lease_table::LeaseRules,
         protocol::{Claim, Release},
@@ -145,13 +145,13 @@ struct Simulation {
     published: Vec<flotilla_runtime::Published<View>>,
     grants: Arc<Mutex<Vec<Grant>>>,
     outcome: Arc<Mutex<Outcome>>,
-    clusters: Vec<Cluster>,
+    clusters: Vec<ClusterHandle>,
     tasks: Vec<Tasks>,
 }
 
 fn view_of(map: flotilla_placement::ClusterMap) -> View {
     let mut view = View::load(Arc::new(InMemoryStore::default())).unwrap();
-    view.cluster = Arc::new(Nodes { map, ..Nodes::default() });
+    view.cluster = Arc::new(Cluster { map, ..Cluster::default() });
     view
 }
 
@@ -191,7 +191,7 @@ impl Simulation {
         let port = Arc::new(Port { node: NodeId(id), network: self.network.clone(), entropy, dead: dead.clone() });
         let peers = Peers::new(port, view.clone());
         let (_, health) = Publisher::new(Health::default());
-        let cluster = Cluster::new(NodeId(id), host, peers.clone(), health, view.clone());
+        let cluster = ClusterHandle::new(NodeId(id), host, peers.clone(), health, view.clone());
         cluster.lease_table().set_rules(self.faults.rules);
         let served = Arc::new(cluster.clone());
         peers.serve(Arc::new(Router::new(view).mount::<Claim>(&served).mount::<Release>(&served)));

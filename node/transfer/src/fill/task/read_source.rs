@@ -107,7 +107,7 @@ impl FillTask<'_> {
     ) -> Result<Result<SourceDownload, Interruption>, FillError> {
         let (fill, len) = (self.fill, file_len.or(self.fill.len));
         // The priority of a request to another node cannot change once it is sent.
-        let is_prefetch = fill.class() == Priority::Background && matches!(read.source, Source::Peer(_));
+        let is_prefetch = fill.priority() == Priority::Background && matches!(read.source, Source::Peer(_));
         let mut opening = pin!(open(self.core, fill, read, len, from));
         let opened = loop {
             tokio::select! {
@@ -160,7 +160,7 @@ impl FillTask<'_> {
     ) -> Result<ReadOutcome, FillError> {
         match (&read.source, download, &self.fill.bound_origin) {
             (Source::Origin(origin), SourceDownload::External(download), _) => {
-                self.fill.put_unstored_download(origin, download)
+                self.fill.put_unstored_download(origin, download);
             }
             (_, _, Some(_)) if read.rollout.is_some() => return Ok(Incomplete(Interruption::NotStorable)),
             (_, SourceDownload::Peer(remote), Some(origin)) => {

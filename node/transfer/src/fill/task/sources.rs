@@ -69,8 +69,8 @@ pub(super) fn want_request(core: &Core, fill: &Fill, read: &Read, len: Option<By
         Some(bytes_per_second) if read.mode == WantMode::Copy => WantMode::CopySlowly { bytes_per_second },
         _ => read.mode,
     };
-    let (digest, class, seen) = (fill.digest, fill.class(), core.cluster.applied());
-    WantRequest { digest, len, origins, class, from, mode, seen }
+    let (digest, priority, seen) = (fill.digest, fill.priority(), core.cluster.applied());
+    WantRequest { digest, len, origins, priority, from, mode, seen }
 }
 
 pub(super) fn label(source: &Source) -> String {

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     cluster::{
-        Cluster,
+        ClusterHandle,
         protocol::WantRequest,
         relay::{PROBE_LEAD_FACTOR, RelayOptions, Step},
     },
@@ -52,7 +52,7 @@ pub(super) struct SpeedTest {
 
 impl SpeedTest {
     /// Returns a node that sends at least twice as fast as the current parent. Never returns if there is none.
-    pub(super) async fn find_faster(mut self, cluster: &Cluster, fill: &Fill) -> NodeId {
+    pub(super) async fn find_faster(mut self, cluster: &ClusterHandle, fill: &Fill) -> NodeId {
         let candidates = std::mem::take(&mut self.candidates);
         let first_byte = async {
             while self.position.load(Ordering::Relaxed) == self.request.from {
@@ -96,7 +96,7 @@ impl SpeedTest {
 
     /// Returns whether `candidate` sends twice as fast as the parent, or `None` if it is not far enough ahead for a
     /// test.
-    async fn is_faster(&self, cluster: &Cluster, candidate: NodeId, rate: u64) -> Option<bool> {
+    async fn is_faster(&self, cluster: &ClusterHandle, candidate: NodeId, rate: u64) -> Option<bool> {
         let from = self.request.from;
         let missing = self.request.len.map_or(u64::MAX, |len| len.0.saturating_sub(from));
         // A parent that has stalled just before the end must be replaced too, so the smallest lead is capped.

@@ -149,7 +149,7 @@ pub(in crate::aws::flotilla) fn node_shape(node: NodeView) -> ClusterNode {
         placed_epoch: member.as_ref().map_or(0, |member| member.placed),
         peer_addresses: member.as_ref().map(|member| member.peer_addresses.clone()).unwrap_or_default(),
         http_addresses: member.map(|member| member.http_addresses).unwrap_or_default(),
-        speaks: record.speaks.into(),
+        speaks: record.max_level.into(),
         ring_share: node.share,
         joined_at: record.joined_at.seconds(),
         drained: node.drained,
