@@ -7,9 +7,10 @@ use std::{
         linux::net::SocketAddrExt,
         unix::net::{SocketAddr as Name, UnixDatagram},
     },
-    sync::{Mutex, PoisonError},
     time::{SystemTime, UNIX_EPOCH},
 };
+
+use parking_lot::Mutex;
 
 use crate::Rng;
 
@@ -40,7 +41,7 @@ pub fn free() -> SocketAddr {
 /// # Panics
 /// If no such range is free.
 pub fn consecutive(count: u16) -> SocketAddr {
-    let mut reservations = RESERVATIONS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reservations = RESERVATIONS.lock();
     let reservations = reservations.get_or_insert_with(|| {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
         Reservations { rng: Rng::new(u64::from(std::process::id()) << 32 ^ now as u64), claims: Vec::new() }

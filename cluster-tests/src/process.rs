@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         mpsc::{self, RecvTimeoutError},
     },
     time::{Duration, Instant},
@@ -18,6 +18,7 @@ use std::{
 
 pub use memory::Memory;
 pub use metrics::Metrics;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
 use tempfile::TempDir;
 
@@ -390,7 +391,7 @@ impl Flotilla {
 
     /// Returns the lines that the server has written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.log.lock().clone()
     }
 }
 
@@ -433,11 +434,11 @@ fn spawn_line_reader(stream: impl std::io::Read + Send + 'static, mut each: impl
 }
 
 fn push(log: &Mutex<Vec<String>>, line: &str) {
-    log.lock().unwrap_or_else(PoisonError::into_inner).push(line.to_owned());
+    log.lock().push(line.to_owned());
 }
 
 fn tail(log: &Mutex<Vec<String>>) -> String {
-    let log = log.lock().unwrap_or_else(PoisonError::into_inner);
+    let log = log.lock();
     let from = log.len().saturating_sub(SHOWN_LOG_LINES);
     format!("--- the last lines of flotilla ({from} before)\n{}\n---", log[from..].join("\n"))
 }

@@ -19,12 +19,13 @@ mod relay;
 use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Instant,
 };
 
 pub use link::{Counts, Link};
 use link::{Direction, FreeAt};
+use parking_lot::{Mutex, MutexGuard};
 use socket2::SockRef;
 use tokio::{net::UdpSocket, runtime::Runtime};
 
@@ -164,7 +165,7 @@ impl Drop for Shaper {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

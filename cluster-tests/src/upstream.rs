@@ -19,12 +19,13 @@ mod wire;
 
 use std::{
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 pub use auth::Auth;
 pub use fault::{Cut, Fault, On, Times};
 pub use mock::{Mock, Role};
+use parking_lot::Mutex;
 pub use profile::PROFILES;
 pub use record::Request;
 use tokio::{runtime::Runtime, sync::watch};
@@ -68,7 +69,7 @@ impl Upstream {
 
     fn new(address: Ipv4Addr, auth: Auth) -> Self {
         let shared = Arc::new(Shared::default());
-        lock(&shared.auth).set(auth);
+        shared.auth.lock().set(auth);
         // The port stays reserved while the upstream is switched off.
         let mut upstream = Self { shared, address: (address, ports::free().port()).into(), runtime: None };
         upstream.listen();
@@ -87,50 +88,50 @@ impl Upstream {
 
     /// Stores `image` with its blobs and child images in `repository`, and points `tag` at it.
     pub fn put(&self, repository: &str, tag: &str, image: &Image) {
-        let mut store = lock(&self.shared.store);
+        let mut store = self.shared.store.lock();
         store.put_image(repository, image);
         store.tag(repository, tag, image.digest());
     }
 
     /// Stores `image` in `repository` without a tag.
     pub fn put_untagged(&self, repository: &str, image: &Image) {
-        lock(&self.shared.store).put_image(repository, image);
+        self.shared.store.lock().put_image(repository, image);
     }
 
     pub fn put_blob(&self, repository: &str, content: &Content) {
-        lock(&self.shared.store).put_blob(repository, content);
+        self.shared.store.lock().put_blob(repository, content);
     }
 
     /// Removes the tag. The manifest stays available by digest.
     pub fn untag(&self, repository: &str, tag: &str) {
-        lock(&self.shared.store).untag(repository, tag);
+        self.shared.store.lock().untag(repository, tag);
     }
 
     /// Applies `fault` to the requests that match `on`, as often as `times` says. If several faults match, the earliest
     /// added wins.
     pub fn fault(&self, on: On, times: Times, fault: Fault) {
-        lock(&self.shared.faults).add(on, times, fault);
+        self.shared.faults.lock().add(on, times, fault);
     }
 
     /// Removes all faults, and releases the responses that they were holding back.
     pub fn heal(&self) {
-        *lock(&self.shared.faults) = fault::Script::default();
+        *self.shared.faults.lock() = fault::Script::default();
         self.shared.healed.send_replace(());
     }
 
     /// Redirects blob requests to `other` with 307, as registries with a CDN do. `other` serves them below `/cdn/`
     /// without credentials.
     pub fn redirect_blobs_to(&self, other: &Self) {
-        lock(&self.shared.store).redirect_to(other.url(), Arc::clone(&other.shared));
+        self.shared.store.lock().redirect_to(other.url(), Arc::clone(&other.shared));
     }
 
     pub fn set_auth(&self, auth: Auth) {
-        lock(&self.shared.auth).set(auth);
+        self.shared.auth.lock().set(auth);
     }
 
     /// Expires every token issued so far.
     pub fn expire_tokens(&self) {
-        lock(&self.shared.auth).expire();
+        self.shared.auth.lock().expire();
     }
 
     /// Stops listening and drops all connections. The stored content is kept.
@@ -152,12 +153,12 @@ impl Upstream {
 
     /// Returns all requests so far, in order of arrival.
     pub fn requests(&self) -> Vec<Request> {
-        lock(&self.shared.record).requests()
+        self.shared.record.lock().requests()
     }
 
     /// Clears the recorded requests.
     pub fn forget_requests(&self) {
-        lock(&self.shared.record).clear();
+        self.shared.record.lock().clear();
     }
 
     /// Returns the number of GET requests for the blob, in any repository or below `/cdn/`.
@@ -196,10 +197,6 @@ impl Drop for Upstream {
             runtime.shutdown_background();
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -1,14 +1,11 @@
 //! Gives each simulated node a link of limited rate, in both directions. Bodies that share a link take turns.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_runtime::ByteStream;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep_until};
 
 /// The one-way delay between two nodes. This is the resolution of tokio's timers.
@@ -40,7 +37,7 @@ struct Link {
 
 impl Bandwidth {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Limits the node's link. A node without a limit is infinitely fast.

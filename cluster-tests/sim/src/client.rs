@@ -1,6 +1,6 @@
 //! A simulated client. It pulls a blob from one node, which may die meanwhile, and verifies every byte.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId};
@@ -8,6 +8,7 @@ use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_transfer::{Blob, BlobRequest, RemovalBarrier, Transfer, TransferError};
 use flotilla_upstream::{Priority, SharedPriority};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{flaw::Flaw, node::Process, trace::Trace};
@@ -87,11 +88,11 @@ impl Pull {
     }
 
     pub fn end(&self) -> Option<(Instant, PullResult)> {
-        self.end.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.end.lock().clone()
     }
 
     fn finish(&self, end: PullResult, trace: &Trace) {
-        let mut slot = self.end.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slot = self.end.lock();
         if slot.is_none() {
             trace.note(format_args!("pull of {:.14} from {} ends: {end:?}", self.digest, self.node));
             *slot = Some((Instant::now(), end));

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use flotilla_base::{BootId, LogIndex, NodeId, OpId, Timestamp, store::Store};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Published, Publisher, TaskGate};
 use flotilla_state::{ApplyError, Cluster, Command, CommandBatch, Op, Overlay, Reply, StateHash, View, apply};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::watch,
     time::{Instant, sleep, timeout},
@@ -106,7 +107,7 @@ impl FakeRaft {
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {
-        self.0.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.log.lock()
     }
 
     pub fn len(&self) -> u64 {
@@ -218,7 +219,7 @@ impl FakeRaft {
             let mut view = replica.view.clone();
             view.wait_until(|view| view.applied >= LogIndex(index)).await?;
             // The reply is missing if an earlier process of this node applied the entry.
-            let reply = replica.replies().remove(&index).and_then(|mut replies| replies.pop());
+            let reply = replica.replies.lock().remove(&index).and_then(|mut replies| replies.pop());
             reply.map(|reply| (index, reply))
         };
         timeout(PROPOSAL_TIMEOUT, proposal).await.ok().flatten().ok_or(NoQuorum)
@@ -300,7 +301,7 @@ impl FakeRaft {
                 Err(ApplyError::Unknown(_)) => return None,
                 Err(error) => panic!("a committed entry does not apply: {error}"),
             };
-            replica.replies().insert(applied + 1 + i as u64, replies);
+            replica.replies.lock().insert(applied + 1 + i as u64, replies);
         }
         let (batch, changes, hash) = overlay.finish(LogIndex(index), None);
         replica.store.write(batch).expect("a store in memory");
@@ -342,9 +343,5 @@ impl Replica {
     pub fn new(node: NodeId, boot: u64, version: NodeVersion, store: Arc<dyn Store>, view: Published<View>) -> Self {
         let applied_at_start = view.load().applied.0;
         Self { node, boot, version, applied_at_start, store, view, replies: Arc::default() }
-    }
-
-    fn replies(&self) -> MutexGuard<'_, BTreeMap<u64, Vec<Reply>>> {
-        self.replies.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

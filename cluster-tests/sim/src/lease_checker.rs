@@ -1,13 +1,11 @@
 //! Tests leases directly: tasks claim a key and hold it for about as long as an import takes. Two valid leases on one
 //! key at the same moment violate fill property F1.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_transfer::{LeaseGuard, LeaseKey};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use crate::{node::Process, trace::Trace, world::RING_CHANGE_INTERVAL};
@@ -31,7 +29,7 @@ struct HeldLease {
 
 impl LeaseChecker {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the number of leases granted so far.

@@ -4,7 +4,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_peer::{Peer, PeerError, PeerNetwork, Request, Response, Router};
 use flotilla_runtime::{BoxFuture, ByteStream, StreamError, Tasks};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{Instant, sleep, sleep_until, timeout},
@@ -61,7 +62,7 @@ impl Network {
     }
 
     fn links(&self) -> MutexGuard<'_, LinkTable> {
-        self.0.links.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.links.lock()
     }
 
     /// Returns the network endpoint for the process of `node`. Incoming requests are served on `tasks`.

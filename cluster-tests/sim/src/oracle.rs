@@ -1,10 +1,11 @@
 //! Derives which links must exist from the replies that clients received. A change without a reply may or may not have
 //! happened, so it makes the link's state unknown.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use flotilla_oci::{Digest, Name};
 use flotilla_state::{Outcome, Reply};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::fake_raft::NoQuorum;
 
@@ -52,7 +53,7 @@ pub struct ExpectedLink {
 
 impl Oracle {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Records that a change was requested, and returns its number for [`Oracle::record_reply`].

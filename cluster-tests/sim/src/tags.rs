@@ -1,10 +1,7 @@
 //! Simulates tag validation with the steps that `service` takes: claim the lease, pass a barrier, read the tag, ask the
 //! upstream, and propose a conditional import. [`TagChecker`] verifies how each log entry changes the tag.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{
@@ -15,6 +12,7 @@ use flotilla_oci::{Digest, MediaType, Name, Tag};
 use flotilla_registry::{cache_rule::Origin, image::ImageId, repository::Mutability};
 use flotilla_state::{CommandBatch, ImportImage, Op, Overlay, Tables, TagUpdate, apply};
 use flotilla_transfer::LeaseKey;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
 use crate::{fake_raft::FakeRaft, node::Process, world::digest_of};
@@ -38,7 +36,7 @@ struct State {
 
 impl TagChecker {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn violation(&self) -> Option<String> {
@@ -118,11 +116,11 @@ pub struct UpstreamTag(Arc<Mutex<u64>>);
 
 impl UpstreamTag {
     pub fn advance(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) += 1;
+        *self.0.lock() += 1;
     }
 
     fn current(&self) -> u64 {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 }
 

@@ -1,8 +1,6 @@
-use std::{
-    fmt,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{fmt, sync::Arc};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The timestamped event log of a run. A failure prints its last lines, and two runs of one seed must produce the same
@@ -20,16 +18,16 @@ impl Trace {
 
     pub fn note(&self, what: impl fmt::Display) {
         let line = format!("{:>9.3} {what}", self.1.elapsed().as_secs_f64());
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).push(line);
+        self.0.lock().push(line);
     }
 
     pub fn lines(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     /// Returns the last lines of the trace.
     pub fn tail(&self) -> String {
-        let lines = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lines = self.0.lock();
         lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
     }
 }

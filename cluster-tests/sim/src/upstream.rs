@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream, StreamError};
 use flotilla_transfer::{Fetch, Proof, TransferError, UpstreamHost};
 use flotilla_upstream::{Download, HttpError, Priority, SharedPriority, UpstreamError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, sleep};
 
 use crate::{rng::SeededRng, trace::Trace};
@@ -68,7 +69,7 @@ impl Upstream {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.state.lock()
     }
 
     pub fn put(&self, digest: Digest, bytes: Bytes) {

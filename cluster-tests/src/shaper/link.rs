@@ -2,9 +2,11 @@
 //! arguments, so the code is deterministic.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
+
+use parking_lot::Mutex;
 
 use crate::rng::Rng;
 
@@ -111,7 +113,7 @@ impl Direction {
         let mut due = now;
         if let Some(rate) = self.link.bytes_per_second {
             // This lock is never contended, because the caller holds the shaper's lock.
-            let mut free_at = self.free_at.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut free_at = self.free_at.lock();
             let start = free_at.map_or(now, |free_at| free_at.max(now));
             let waiting_bytes = start.saturating_duration_since(now).as_secs_f64() * rate as f64;
             if waiting_bytes > self.link.queue_bytes as f64 {

@@ -6,12 +6,7 @@
 //! Invariant: an export that is no longer being read is deleted. Exports take disk space rather than memory, and only a
 //! few exist at a time.
 
-use std::{
-    collections::BTreeMap,
-    io,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ByteRange, LogIndex, Secret, causes, store::StoreError};
 use flotilla_consensus::{Consensus, ExportedState, SnapshotError};
@@ -22,6 +17,7 @@ use flotilla_state::{Meta, Protection, View};
 use flotilla_storage::Keyring;
 use flotilla_transfer::{Blob, BlobRequest, Reader, Transfer, TransferError};
 use flotilla_upstream::Priority;
+use parking_lot::Mutex;
 use tokio::{
     sync::Semaphore,
     time::{Instant, sleep_until},
@@ -134,7 +130,7 @@ impl Backups {
         self.audit.record_export(permit, if keys.is_some() { "backup/with-keys" } else { "backup" });
         let ExportedState { file, len, applied, meta } = exported;
         let id = format!("{:032x}", self.host.entropy.u128());
-        self.exports().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
+        self.exports.lock().insert(id.clone(), OpenExport { file, read_at: Instant::now(), len, is_finished: false });
         self.spawn_expiry(id.clone());
         Ok(NewBackup { id, len, applied, meta, keys, lacks_majority })
     }
@@ -145,7 +141,7 @@ impl Backups {
     /// `Invalid` if the backup is unknown to this node or has expired.
     pub async fn read(&self, _: Permit<'_>, id: &str, first_byte: u64) -> Result<Vec<u8>, ServiceError> {
         let file = {
-            let mut exports = self.exports();
+            let mut exports = self.exports.lock();
             let why = "is not in progress on this node; a backup that is not read for ten minutes must be restarted";
             let unknown = || ServiceError::Invalid { member: "backupId", why: why.to_owned() };
             let export = exports.get_mut(id).ok_or_else(unknown)?;
@@ -201,7 +197,7 @@ impl Backups {
 
     /// Returns whether another export may be opened. At the limit, deletes the oldest one that was read to its end.
     fn make_room(&self) -> bool {
-        let mut exports = self.exports();
+        let mut exports = self.exports.lock();
         let finished = exports.iter().filter(|(_, export)| export.is_finished);
         let oldest = finished.min_by_key(|(_, export)| export.read_at).map(|(id, _)| id.clone());
         exports.len() < MAX_OPEN_EXPORTS || oldest.and_then(|id| exports.remove(&id)).is_some()
@@ -217,19 +213,14 @@ impl Backups {
                     () = drain.begun() => break,
                 }
             }
-            backups.exports().remove(&id);
+            backups.exports.lock().remove(&id);
         });
     }
 
     /// Returns when the export will expire, or `None` if it already has.
     fn expires_at(&self, id: &str) -> Option<Instant> {
-        let until = self.exports().get(id)?.read_at + IDLE_TIMEOUT;
+        let until = self.exports.lock().get(id)?.read_at + IDLE_TIMEOUT;
         (until > Instant::now()).then_some(until)
-    }
-
-    /// Locks the open exports, ignoring poisoning: each critical section makes a single change.
-    fn exports(&self) -> MutexGuard<'_, BTreeMap<String, OpenExport>> {
-        self.exports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

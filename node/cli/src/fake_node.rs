@@ -1,10 +1,7 @@
 //! A fake node that sends scripted replies and records the calls it receives. It checks every signature with the real
 //! server's verifier.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_aws::sigv4::{self, Credentials, SignatureError};
@@ -13,6 +10,7 @@ use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::{net::TcpListener, task::JoinHandle};
 
 use crate::{
@@ -84,7 +82,7 @@ impl FakeNode {
     }
 
     pub(crate) fn calls(&self) -> Vec<Call> {
-        self.script.lock().unwrap_or_else(PoisonError::into_inner).calls.clone()
+        self.script.lock().calls.clone()
     }
 }
 
@@ -109,7 +107,7 @@ async fn answer(script: Arc<Mutex<Script>>, request: Request<Incoming>) -> Resul
     let target = head.headers.get("x-amz-target").and_then(|target| target.to_str().ok()).unwrap_or_default();
     let call = Call { target: target.to_owned(), body: String::from_utf8_lossy(&body).into_owned(), signed };
     let (status, body, number) = {
-        let mut script = script.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut script = script.lock();
         let answer = (script.answer)(&call);
         script.calls.push(call);
         let (status, body) = answer.ok_or(Disconnect)?;

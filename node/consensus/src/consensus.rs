@@ -1,6 +1,6 @@
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -13,6 +13,7 @@ use openraft::{
     EmptyNode,
     error::{InitializeError, RaftError},
 };
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::{
     sync::{Semaphore, mpsc, oneshot, watch},
@@ -222,7 +223,7 @@ impl Consensus {
             if must_survive_region_loss {
                 self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
             }
-            let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let queue = self.queue.lock().clone();
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
             let view = self.view.load();
             let cluster = view.meta.level;
@@ -300,8 +301,8 @@ impl Consensus {
     /// host's tasks to finish.
     pub async fn stop(&self) {
         self.stopping.send_replace(true);
-        drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
-        let drained = self.drained.lock().unwrap_or_else(PoisonError::into_inner).take();
+        drop(self.queue.lock().take());
+        let drained = self.drained.lock().take();
         if let Some(drained) = drained
             && timeout(DRAIN_TIMEOUT, drained).await.is_err()
         {

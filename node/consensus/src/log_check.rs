@@ -14,7 +14,7 @@ use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -23,6 +23,7 @@ use std::{
 use flotilla_base::NodeId;
 use flotilla_peer::{FaultKind, PeerError, Peers};
 use flotilla_runtime::{Blocking, Disk, Host, write_file};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::watch,
@@ -120,7 +121,8 @@ impl LogCheck {
     /// # Errors
     /// Fails if the node does not answer, or if the histories contradict each other.
     pub(crate) async fn compare_once(&self, node: NodeId, vote: Vote) -> Result<(), PeerError> {
-        if !matches!(self.findings().get(&node), Some(Finding::Agrees { led_with, .. }) if *led_with == Some(vote)) {
+        if !matches!(self.findings.lock().get(&node), Some(Finding::Agrees { led_with, .. }) if *led_with == Some(vote))
+        {
             self.compare_with(node).await?;
             self.set_led_with(node, Some(vote));
         }
@@ -133,7 +135,7 @@ impl LogCheck {
     }
 
     fn set_led_with(&self, node: NodeId, vote: Option<Vote>) {
-        if let Some(Finding::Agrees { led_with, .. }) = self.findings().get_mut(&node) {
+        if let Some(Finding::Agrees { led_with, .. }) = self.findings.lock().get_mut(&node) {
             *led_with = vote;
         }
     }
@@ -178,14 +180,14 @@ impl LogCheck {
     }
 
     fn record(&self, node: NodeId, finding: Finding) {
-        let mut findings = self.findings();
+        let mut findings = self.findings.lock();
         if findings.len() < MAX_NODES || findings.contains_key(&node) {
             findings.insert(node, finding);
         }
     }
 
     pub(crate) fn is_in_dispute_with(&self, node: NodeId) -> bool {
-        self.findings().get(&node).is_some_and(Finding::is_dispute)
+        self.findings.lock().get(&node).is_some_and(Finding::is_dispute)
     }
 
     /// Returns a node whose history contradicts this node's, unless a leader confirms this node's history.
@@ -193,7 +195,7 @@ impl LogCheck {
         if self.has_leader.load(Ordering::Relaxed) {
             return None;
         }
-        self.findings().iter().find(|(_, finding)| finding.is_dispute()).map(|(node, _)| *node)
+        self.findings.lock().iter().find(|(_, finding)| finding.is_dispute()).map(|(node, _)| *node)
     }
 
     /// Returns the health of consensus, including open disputes.
@@ -218,14 +220,18 @@ impl LogCheck {
     /// Returns whether a log that ends at `last` has every entry that other nodes are known to have applied. Unless a
     /// disk was rolled back, a candidate without them could not win anyway.
     pub(crate) fn is_complete(&self, last: Option<LogId>) -> bool {
-        !self.findings().values().any(|finding| matches!(finding, Finding::Agrees { applied, .. } if *applied > last))
+        !self
+            .findings
+            .lock()
+            .values()
+            .any(|finding| matches!(finding, Finding::Agrees { applied, .. } if *applied > last))
     }
 
     /// Returns whether this node has had the chance to learn that its own disk was rolled back.
     pub(crate) fn has_asked(&self, mut other_voters: impl Iterator<Item = NodeId>) -> bool {
         self.has_ever_had_leader.load(Ordering::Relaxed)
             || self.started.elapsed() >= START_WAIT
-            || other_voters.all(|voter| self.findings().contains_key(&voter))
+            || other_voters.all(|voter| self.findings.lock().contains_key(&voter))
     }
 
     /// Runs until the node stops or its log turns out to be forked.
@@ -289,10 +295,6 @@ impl LogCheck {
                 self.blocking.run(move || history.save()).await;
             }
         }
-    }
-
-    fn findings(&self) -> MutexGuard<'_, BTreeMap<NodeId, Finding>> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

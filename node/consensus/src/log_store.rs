@@ -13,7 +13,7 @@ use std::{
     ops::{Bound, RangeBounds},
     path::Path,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -29,6 +29,7 @@ use openraft::{
     LogState, OptionalSend, RaftLogReader,
     storage::{LogFlushed, RaftLogStorage},
 };
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::sync::watch;
 
@@ -150,7 +151,7 @@ impl LogStore {
     }
 
     pub(crate) fn last(&self) -> Option<LogId> {
-        lock(&self.0.position).1
+        self.0.position.lock().1
     }
 
     pub(crate) fn purged(&self) -> Option<LogId> {
@@ -159,7 +160,7 @@ impl LogStore {
 
     /// Returns the vote that is stored on disk.
     pub(crate) fn vote(&self) -> Option<Vote> {
-        lock(&self.0.position).0
+        self.0.position.lock().0
     }
 
     /// Makes `node` a candidate again if it was the leader. Does blocking I/O. Call this only before Raft starts.
@@ -181,7 +182,7 @@ impl LogStore {
     /// Marks all entries up to `id` as committed, because a snapshot contains them or this node has applied them.
     pub(crate) fn raise_committed(&self, id: LogId) {
         if Some(id) <= self.last() {
-            let (committed, _) = &mut *lock(&self.0.committed);
+            let (committed, _) = &mut *self.0.committed.lock();
             *committed = Some(id).max(*committed);
         }
     }
@@ -270,23 +271,18 @@ impl LogStore {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LogStoreInner {
     fn publish(&self, segments: &Segments) {
         self.len_bytes.store(segments.log.len_bytes(), Ordering::Relaxed);
-        *lock(&self.position) = (segments.vote, segments.last);
+        *self.position.lock() = (segments.vote, segments.last);
     }
 
-    // Ignoring poisoning is safe: the log protects its own invariants and refuses further use after a failed write.
     fn segments(&self) -> MutexGuard<'_, Segments> {
-        lock(&self.segments)
+        self.segments.lock()
     }
 
     fn recent(&self) -> MutexGuard<'_, EntryCache> {
-        lock(&self.recent)
+        self.recent.lock()
     }
 }
 
@@ -345,7 +341,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         let Some(id) = committed else { return Ok(()) };
         {
-            let (committed, saved) = &mut *lock(&self.0.committed);
+            let (committed, saved) = &mut *self.0.committed.lock();
             *committed = Some(id);
             if id.index < saved.saturating_add(SAVE_COMMITTED_INTERVAL) {
                 return Ok(());
@@ -360,7 +356,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        Ok(lock(&self.0.committed).0)
+        Ok(self.0.committed.lock().0)
     }
 
     async fn append<I>(&mut self, entries: I, callback: LogFlushed<TypeConfig>) -> Result<(), StorageError>

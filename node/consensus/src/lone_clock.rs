@@ -8,12 +8,13 @@
 
 use std::{
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use flotilla_base::{ByteLen, Timestamp, causes, codec};
 use flotilla_runtime::{Blocking, Disk, Host, read_file, write_file};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -88,7 +89,7 @@ impl LoneClock {
 
     /// Judges the reading `clock`, given the state time `state`.
     pub(crate) fn read(&self, clock: Timestamp, state: Timestamp) -> Reading {
-        let mut memory = self.memory();
+        let mut memory = self.memory.lock();
         let now = memory.ignore_jump(clock);
         let latest = state.max(now);
         // The step may have been undone, or may never have been committed.
@@ -114,7 +115,7 @@ impl LoneClock {
     /// probation.
     pub(crate) async fn save(&self) {
         let mut saved = self.saved.lock().await;
-        let Some(step) = self.memory().step.filter(|step| Some(*step) != *saved) else { return };
+        let Some(step) = self.memory.lock().step.filter(|step| Some(*step) != *saved) else { return };
         let (disk, path) = (self.disk.clone(), self.path.clone());
         let written = self.blocking.run(move || {
             let bytes = codec::encode(FORMAT, &step).map_err(|error| causes(&error))?;
@@ -124,10 +125,6 @@ impl LoneClock {
             Ok(()) => *saved = Some(step),
             Err(error) => tracing::warn!(error, "failed to save the latest step of the state's time"),
         }
-    }
-
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

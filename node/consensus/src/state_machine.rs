@@ -14,10 +14,7 @@ pub(crate) mod marker_files;
 pub(crate) mod state_hash_check;
 pub(crate) mod store_factory;
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use flotilla_base::{
     LogIndex, codec,
@@ -27,6 +24,7 @@ use flotilla_base::{
 use flotilla_runtime::{Blocking, Disk, Publisher, write_file};
 use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, apply_at_level};
 use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
     SnapshotError,
@@ -97,11 +95,8 @@ pub(crate) enum ApplyFailure {
 }
 
 impl StateMachineInner {
-    // Ignoring a poisoned lock is safe. A panic in the store can leave `AppliedState` inconsistent, but no other panic
-    // can. Even then, the next batch of log entries starts from the data in the store, so the inconsistency does no
-    // harm.
     pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
-        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
+        self.applied.lock()
     }
 
     /// Syncs the state to disk and marks it as cleanly closed. Nothing may be applied afterwards. Does blocking I/O.

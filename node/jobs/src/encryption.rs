@@ -4,11 +4,7 @@
 //! is rotated or deleted, when `AES256_ENCRYPTION` changes, and once a day. The job keeps nothing on disk, because a
 //! pass finds whatever a crash left undone.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_admin::ConversionReport;
 use flotilla_base::{ByteLen, LogIndex, causes};
@@ -18,6 +14,7 @@ use flotilla_runtime::{Backoff, Host, Published, Throttle};
 use flotilla_service::{DataKeys, Keys};
 use flotilla_state::{Protection, View};
 use flotilla_storage::{BlobKeys, BlobStore};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
@@ -106,16 +103,12 @@ impl Conversion {
 
     /// Returns this node's progress, or `None` if it has nothing left to do.
     pub fn report(&self) -> Option<ConversionReport> {
-        let (view, progress) = (self.parts.view.load(), self.progress());
+        let (view, progress) = (self.parts.view.load(), self.progress.lock());
         let is_current = progress.finished_for.as_ref().is_some_and(|keys| keys.suits(&KeySet::of(&view)));
         let (bytes_total, blobs_waiting) = (self.parts.blobs.usage().used.0, progress.waiting.len() as u64);
         let bytes_done = if is_current { bytes_total } else { progress.pass_bytes.unwrap_or(0).min(bytes_total) };
         let report = ConversionReport { bytes_done, bytes_total, blobs_waiting: blobs_waiting + progress.unlisted };
         (self.parts.keys.is_in_use() && (!is_current || report.blobs_waiting > 0)).then_some(report)
-    }
-
-    fn progress(&self) -> MutexGuard<'_, Progress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn run(&self) -> Option<()> {
@@ -131,7 +124,7 @@ impl Conversion {
         loop {
             let view = views.load();
             let keys = KeySet::of(&view);
-            let is_current = self.progress().finished_for.as_ref().is_some_and(|finished| finished.suits(&keys));
+            let is_current = self.progress.lock().finished_for.as_ref().is_some_and(|finished| finished.suits(&keys));
             if !is_current || schedule.pass_at <= Instant::now() {
                 // An outdated state could take a key away from a blob that still needs it.
                 if !self.parts.group.barrier().await || !self.pass(&mut schedule).await {
@@ -139,9 +132,9 @@ impl Conversion {
                 }
                 continue;
             }
-            self.progress().finished_for = Some(keys);
+            self.progress.lock().finished_for = Some(keys);
             self.check_changed(&mut schedule).await;
-            let is_waiting = !self.progress().waiting.is_empty();
+            let is_waiting = !self.progress.lock().waiting.is_empty();
             let has_changed = |now: &View| {
                 now.recent_blobs.has_any_after(schedule.seen)
                     || !Arc::ptr_eq(&now.documents, &view.documents)
@@ -165,9 +158,9 @@ impl Conversion {
             schedule.pass_at = Instant::now();
         }
         let mut due: BTreeSet<Digest> = linked.into_iter().chain(written).flatten().collect();
-        let waiting = self.progress().waiting.len();
+        let waiting = self.progress.lock().waiting.len();
         if schedule.retry_at <= Instant::now() {
-            due.extend(&self.progress().waiting);
+            due.extend(&self.progress.lock().waiting);
             schedule.retries = if waiting == 0 { 0 } else { schedule.retries.saturating_add(1) };
             schedule.retry_at = Instant::now() + RETRY.delay(schedule.retries);
         }
@@ -187,7 +180,7 @@ impl Conversion {
         // Open blobs hold their file keys, which must not outlive a deleted key.
         blobs.close_idle();
         {
-            let mut progress = self.progress();
+            let mut progress = self.progress.lock();
             progress.finished_for.take_if(|finished| !finished.suits(&keys));
             (progress.pass_bytes, progress.unlisted) = (Some(0), 0);
         }
@@ -204,7 +197,7 @@ impl Conversion {
                 Err(error) => {
                     tracing::warn!(error = causes(&error), "failed to list the blobs that may need converting");
                     schedule.pass_at = schedule.pass_at.min(Instant::now() + OVERFLOW_PASS_INTERVAL);
-                    self.progress().unlisted += 1;
+                    self.progress.lock().unlisted += 1;
                     continue;
                 }
             };
@@ -213,14 +206,14 @@ impl Conversion {
                 self.check_changed(schedule).await;
                 self.check(digest, true).await;
                 let len = blobs.indexed_len(digest).unwrap_or_default().0;
-                *self.progress().pass_bytes.get_or_insert(0) += len;
+                *self.progress.lock().pass_bytes.get_or_insert(0) += len;
                 if at % 256 == 255 {
                     sleep(PAGE_PAUSE).await;
                 }
             }
             let now = KeySet::of(&self.parts.view.load());
             if !keys.suits(&now) {
-                self.progress().finished_for = None;
+                self.progress.lock().finished_for = None;
                 return false;
             }
             keys = now;
@@ -228,7 +221,7 @@ impl Conversion {
         if let Err(error) = self.parts.keys.forget_unused_copies(blobs).await {
             tracing::warn!(error = causes(&*error), "failed to forget the former keys that no blob needs");
         }
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if progress.unlisted > 0 {
             schedule.pass_at = schedule.pass_at.min(Instant::now() + OVERFLOW_PASS_INTERVAL);
         }
@@ -241,7 +234,7 @@ impl Conversion {
             tracing::warn!(%digest, error = causes(&*error), "failed to convert a blob");
             false
         });
-        let mut progress = self.progress();
+        let mut progress = self.progress.lock();
         if is_done {
             progress.waiting.remove(digest);
         } else if progress.waiting.len() < MAX_WAITING {

@@ -1,12 +1,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
 use flotilla_base::NodeId;
 use flotilla_runtime::{BoxFuture, ByteStream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::{Peer, PeerError, PeerNetwork, Request, Response, Router};
@@ -41,7 +42,7 @@ struct Port {
 
 impl MemoryNetwork {
     fn state(&self) -> MutexGuard<'_, NetworkState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn port(&self, node: NodeId) -> Arc<dyn PeerNetwork> {

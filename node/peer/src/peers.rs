@@ -1,11 +1,9 @@
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use flotilla_base::{NodeId, codec};
 use flotilla_runtime::{BoxFuture, ByteStream, Published};
 use flotilla_state::View;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::mpsc, time::timeout};
 
 use crate::{
@@ -64,8 +62,7 @@ impl Peers {
     }
 
     pub(crate) fn unanswered(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        // Ignoring poisoning is safe, because the set is valid after every single change.
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unanswered.lock()
     }
 
     /// Returns a channel that reports each node whose connection closes. See [`PeerNetwork::disconnects`].

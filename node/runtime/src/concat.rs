@@ -1,8 +1,7 @@
 //! Concatenates many small buffers into one, using a pool for medium-sized results.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use bytes::{Bytes, BytesMut};
+use parking_lot::{Mutex, MutexGuard};
 
 /// Results of at least this size use a buffer from the pool. Allocating such a large buffer is slow: its memory is
 /// freshly mapped, and causes a page fault every 4 KiB. Those faults cost more than copying the bytes.
@@ -15,7 +14,7 @@ const MAX_IDLE_BUFFERS: usize = 32;
 static IDLE: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 fn idle() -> MutexGuard<'static, Vec<Vec<u8>>> {
-    IDLE.lock().unwrap_or_else(PoisonError::into_inner)
+    IDLE.lock()
 }
 
 /// A buffer that returns to the pool when the last `Bytes` that refers to it is dropped.

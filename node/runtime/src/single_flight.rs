@@ -1,9 +1,6 @@
-use std::{
-    collections::HashMap,
-    hash::Hash,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, hash::Hash, sync::Arc};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Deduplicates concurrent work by key. The first caller becomes the leader and does the work, and later callers follow
@@ -31,8 +28,7 @@ pub struct Lead<K: Eq + Hash + Clone, T> {
 }
 
 fn lock<K, T>(table: &Table<K, T>) -> MutexGuard<'_, HashMap<K, watch::Receiver<Option<T>>>> {
-    // Ignoring poisoning is safe, because each critical section changes the map at most once.
-    table.lock().unwrap_or_else(PoisonError::into_inner)
+    table.lock()
 }
 
 impl<K: Eq + Hash + Clone, T> SingleFlight<K, T> {

@@ -2,9 +2,11 @@ use std::{
     collections::BTreeMap,
     future::Future,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, Waker},
 };
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// Freezes or kills all tasks of a simulated node, to imitate `SIGSTOP` and `SIGKILL`. A task can be stopped at any
 /// await point, and gets no warning. Clones control the same tasks.
@@ -31,8 +33,7 @@ enum Mode {
 
 impl TaskGate {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Ignoring poisoning is safe, because no critical section can leave the state half updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn freeze(&self) {

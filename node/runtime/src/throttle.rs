@@ -1,9 +1,7 @@
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use flotilla_base::ByteLen;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// Limits a transfer rate by making callers wait once they have used more bytes than the rate allows.
@@ -21,18 +19,13 @@ impl Throttle {
         Self { bytes_per_second: bytes_per_second.0.max(1), free_at: Mutex::new(Instant::now()) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Instant> {
-        // Ignoring poisoning is safe, because the mutex holds a single value.
-        self.free_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Counts `bytes` against the rate, and returns the time at which their transfer may start. That is when all bytes
     /// reserved earlier have had their share of time.
     fn reserve(&self, bytes: u64) -> Instant {
         let cost = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.bytes_per_second);
         let now = Instant::now();
         let earliest = now.checked_sub(BURST).unwrap_or(now);
-        let mut free_at = self.lock();
+        let mut free_at = self.free_at.lock();
         let at = (*free_at).max(earliest);
         *free_at = at + cost;
         at
@@ -51,7 +44,7 @@ impl Throttle {
 
     /// Waits until the rate allows more bytes, given all that were counted so far. Cancel safe.
     pub async fn wait_until_free(&self) {
-        let free_at = *self.lock();
+        let free_at = *self.free_at.lock();
         sleep_until(free_at).await;
     }
 }

@@ -2,10 +2,10 @@ use std::{
     borrow::Borrow,
     collections::{BTreeMap, HashMap},
     hash::Hash,
-    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A bounded cache in which each entry has its own time to live. When the cache is full, the entry that expires first
@@ -32,24 +32,18 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
         Self { capacity: capacity.max(1), inner: Mutex::new(inner) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner<K, V>> {
-        // Ignoring poisoning is safe: only the caller's `Clone` and `Hash` can panic under the lock, before anything is
-        // changed.
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn get<Q: Eq + Hash + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
     {
         let now = Instant::now();
-        self.lock().values.get(key).filter(|(_, (expiry, _))| *expiry > now).map(|(value, _)| value.clone())
+        self.inner.lock().values.get(key).filter(|(_, (expiry, _))| *expiry > now).map(|(value, _)| value.clone())
     }
 
     /// Stores `value` for `lifetime`, replacing any earlier value of `key`.
     pub fn put(&self, key: K, value: V, lifetime: Duration) {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.remove(&key);
         while let Some((&expiry, _)) = inner.order.first_key_value()
             && (expiry.0 <= now || inner.values.len() >= self.capacity)
@@ -66,12 +60,12 @@ impl<K: Eq + Hash + Clone, V: Clone> TtlCache<K, V> {
     where
         K: Borrow<Q>,
     {
-        self.lock().remove(key);
+        self.inner.lock().remove(key);
     }
 
     /// Returns the number of entries, including expired ones that have not been removed yet.
     pub fn len(&self) -> usize {
-        self.lock().values.len()
+        self.inner.lock().values.len()
     }
 
     pub fn is_empty(&self) -> bool {

@@ -5,12 +5,12 @@ use std::{
     fs::{self, File},
     io::{self, BufReader, Read},
     path::{Path, PathBuf},
-    sync::Mutex,
 };
 
 use flate2::bufread::MultiGzDecoder;
 use flotilla_base::{ByteLen, Timestamp, text};
 use flotilla_oci::Digest;
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 use crate::{ScanError, Workspace, workspace::create};

@@ -1,7 +1,7 @@
 //! The runs of Trivy on one image. The first one reads the layers that the image's [`Analysis`] lacks. The others read
 //! only the analysis.
 
-use std::{fs::File, sync::PoisonError};
+use std::fs::File;
 
 use flotilla_base::{ByteLen, text};
 use flotilla_oci::{Digest, Manifest};
@@ -125,7 +125,7 @@ impl<'a> ImageScan<'a> {
             if family == "alpine" { canary::alpine_repository(&self.analysis().await.cache) } else { None };
         let release = repository.unwrap_or_else(|| release.to_owned());
         let (os, database) = (format!("{family} {release}"), self.databases[0]);
-        let known_releases = || database.known_releases.lock().unwrap_or_else(PoisonError::into_inner);
+        let known_releases = || database.known_releases.lock();
         if !known_releases().contains(&os) {
             let sbom = self.sbom().await?;
             let canary = self.workspace.blocking.run(move || canary::for_sbom(&sbom, &release)).await?;

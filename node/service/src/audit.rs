@@ -17,12 +17,7 @@ mod subject;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    net::IpAddr,
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, RequestId};
 use flotilla_consensus::ProposeError;
@@ -30,6 +25,7 @@ use flotilla_peer::{Health, Peers, Router};
 use flotilla_registry::access::{Action, PrincipalArn, Resource};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Op, View};
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 pub use record::{AuditOutcome, AuditRecord};
 pub(crate) use refusals::client_network;
@@ -153,7 +149,7 @@ impl Audit {
         let Some(logs) = &self.logs else { return };
         let _guard = self.writing.lock().await;
         let mut records = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             let mut records = std::mem::take(&mut queue.records);
             let lost = std::mem::take(&mut queue.lost);
             if lost > 0 {
@@ -168,9 +164,9 @@ impl Audit {
         }
         records.iter_mut().for_each(|(_, record)| record.node.clone_from(&self.name));
         let logs = logs.clone();
-        let unwritten = self.host.blocking.run(move || lock(&logs).write(records)).await;
+        let unwritten = self.host.blocking.run(move || logs.lock().write(records)).await;
         self.metrics.lost.inc_by(unwritten.lines);
-        self.queue().lost += unwritten.lines + unwritten.lost_earlier;
+        self.queue.lock().lost += unwritten.lines + unwritten.lost_earlier;
     }
 
     /// Starts the audit record for `op`, a change that a caller is about to propose.
@@ -245,7 +241,7 @@ impl Audit {
     }
 
     fn record_refusal(&self, caller_key: impl FnOnce() -> CallerKey, record: impl FnOnce() -> AuditRecord) {
-        if self.logs.is_some() && self.queue().refusals.should_log(caller_key()) {
+        if self.logs.is_some() && self.queue.lock().refusals.should_log(caller_key()) {
             self.enqueue(Log::Refusals, record());
         }
     }
@@ -253,7 +249,7 @@ impl Audit {
     /// Ends the current one-minute window. For each caller that had too many refused requests to log individually,
     /// writes one line with the number that were left out.
     fn summarize_refusals(&self) {
-        let counted = self.queue().refusals.end_window();
+        let counted = self.queue.lock().refusals.end_window();
         for (caller_key, count) in counted {
             let record = AuditRecord {
                 time: self.host.clock.now(),
@@ -282,7 +278,7 @@ impl Audit {
 
     fn enqueue(&self, log: Log, record: AuditRecord) {
         self.metrics.records(record.outcome);
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         if queue.records.len() < MAX_QUEUED_RECORDS {
             queue.records.push((log, record));
         } else {
@@ -292,16 +288,6 @@ impl Audit {
         drop(queue);
         self.wake.notify_one();
     }
-
-    fn queue(&self) -> MutexGuard<'_, RecordQueue> {
-        lock(&self.queue)
-    }
-}
-
-/// Locks the mutex, even if it is poisoned. A panic cannot leave the data half-updated, because each holder of the lock
-/// makes only one change.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl PendingChange<'_> {

@@ -1,14 +1,9 @@
 //! Collects records that no request waits for, such as pull times, so that they are proposed in periodic batches.
 
-use std::{
-    borrow::Borrow,
-    collections::HashMap,
-    hash::Hash,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{borrow::Borrow, collections::HashMap, hash::Hash, time::Duration};
 
 use flotilla_runtime::Drain;
+use parking_lot::Mutex;
 
 /// A map that holds at most `CAPACITY` keys. When it is full, it ignores new keys, but existing keys can still be
 /// updated.
@@ -23,7 +18,7 @@ impl<K, V, const CAPACITY: usize> Default for Batch<K, V, CAPACITY> {
 impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
     /// Sets the value for `key`. Does nothing if the key is new and the batch is full.
     pub(crate) fn put(&self, key: K, value: V) {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         if entries.len() < CAPACITY || entries.contains_key(&key) {
             entries.insert(key, value);
         }
@@ -38,7 +33,7 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
         K: Borrow<Q>,
         Q: Eq + Hash + ToOwned<Owned = K> + ?Sized,
     {
-        let mut entries = self.lock();
+        let mut entries = self.0.lock();
         if let Some(value) = entries.get_mut(key) {
             update(value);
         } else if entries.len() < CAPACITY
@@ -50,12 +45,7 @@ impl<K: Eq + Hash, V, const CAPACITY: usize> Batch<K, V, CAPACITY> {
 
     /// Removes and returns all entries.
     pub(crate) fn take(&self) -> HashMap<K, V> {
-        std::mem::take(&mut *self.lock())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<K, V>> {
-        // The map stays valid after a panic, because each holder of the lock changes it at most once.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        std::mem::take(&mut *self.0.lock())
     }
 }
 

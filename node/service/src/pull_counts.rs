@@ -4,16 +4,13 @@
 //! serves more repositories than fit into a batch sends fewer and larger counts, later. A crash loses the counts that
 //! were not sent.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use flotilla_base::causes;
 use flotilla_oci::{MediaType, Name};
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::{HOUR_MS, MAX_PULL_COUNTS, Op, PART_LIMIT, View};
+use parking_lot::Mutex;
 
 use crate::{Parts, Permit, ServiceError, TrafficCounter, batch::Batch, proposer::Proposer};
 
@@ -94,7 +91,7 @@ impl PullCounter {
 
     /// Returns whether there is anything to propose.
     fn move_to_backlog(&self) -> bool {
-        let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backlog = self.backlog.lock();
         for (name, counts) in self.new.take() {
             for (hour, pulls) in counts {
                 let key = (hour, name.clone());
@@ -107,7 +104,7 @@ impl PullCounter {
     }
 
     fn next_batch(&self) -> Option<Vec<(Name, u64, u64)>> {
-        let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backlog = self.backlog.lock();
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while batch.len() < MAX_PULL_COUNTS && bytes < PART_LIMIT.0 {
             let Some(((hour, name), pulls)) = backlog.pop_first() else { break };

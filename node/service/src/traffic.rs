@@ -3,16 +3,13 @@
 //! Requests only add to atomic counters. Each flush of [`crate::PullCounter`] moves their values into the bucket of that
 //! moment, so traffic may be booked up to a minute late. A crash loses the counts that were not sent.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError, atomic::Ordering},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 
 use flotilla_base::{Timestamp, causes};
 use flotilla_registry::cache_rule::Target;
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::{KEPT_TRAFFIC_BUCKETS, MAX_TRAFFIC_BUCKETS, Op, TRAFFIC_BUCKET_MS, Traffic, View};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
 use crate::{Freshness, Parts, Permit, ServiceError, proposer::Proposer};
@@ -87,7 +84,7 @@ impl TrafficCounter {
             upstream_bytes: take(&self.upstream_bytes),
         };
         let now = self.clock.now().0 / TRAFFIC_BUCKET_MS;
-        let mut backlog = self.backlog.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut backlog = self.backlog.lock();
         if new != Traffic::default() {
             backlog.entry(now).or_default().add(new);
         }

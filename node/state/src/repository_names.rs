@@ -1,14 +1,11 @@
 //! Keeps the names of all repositories in memory. A search for a part of a name must read every name, which takes too
 //! long in the store.
 
-use std::{
-    collections::BTreeSet,
-    ops::Bound,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::BTreeSet, ops::Bound};
 
 use flotilla_base::store::StoreError;
 use flotilla_oci::Name;
+use parking_lot::Mutex;
 
 use crate::{Tables, format::REPOSITORIES};
 
@@ -31,8 +28,8 @@ impl RepositoryNames {
     pub(crate) fn update(&self, tables: &Tables<'_>, key: &[u8]) -> Result<(), StoreError> {
         let Some(name) = name_of(key) else { return Ok(()) };
         match tables.repository(&name)? {
-            Some(_) => self.lock().insert(name),
-            None => self.lock().remove(&name),
+            Some(_) => self.0.lock().insert(name),
+            None => self.0.lock().remove(&name),
         };
         Ok(())
     }
@@ -40,12 +37,7 @@ impl RepositoryNames {
     /// Returns the first `limit` names after `after`, in order. New views wait during this call, so keep `limit` small.
     pub fn page(&self, after: Option<&Name>, limit: usize) -> Vec<Name> {
         let start = after.map_or(Bound::Unbounded, Bound::Excluded);
-        self.lock().range::<Name, _>((start, Bound::Unbounded)).take(limit).cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<Name>> {
-        // Poisoning is harmless: each change is a single insertion or removal.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().range::<Name, _>((start, Bound::Unbounded)).take(limit).cloned().collect()
     }
 }
 

@@ -22,7 +22,7 @@ mod wrap;
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::Arc,
 };
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -33,6 +33,7 @@ use flotilla_base::{
 };
 use flotilla_registry::Encrypted;
 use flotilla_runtime::{Host, read_file, write_private_file};
+use parking_lot::{Mutex, RwLock};
 use wrap::WrappedKeyring;
 
 /// The file format that holds only the keys. The newest key is the active one.
@@ -327,7 +328,7 @@ impl Keyring {
     }
 
     fn change(&self, change: impl FnOnce(&mut Keys) -> Result<(), KeyringError>) -> Result<(), KeyringError> {
-        let _changing = self.update_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = self.update_lock.lock();
         let existing = self.keys();
         let mut keys = Keys::clone(&existing);
         change(&mut keys)?;
@@ -336,12 +337,12 @@ impl Keyring {
             return Ok(());
         }
         write(&self.host, &self.path, self.passphrase.as_ref(), &keys)?;
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        *self.keys.write() = Arc::new(keys);
         Ok(())
     }
 
     fn keys(&self) -> Arc<Keys> {
-        self.keys.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.keys.read().clone()
     }
 
     /// Encrypts `plaintext` with the active key. `purpose` is a label, such as `secret`, that must be given again to

@@ -27,7 +27,7 @@ use std::{
     fs, io,
     panic::{AssertUnwindSafe, catch_unwind},
     path::{Path, PathBuf},
-    sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak},
+    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
@@ -35,6 +35,7 @@ use bytes::Bytes;
 use compact::Threshold;
 use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
 use frozen::{BeforeImages, FrozenView};
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The size of sled's page cache. It is large enough for the frequently read part of the replicated state. The
 /// operating system caches the rest.
@@ -150,13 +151,12 @@ impl Sled {
 }
 
 impl Inner {
-    // Ignoring poisoning is safe: sled applies a batch in one call, so a panic cannot leave a partial row.
     fn read(&self) -> RwLockReadGuard<'_, LockedState> {
-        self.guarded.read().unwrap_or_else(PoisonError::into_inner)
+        self.guarded.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, LockedState> {
-        self.guarded.write().unwrap_or_else(PoisonError::into_inner)
+        self.guarded.write()
     }
 }
 

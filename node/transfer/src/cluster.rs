@@ -19,7 +19,7 @@ mod tests;
 pub(crate) mod want;
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 
@@ -29,6 +29,7 @@ use flotilla_peer::{Health, Peers};
 use flotilla_placement::{ClusterMap, RingKey};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::{Cluster, View};
+use parking_lot::{Mutex, MutexGuard};
 pub use survey::SurveyResult;
 pub(crate) use survey::SurveyScope;
 use tokio::{sync::watch, time::Instant};
@@ -148,8 +149,7 @@ impl ClusterHandle {
     }
 
     pub(crate) fn lease_table(&self) -> MutexGuard<'_, LeaseTable> {
-        // Ignoring poisoning is safe: no method of the table can panic between two related changes.
-        self.lease_table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lease_table.lock()
     }
 
     /// Casts this node's vote on a request for a lease, which is the right to ask an upstream on behalf of the cluster.

@@ -7,10 +7,7 @@ pub(crate) mod supplier;
 pub(crate) mod task;
 pub(crate) mod urgency;
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
@@ -18,6 +15,7 @@ use flotilla_placement::Rank;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::Drain;
 use flotilla_upstream::{Download, Priority, SharedPriority};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use self::{plan::Origins, urgency::Urgency};
@@ -162,8 +160,7 @@ impl Fill {
     }
 
     fn lock(&self) -> MutexGuard<'_, FillState> {
-        // Ignoring poisoning is safe: each holder of the lock makes a single change.
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock()
     }
 
     /// Registers a new reader of this download. Returns `false` if the download is about to end.
@@ -218,7 +215,7 @@ impl Fill {
 
     /// Records that `node` has the first `prefix` bytes of the blob.
     pub(crate) fn offer(&self, node: NodeId, prefix: u64) {
-        let mut offers = self.offers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offers = self.offers.lock();
         offers.retain(|(known, _)| *known != node);
         if prefix > 0 && offers.len() < MAX_OFFERS {
             offers.push((node, prefix));
@@ -226,7 +223,7 @@ impl Fill {
     }
 
     pub(crate) fn offers(&self) -> Vec<(NodeId, u64)> {
-        self.offers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.offers.lock().clone()
     }
 
     /// Records where the next bytes come from.
@@ -466,11 +463,11 @@ impl Fill {
     }
 
     pub(crate) fn put_unstored_download(&self, origin: &Origin, download: Download) {
-        *self.unstored_download.lock().unwrap_or_else(PoisonError::into_inner) = Some((origin.clone(), download));
+        *self.unstored_download.lock() = Some((origin.clone(), download));
     }
 
     pub(crate) fn take_unstored_download(&self, origin: Option<&Origin>) -> Option<Download> {
-        let mut handed = self.unstored_download.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut handed = self.unstored_download.lock();
         handed.take_if(|(of, _)| Some(&*of) == origin).map(|(_, download)| download)
     }
 
@@ -564,7 +561,7 @@ impl OrphanedFills {
 
     /// Adds a download that has lost its last reader, and pauses the oldest one if there are too many.
     fn add(&self, fill: &Arc<Fill>) {
-        let mut fills = self.fills.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut fills = self.fills.lock();
         fills.retain(|known| !Arc::ptr_eq(known, fill) && known.is_orphan());
         fills.push(fill.clone());
         if fills.len() > self.limit {

@@ -6,10 +6,7 @@
 //!
 //! No failure is reported, because the client can always wait for the fill. A range that cannot be served ends early.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange, NodeId};
@@ -20,6 +17,7 @@ use flotilla_runtime::{ByteStream, Flight, Lead, SingleFlight, StreamError, TtlC
 use flotilla_storage::BlobLookup;
 use flotilla_upstream::Priority;
 use futures_util::stream;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Notify, OwnedSemaphorePermit, Semaphore, watch},
@@ -156,7 +154,7 @@ impl Ranges {
             Budget::Clients => (wanted.len.0 / 4).max(2 * MAX_RANGE_LEN.0),
             Budget::Region => wanted.len.0,
         };
-        let (spent, key) = (lock(&self.spent), (budget, wanted.digest, wanted.sources.clone()));
+        let (spent, key) = (self.spent.lock(), (budget, wanted.digest, wanted.sources.clone()));
         let total = spent.get(&key).unwrap_or(0).saturating_add(wanted.cost());
         (total <= limit).then(|| spent.put(key, total, BUDGET_TTL))
     }
@@ -323,7 +321,7 @@ impl SharedFetch {
     async fn append(&mut self, mut body: RangeBody) -> Option<()> {
         while !body.is_done() {
             let bytes = body.chunk().await?;
-            lock(&self.buffer.bytes).extend_from_slice(&bytes);
+            self.buffer.bytes.lock().extend_from_slice(&bytes);
             self.request.wanted.range.start += bytes.len() as u64;
             self.lead.publish(Progress { buffer: self.buffer.clone(), has_ended: false });
         }
@@ -334,15 +332,10 @@ impl SharedFetch {
 /// Streams a shared range while it arrives.
 fn follow(progress: watch::Receiver<Option<Progress>>) -> ByteStream {
     ByteStream::new(stream::unfold((progress, 0), |(mut progress, at)| async move {
-        let has_news = |progress: &Progress| progress.has_ended || lock(&progress.buffer.bytes).len() > at;
+        let has_news = |progress: &Progress| progress.has_ended || progress.buffer.bytes.lock().len() > at;
         let buffer = progress.wait_for(|now| now.as_ref().is_some_and(has_news)).await.ok()?.as_ref()?.buffer.clone();
-        let bytes = lock(&buffer.bytes);
+        let bytes = buffer.bytes.lock();
         let end = bytes.len().min(at + MAX_CHUNK_LEN);
         (end > at).then(|| (Ok(Bytes::copy_from_slice(&bytes[at..end])), (progress, end)))
     }))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignoring poisoning is safe: each holder of these locks makes at most one change.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
@@ -15,6 +15,7 @@ use flotilla_base::{ByteLen, Secret};
 use flotilla_oci::Name;
 use flotilla_runtime::{Clock, Entropy, Host, TtlCache};
 use http::{HeaderMap, HeaderValue};
+use parking_lot::{Mutex, MutexGuard};
 use rustls::ClientConfig;
 use tokio::time::Instant;
 use url::Url;
@@ -367,8 +368,7 @@ impl UpstreamSession {
     }
 
     pub(crate) fn challenges(&self) -> MutexGuard<'_, Challenges> {
-        // Ignore poisoning. A panic cannot leave an entry half-written, and the upstream sends a lost challenge again.
-        self.challenges.lock().unwrap_or_else(PoisonError::into_inner)
+        self.challenges.lock()
     }
 }
 

@@ -1,12 +1,9 @@
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use aws_lc_rs::digest;
 use flotilla_base::UpstreamPause;
 use flotilla_runtime::Host;
+use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
 use rustls::ClientConfig;
 use url::Url;
@@ -147,7 +144,7 @@ impl Upstreams {
     /// circuit breaker.
     pub fn client(&self, account: &Account) -> Arc<Upstream> {
         let key = AccountKey::of(account);
-        let mut clients = self.lock();
+        let mut clients = self.0.clients.lock();
         if let Some(upstream) = clients.accounts.get(&key) {
             return upstream.clone();
         }
@@ -196,7 +193,7 @@ impl Upstreams {
     /// that are already running continue.
     pub fn forget(&self, account: &Account) {
         let key = AccountKey::of(account);
-        let forgotten = self.lock().accounts.remove(&key);
+        let forgotten = self.0.clients.lock().accounts.remove(&key);
         if let Some(upstream) = forgotten {
             self.0.shared.tokens.drop_account(upstream.account());
         }
@@ -205,7 +202,7 @@ impl Upstreams {
     /// Returns up to `limit` pauses that upstreams have imposed on this node by answering 429. Other nodes are told
     /// about them, so that they pause too.
     pub fn pauses(&self, limit: usize) -> Vec<UpstreamPause> {
-        let clients = self.lock();
+        let clients = self.0.clients.lock();
         let all = clients.pauses.iter().flat_map(|(account, pauses)| {
             let pause = |(kind, left): (u8, Duration)| UpstreamPause { account: *account, kind, left_ms: millis(left) };
             pauses.own().map(pause)
@@ -217,14 +214,14 @@ impl Upstreams {
     /// which requests to hold back, and for how long.
     pub fn add_peer_pauses(&self, pauses: impl IntoIterator<Item = UpstreamPause>) {
         for UpstreamPause { account, kind, left_ms } in pauses {
-            let pauses = self.lock().pauses(account);
+            let pauses = self.0.clients.lock().pauses(account);
             pauses.add_from_peer(kind, Duration::from_millis(left_ms));
         }
     }
 
     /// Sets how many nodes, including this one, share each upstream's `concurrency`.
     pub fn share_among(&self, nodes: usize) {
-        let mut clients = self.lock();
+        let mut clients = self.0.clients.lock();
         if std::mem::replace(&mut clients.nodes, nodes) != nodes {
             clients.sites.values().for_each(|site| site.limiter.share_among(nodes));
         }
@@ -233,23 +230,29 @@ impl Upstreams {
     /// Returns whether `host` currently rejects any of the credentials that this node uses there.
     pub fn account_refused(&self, host: &str) -> bool {
         let host = canonical(host);
-        self.lock().accounts.values().any(|upstream| upstream.is_refused_at(&host))
+        self.0.clients.lock().accounts.values().any(|upstream| upstream.is_refused_at(&host))
     }
 
     /// Returns the last reported remaining rate limit of `host`; the lowest one if it has several accounts.
     pub fn rate_limit_remaining(&self, host: &str) -> Option<u64> {
         let host = canonical(host);
-        self.lock().accounts.values().filter_map(|upstream| upstream.remaining_at(&host)).min()
+        self.0.clients.lock().accounts.values().filter_map(|upstream| upstream.remaining_at(&host)).min()
     }
 
     /// Returns whether the circuit breaker for `host` is open, so that requests fail at once.
     pub fn circuit_open(&self, host: &str) -> bool {
-        self.lock().sites.get(canonical(host).as_str()).is_some_and(|site| site.breaker.is_open())
+        self.0.clients.lock().sites.get(canonical(host).as_str()).is_some_and(|site| site.breaker.is_open())
     }
 
     /// Returns how this node's latest request to `host` ended.
     pub fn reachability(&self, host: &str) -> Reachability {
-        self.lock().sites.get(canonical(host).as_str()).map(|site| site.breaker.reachability()).unwrap_or_default()
+        self.0
+            .clients
+            .lock()
+            .sites
+            .get(canonical(host).as_str())
+            .map(|site| site.breaker.reachability())
+            .unwrap_or_default()
     }
 
     fn site(&self, clients: &mut Clients, host: &str) -> Arc<HostState> {
@@ -275,11 +278,6 @@ impl Upstreams {
         });
         clients.sites.insert(host.to_owned(), site.clone());
         site
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Clients> {
-        // The maps stay valid after a panic: entries are written whole, and a lost one is recreated.
-        self.0.clients.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,4 @@
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, ByteRange, NodeId};
@@ -10,6 +7,7 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{BoxFuture, ByteStream};
 use flotilla_transfer::{Fetch, Proof, TransferError, UpstreamHost};
 use flotilla_upstream::{Download, Priority, SharedPriority};
+use parking_lot::Mutex;
 
 use super::{UNTRUSTED_RULE, UPSTREAM};
 use crate::bandwidth::Bandwidth;
@@ -22,12 +20,12 @@ impl Blobs {
     pub(super) fn add(&self, bytes: Bytes) -> Digest {
         let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, &bytes);
         let digest = Digest::from_hash(Algorithm::Sha256, hash.as_ref()).expect("a SHA-256 hash");
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(digest, bytes);
+        self.0.lock().insert(digest, bytes);
         digest
     }
 
     fn get(&self, digest: &Digest) -> Bytes {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)[digest].clone()
+        self.0.lock()[digest].clone()
     }
 }
 

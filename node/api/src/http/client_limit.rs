@@ -3,8 +3,10 @@
 use std::{
     collections::HashMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
 };
+
+use parking_lot::Mutex;
 
 /// The number of open connections per client. A client is removed when its last connection closes, so the map never has
 /// more entries than the server has connections.
@@ -21,7 +23,7 @@ impl ClientConnections {
     /// Counts a new connection of `client`, or returns `None` if the client already has `max`.
     pub(super) fn try_acquire(self: &Arc<Self>, client: IpAddr, max: u32) -> Option<ConnectionSlot> {
         let client = client_key(client);
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry(client).or_default();
         if *count >= max {
             return None;
@@ -33,7 +35,7 @@ impl ClientConnections {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut counts = self.client_connections.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.client_connections.0.lock();
         if let Some(count) = counts.get_mut(&self.client) {
             *count = count.saturating_sub(1);
             if *count == 0 {
@@ -74,6 +76,6 @@ mod tests {
     fn a_client_without_connections_is_removed() {
         let client_connections = Arc::new(ClientConnections::default());
         drop(client_connections.try_acquire("192.0.2.1".parse().unwrap(), 1));
-        assert!(client_connections.0.lock().unwrap().is_empty());
+        assert!(client_connections.0.lock().is_empty());
     }
 }

@@ -5,7 +5,7 @@ use std::{
     fmt::Write,
     net::IpAddr,
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -13,6 +13,7 @@ use std::{
 use bytes::Bytes;
 use flotilla_base::{RequestId, causes};
 use http_body::{Frame, SizeHint};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::{Instant, Sleep};
 
@@ -60,8 +61,7 @@ impl RequestLog {
     }
 
     fn fields(&self) -> MutexGuard<'_, LogFields> {
-        // The fields stay valid after a panic, because lock holders only assign plain values.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

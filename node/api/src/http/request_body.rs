@@ -3,7 +3,7 @@
 
 use std::{
     pin::{Pin, pin},
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use flotilla_runtime::{ByteStream, StreamError};
 use futures_core::Stream;
 use futures_util::{StreamExt, stream};
 use http_body_util::BodyExt;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Maximum time between two chunks of a small or rejected body.
@@ -68,13 +69,13 @@ impl MemoryBudget {
     }
 
     fn release(&self, bytes: usize) {
-        *self.left.lock().unwrap_or_else(PoisonError::into_inner) += bytes;
+        *self.left.lock() += bytes;
     }
 }
 
 impl Reservation<'_> {
     fn reserve(&mut self, bytes: usize) -> Result<(), CollectError> {
-        let mut left = self.budget.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.budget.left.lock();
         *left = left.checked_sub(bytes).ok_or(CollectError::Busy)?;
         self.bytes += bytes;
         Ok(())
@@ -192,9 +193,7 @@ impl StreamingBody {
 
     pub(crate) fn stream(&self) -> ByteStream {
         let chunks = self.0.clone();
-        ByteStream::new(stream::poll_fn(move |cx| {
-            chunks.lock().unwrap_or_else(PoisonError::into_inner).as_mut().poll_next(cx)
-        }))
+        ByteStream::new(stream::poll_fn(move |cx| chunks.lock().as_mut().poll_next(cx)))
     }
 
     /// Reads and drops the rest of a rejected body, up to `DISCARD_LIMIT_BYTES`.
@@ -241,7 +240,7 @@ mod tests {
         }));
         assert!(matches!(collect(dripping, 100, &budget).await, Err(CollectError::Slow)));
         assert_eq!(start.elapsed(), BODY_TIMEOUT);
-        assert_eq!(*budget.left.lock().unwrap(), 100);
+        assert_eq!(*budget.left.lock(), 100);
     }
 
     /// A body that declares a length but never sends a byte.

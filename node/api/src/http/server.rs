@@ -3,7 +3,7 @@
 use std::{
     net::{SocketAddr, TcpListener},
     os::fd::AsFd,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -12,6 +12,7 @@ use hyper_util::{
     rt::{TokioExecutor, TokioTimer},
     server::conn::auto,
 };
+use parking_lot::Mutex;
 use tokio::{
     sync::{Semaphore, watch},
     task::JoinSet,
@@ -181,7 +182,7 @@ impl Server {
     }
 
     fn take_sockets(&self) -> Vec<TcpListener> {
-        std::mem::take(&mut self.sockets.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.sockets.lock())
     }
 
     /// Stops accepting, and aborts the connections that are still open after `within`. Returns `false` if any was

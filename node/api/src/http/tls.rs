@@ -5,17 +5,12 @@ pub(super) mod expiry;
 pub(super) mod handshake;
 pub(super) mod issuer;
 
-use std::{
-    fmt, fs, io,
-    os::unix::fs::MetadataExt,
-    path::Path,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{fmt, fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ClusterId, Timestamp, causes, text};
 use flotilla_peer::{ServerAuthority, ServerCertificate};
 use flotilla_runtime::{Host, Published, Publisher};
+use parking_lot::{Mutex, MutexGuard};
 use rustls::{
     ServerConfig,
     crypto::aws_lc_rs,
@@ -161,8 +156,7 @@ impl Certificates {
 }
 
 fn lock(files: &Mutex<WatchedFiles>) -> MutexGuard<'_, WatchedFiles> {
-    // The value stays valid after a panic, because it is only ever replaced as a whole.
-    files.lock().unwrap_or_else(PoisonError::into_inner)
+    files.lock()
 }
 
 struct CertResolver(Published<CertifiedKey>);

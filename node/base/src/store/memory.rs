@@ -1,11 +1,9 @@
 //! A store in memory, for tests and the simulator.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::{Batch, Page, Row, Rows, Store, StoreError, Table};
 
@@ -16,13 +14,12 @@ pub struct InMemoryStore(Arc<RwLock<Map>>);
 type Map = BTreeMap<(Table, Vec<u8>), Bytes>;
 
 impl InMemoryStore {
-    // Ignoring poisoning is safe, because each change of the map is a single `insert` or `remove`.
     fn read(&self) -> RwLockReadGuard<'_, Map> {
-        self.0.read().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.0.read()
     }
 
     fn lock(&self) -> RwLockWriteGuard<'_, Map> {
-        self.0.write().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.0.write()
     }
 }
 

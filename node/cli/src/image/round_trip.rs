@@ -1,17 +1,13 @@
 //! Tests that export images from one in-memory registry to a file and import them into another.
 
-use std::{
-    collections::BTreeMap,
-    convert::Infallible,
-    path::Path,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{collections::BTreeMap, convert::Infallible, path::Path, sync::Arc};
 
 use bytes::Bytes;
 use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, task::JoinHandle};
 
@@ -77,7 +73,7 @@ impl FakeRegistry {
     }
 
     fn held<T>(&self, look: impl FnOnce(&mut Contents) -> T) -> T {
-        look(&mut self.held.lock().unwrap_or_else(PoisonError::into_inner))
+        look(&mut self.held.lock())
     }
 
     fn blob(&self, repository: &str, bytes: Vec<u8>) -> Value {
@@ -144,7 +140,7 @@ impl FakeRegistry {
 async fn answer(held: Arc<Mutex<Contents>>, request: Request<Incoming>) -> Result<Response<Full<Bytes>>, Infallible> {
     let (head, body) = request.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
-    let reply = held.lock().unwrap_or_else(PoisonError::into_inner).answer(&head, body);
+    let reply = held.lock().answer(&head, body);
     Ok(reply.unwrap_or_else(|| status(404, r#"{"errors": [{"code": "X", "message": "not here"}]}"#)))
 }
 

@@ -1,8 +1,6 @@
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The time of the last contact with another node. Clones share the same value.
@@ -21,19 +19,15 @@ impl LastContact {
     }
 
     pub(crate) fn record(&self) {
-        *self.last() = Some(Instant::now());
+        *self.last.lock() = Some(Instant::now());
     }
 
     /// Returns the time since the last contact, or since the start if there was none.
     pub(crate) fn elapsed(&self) -> Duration {
-        self.last().unwrap_or(self.created).elapsed()
+        self.last.lock().unwrap_or(self.created).elapsed()
     }
 
     pub(crate) fn has_happened(&self) -> bool {
-        self.last().is_some()
-    }
-
-    fn last(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.last.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last.lock().is_some()
     }
 }

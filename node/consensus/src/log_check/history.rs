@@ -7,12 +7,13 @@
 use std::{
     collections::VecDeque,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use flotilla_base::{ByteLen, causes, codec};
 use flotilla_runtime::{Disk, read_file, write_file};
 use openraft::EntryPayload;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{Entry, LogId};
@@ -83,7 +84,7 @@ impl LogHistory {
 
     /// Records committed entries, in the order of the log.
     pub(crate) fn record(&self, entries: &[Entry]) {
-        let mut points = self.points();
+        let mut points = self.points.lock();
         for entry in entries {
             let of_same_leader = |point: &&HistoryPoint| point.id.leader_id == entry.log_id.leader_id;
             if points.kept.iter().rev().take_while(of_same_leader).count() < FIRST_ENTRIES {
@@ -96,39 +97,39 @@ impl LogHistory {
 
     /// Records that a snapshot has replaced the log up to `end`.
     pub(crate) fn record_snapshot(&self, end: LogId) {
-        let mut points = self.points();
+        let mut points = self.points.lock();
         points.keep(HistoryPoint::at(end));
         points.last_applied = Some(HistoryPoint::at(end));
     }
 
     /// Returns the newest points, oldest first.
     pub(crate) fn newest(&self) -> Vec<HistoryPoint> {
-        let points = self.points();
+        let points = self.points.lock();
         let kept = points.kept.iter().skip(points.kept.len().saturating_sub(SENT_POINTS)).copied();
         kept.chain(points.last_applied.filter(|last| points.is_new(last))).collect()
     }
 
     /// Returns whether a log with the entries `others` cannot have this history.
     pub(crate) fn contradicts(&self, others: &[HistoryPoint]) -> bool {
-        let points = self.points();
+        let points = self.points.lock();
         points.kept.iter().chain(&points.last_applied).any(|own| others.iter().any(|other| own.contradicts(other)))
     }
 
     /// Returns whether a leader that sends `entries` after `prev` lacks an entry that this node has applied.
     pub(crate) fn contradicts_append(&self, prev: Option<LogId>, entries: &[Entry]) -> bool {
-        let applied = self.points().last_applied.map(|last| last.id.index);
+        let applied = self.points.lock().last_applied.map(|last| last.id.index);
         let overlap = entries.iter().take_while(|entry| Some(entry.log_id.index) <= applied).map(HistoryPoint::of);
         self.contradicts(&prev.map(HistoryPoint::at).into_iter().chain(overlap).collect::<Vec<_>>())
     }
 
     pub(crate) fn is_unsaved(&self) -> bool {
-        self.points().is_unsaved
+        self.points.lock().is_unsaved
     }
 
     /// Writes the history to disk. After a failure, the next new point leads to another attempt. Does blocking I/O.
     pub(crate) fn save(&self) {
         let encoded = {
-            let mut points = self.points();
+            let mut points = self.points.lock();
             points.is_unsaved = false;
             codec::encode(FORMAT, &points.kept).map_err(|error| causes(&error))
         };
@@ -136,10 +137,6 @@ impl LogHistory {
         if let Err(error) = encoded.and_then(write) {
             tracing::warn!(error, "failed to save the history of the log");
         }
-    }
-
-    fn points(&self) -> MutexGuard<'_, Points> {
-        self.points.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -11,7 +11,7 @@ use std::{
     collections::BTreeMap,
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -23,6 +23,7 @@ use flotilla_base::{
     codec::{self, CodecError},
 };
 use flotilla_runtime::{Blocking, Disk, read_file, write_file};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -206,7 +207,7 @@ impl RollbackChecker {
     }
 
     fn known(&self) -> MutexGuard<'_, BTreeMap<NodeId, PositionHistory>> {
-        self.0.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.known.lock()
     }
 }
 

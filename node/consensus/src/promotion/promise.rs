@@ -15,7 +15,7 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
@@ -23,6 +23,7 @@ use std::{
 use flotilla_base::{ByteLen, Epoch, NodeId, codec};
 use flotilla_runtime::{Disk, read_file, write_file};
 use flotilla_state::Promotion;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::StartError;
@@ -84,7 +85,7 @@ impl PromiseStore {
     }
 
     pub(crate) fn current(&self) -> Option<Promise> {
-        self.lock().clone()
+        self.0.current.lock().clone()
     }
 
     /// Returns how often this node has been asked to consent to a takeover of the cluster. The count starts at zero
@@ -99,7 +100,7 @@ impl PromiseStore {
     /// Returns `None` on success, or if the same promise was already given. If this node has already made a conflicting
     /// promise, returns the node that it promised to support.
     pub(crate) fn give(&self, epoch: Epoch, to: NodeId, by_force: bool) -> io::Result<Option<NodeId>> {
-        let mut current = self.lock();
+        let mut current = self.0.current.lock();
         self.0.request_count.fetch_add(1, Ordering::Relaxed);
         if let Some(promise) = &*current {
             if (promise.epoch, promise.to) == (epoch, to) {
@@ -117,7 +118,7 @@ impl PromiseStore {
     /// This node must already have stored its promise to support that takeover, with the same node and epoch as
     /// `promotion`. Otherwise nothing is recorded, and the result is `false`.
     pub(crate) fn decide(&self, promotion: Promotion) -> io::Result<bool> {
-        let mut current = self.lock();
+        let mut current = self.0.current.lock();
         let (epoch, to) = (promotion.epoch, promotion.node);
         if current.as_ref().is_none_or(|promise| (promise.epoch, promise.to) != (epoch, to)) {
             return Ok(false);
@@ -130,7 +131,7 @@ impl PromiseStore {
     ///
     /// Does nothing if the takeover is already final.
     pub(crate) fn release_if(&self, should_release: impl FnOnce(&Promise) -> bool) -> io::Result<Option<Promise>> {
-        let mut current = self.lock();
+        let mut current = self.0.current.lock();
         match &*current {
             Some(promise) if promise.decided.is_none() && should_release(promise) => {}
             _ => return Ok(None),
@@ -141,7 +142,7 @@ impl PromiseStore {
     /// Call this when the cluster has reached `epoch`. If this node has promised to support a takeover that starts this
     /// epoch or an earlier one, the promise is obsolete and is removed.
     pub(crate) fn on_epoch_started(&self, epoch: Epoch) -> io::Result<()> {
-        let mut current = self.lock();
+        let mut current = self.0.current.lock();
         if current.as_ref().is_some_and(|promise| promise.epoch <= epoch) {
             self.clear(&mut current)?;
         }
@@ -172,10 +173,6 @@ impl PromiseStore {
         }
         self.0.is_given.store(false, Ordering::Relaxed);
         Ok(current.take())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<Promise>> {
-        self.0.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

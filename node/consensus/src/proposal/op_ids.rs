@@ -1,11 +1,9 @@
-use std::{
-    collections::BTreeSet,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::BTreeSet;
 
 use flotilla_base::{BootId, NodeId, OpId, Timestamp};
 use flotilla_registry::Refusal;
 use flotilla_state::{Command, Reply};
+use parking_lot::Mutex;
 
 /// The range of steps by which a refused boot id rises, in milliseconds. The longest is about two years.
 const MIN_BOOT_STEP: u64 = 1 << 8;
@@ -36,7 +34,7 @@ impl OpIdAllocator {
 
     /// Assigns the next id to the command. The caller must eventually call `finish` or use `finish_on_drop`.
     pub(crate) fn assign(&self, command: Command) -> Command {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let seq = state.next;
         state.next += 1;
         state.unanswered.insert(seq);
@@ -46,7 +44,7 @@ impl OpIdAllocator {
 
     /// Marks the commands as finished, because they were answered or their callers stopped waiting.
     pub(crate) fn finish(&self, commands: &[Command]) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for command in commands {
             state.unanswered.remove(&command.id.seq);
         }
@@ -55,7 +53,7 @@ impl OpIdAllocator {
     /// Moves to a higher boot id if the state has refused the current one as stale. That happens after a copy of this
     /// node's folder has run. The copy's clock may have been ahead, so the steps grow until an operation is accepted.
     pub(crate) fn observe(&self, commands: &[Command], replies: &[Reply], now: Timestamp) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if commands.first().is_none_or(|command| command.id.boot != state.boot) {
             return;
         }
@@ -73,10 +71,6 @@ impl OpIdAllocator {
     pub(crate) fn finish_on_drop(&self, command: &Command) -> OpIdGuard<'_> {
         OpIdGuard { allocator: self, seq: command.id.seq }
     }
-
-    fn state(&self) -> MutexGuard<'_, AllocatorState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// A guard that marks one operation as finished when dropped.
@@ -88,6 +82,6 @@ pub(crate) struct OpIdGuard<'a> {
 
 impl Drop for OpIdGuard<'_> {
     fn drop(&mut self) {
-        self.allocator.state().unanswered.remove(&self.seq);
+        self.allocator.state.lock().unanswered.remove(&self.seq);
     }
 }

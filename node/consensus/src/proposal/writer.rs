@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     time::Duration,
@@ -14,6 +14,7 @@ use flotilla_registry::{NodeState, access::PrincipalArn};
 use flotilla_runtime::{Clock, Published};
 use flotilla_state::{ClusterNode, Command, CommandBatch, Op, View};
 use openraft::{EmptyNode, RaftMetrics, error::ClientWriteError};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::{
@@ -257,6 +258,6 @@ impl LeaderWriter {
     }
 
     fn last_timestamp<T>(&self, work: impl FnOnce(&mut Timestamp) -> T) -> T {
-        work(&mut self.last_timestamp.lock().unwrap_or_else(PoisonError::into_inner))
+        work(&mut self.last_timestamp.lock())
     }
 }

@@ -2,13 +2,14 @@ use std::{
     io,
     path::{Path, PathBuf},
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
 use flotilla_base::store::Rows;
 use flotilla_runtime::{Disk, File};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::frames::{dump, read_header};
@@ -64,7 +65,7 @@ impl SnapshotFolder {
 
     /// Returns the newest snapshot whose header is readable.
     pub(crate) fn current(&self) -> Result<Option<(SnapshotMeta, SnapshotFile)>, SnapshotError> {
-        let _guard = self.rename_lock();
+        let _guard = self.rename_lock.lock();
         self.newest()
     }
 
@@ -143,7 +144,7 @@ impl SnapshotFolder {
     ) -> Result<(SnapshotMeta, SnapshotFile), SnapshotError> {
         let temp = self.temp_path();
         let file = write(&temp).inspect_err(|_| self.discard(&temp))?;
-        let _guard = self.rename_lock();
+        let _guard = self.rename_lock.lock();
         // Discard the snapshot just written if a newer one was installed in the meantime. The older snapshot is
         // useless, because the log no longer has the entries that follow it.
         if let Some(newer) = self.newest()?.filter(|(held, _)| held.last_log_id > meta.last_log_id) {
@@ -168,10 +169,6 @@ impl SnapshotFolder {
             }
             _ => {}
         }
-    }
-
-    fn rename_lock(&self) -> MutexGuard<'_, ()> {
-        self.rename_lock.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn list_complete(&self) -> Result<Vec<PathBuf>, SnapshotError> {

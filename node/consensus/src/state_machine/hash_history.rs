@@ -1,12 +1,10 @@
 //! An in-memory history of the state hash at recent log entries. Nodes compare these hashes to detect diverged states.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::VecDeque, sync::Arc};
 
 use flotilla_base::{LogIndex, codec};
 use flotilla_state::StateHash;
+use parking_lot::Mutex;
 
 /// Maximum number of recent state hashes that a node keeps. Two nodes can compare their states only at a log index for
 /// which both have a hash. So a node that lags further behind than this is not checked until it catches up.
@@ -29,7 +27,7 @@ pub(crate) struct HashHistory(Arc<Mutex<VecDeque<HashPoint>>>);
 impl HashHistory {
     pub(crate) fn push(&self, index: LogIndex, hash: &StateHash) {
         let Ok(bytes) = codec::encode(1, hash) else { return };
-        let mut points = self.points();
+        let mut points = self.0.lock();
         // Installing a snapshot can move the index backwards. Hashes at or after the new index are then obsolete.
         while points.back().is_some_and(|(last, _)| *last >= index) {
             points.pop_back();
@@ -41,13 +39,13 @@ impl HashHistory {
     }
 
     pub(crate) fn at(&self, index: LogIndex) -> Option<[u8; 32]> {
-        let points = self.points();
+        let points = self.0.lock();
         let at = points.binary_search_by_key(&index, |(index, _)| *index).ok()?;
         points.get(at).map(|(_, hash)| *hash)
     }
 
     pub(crate) fn newest(&self) -> Option<HashPoint> {
-        self.points().back().copied()
+        self.0.lock().back().copied()
     }
 
     /// Returns the state hashes to send to another node for comparison.
@@ -55,7 +53,7 @@ impl HashHistory {
     /// The first is the newest hash. It is followed by recent hashes whose log index is a multiple of
     /// [`HASH_INTERVAL`]. Every node records those, so the other node is likely to have some of them too.
     pub(crate) fn points_to_report(&self) -> Vec<HashPoint> {
-        let points = self.points();
+        let points = self.0.lock();
         let newest = points.back().copied();
         let common = points.iter().rev().filter(|(index, _)| index.0.is_multiple_of(HASH_INTERVAL)).copied();
         newest.into_iter().chain(common).take(MAX_REPORTED).collect()
@@ -65,9 +63,5 @@ impl HashHistory {
     /// all match or no index is shared.
     pub(crate) fn first_mismatch(&self, remote: &[HashPoint]) -> Option<HashPoint> {
         remote.iter().copied().find(|(index, hash)| self.at(*index).is_some_and(|own| own != *hash))
-    }
-
-    fn points(&self) -> MutexGuard<'_, VecDeque<HashPoint>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

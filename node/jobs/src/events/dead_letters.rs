@@ -1,11 +1,8 @@
-use std::{
-    io,
-    path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{io, path::PathBuf, sync::Arc};
 
 use flotilla_base::ByteLen;
 use flotilla_runtime::{Host, RotatingLog, RotationLimits};
+use parking_lot::Mutex;
 
 /// The size limits of the dead letter files, enough for a few tens of thousands of events.
 const LIMITS: RotationLimits = RotationLimits { file: ByteLen::mib(2), total: ByteLen::mib(16) };
@@ -28,8 +25,7 @@ impl DeadLetters {
     pub(super) async fn write(&self, letter: String) -> io::Result<()> {
         let (disk, path, lines) = (self.host.disk.clone(), self.path.clone(), self.lines.clone());
         let write = move || {
-            // A poisoned lock is safe to use: the log updates its recorded length only after a write has succeeded.
-            let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lines = lines.lock();
             let lines = match &mut *lines {
                 Some(lines) => lines,
                 none => none.insert(RotatingLog::open(disk, &path, LIMITS)?),

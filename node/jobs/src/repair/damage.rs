@@ -3,15 +3,13 @@
 
 mod report;
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::{BTreeMap, VecDeque};
 
 use flotilla_admin::{DamagedBlob, IntegrityReport};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_storage::BlobStore;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::metrics::Metrics;
@@ -62,7 +60,7 @@ impl DamageLog {
     pub(crate) fn collect(&self, blobs: &BlobStore) -> bool {
         // Take the lock before removing the damaged blobs from the store's list. Otherwise a status report could run
         // while they are in neither that list nor `state`, and miss them.
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let found = blobs.take_damaged();
         self.metrics.damaged.inc_by(found.digests.len() as u64 + found.unlisted);
         let mut has_overflowed = found.unlisted > 0;
@@ -83,26 +81,26 @@ impl DamageLog {
     /// Schedules an immediate repair of a blob that may be lost. Called when the repair job, while going through all
     /// blobs, finds no node that has this one.
     pub(crate) fn suspect_lost(&self, digest: Digest) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.open.contains_key(&digest) {
             state.schedule(digest);
         }
     }
 
     pub(crate) fn take_unscheduled(&self) -> Vec<Digest> {
-        std::mem::take(&mut self.state().unscheduled)
+        std::mem::take(&mut self.state.lock().unscheduled)
     }
 
     pub(crate) fn is_open(&self, digest: &Digest) -> bool {
-        self.state().open.contains_key(digest)
+        self.state.lock().open.contains_key(digest)
     }
 
     pub(crate) fn open_digests(&self) -> Vec<Digest> {
-        self.state().open.keys().copied().collect()
+        self.state.lock().open.keys().copied().collect()
     }
 
     pub(crate) fn mark_stuck(&self, digest: &Digest) {
-        if let Some(open) = self.state().open.get_mut(digest) {
+        if let Some(open) = self.state.lock().open.get_mut(digest) {
             open.is_stuck = true;
         }
     }
@@ -110,7 +108,7 @@ impl DamageLog {
     /// Records how the repair of a damaged blob ended. A blob that is not on the list of damaged blobs is ignored,
     /// unless its outcome is `Unrecoverable`.
     pub(crate) fn record_outcome(&self, digest: Digest, outcome: CopyState) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let before = state.open.get(&digest).map(|open| open.blob.state);
         if before != Some(outcome) && (before.is_some() || outcome == CopyState::Unrecoverable) {
             self.metrics.repaired.inc_by(u64::from(outcome == CopyState::Repaired));
@@ -120,7 +118,7 @@ impl DamageLog {
 
     /// Returns an integrity report with only the damage fields filled in.
     pub(crate) fn report(&self) -> IntegrityReport {
-        let state = self.state();
+        let state = self.state.lock();
         let with = |wanted| state.open.values().map(|open| &open.blob).filter(move |blob| blob.state == wanted);
         let listed = with(CopyState::Unrecoverable).chain(with(CopyState::Damaged)).chain(&state.closed);
         let is_being_repaired = |open: &OpenDamage| open.blob.state == CopyState::Damaged && !open.is_stuck;
@@ -156,10 +154,6 @@ impl DamageLog {
             self.has_unreported.notify_one();
         }
         true
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,17 +1,14 @@
 //! Reads every blob on this node and checks it against its digest, once per period or on an operator's request. The
 //! position is saved, so a scrub resumes after a restart. The `immediate` module repairs any damage found.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use flotilla_admin::{Integrity, IntegrityReport, ScrubProgress};
 use flotilla_base::{ByteLen, Timestamp, causes};
 use flotilla_oci::Digest;
 use flotilla_registry::event::CopyState;
 use flotilla_runtime::{Throttle, read_file, write_file};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::{
     sync::Notify,
@@ -74,7 +71,7 @@ impl Scrub {
     async fn run(self: Arc<Self>) {
         let drain = self.replicas.host.tasks.drain();
         while !drain.is_begun() {
-            let verified_s = self.state().verified_at.map_or(0, |at| at.0 / 1_000);
+            let verified_s = self.state.lock().verified_at.map_or(0, |at| at.0 / 1_000);
             self.replicas.metrics.verified_at.set(i64::try_from(verified_s).unwrap_or(i64::MAX));
             tokio::select! {
                 () = drain.begun() => {}
@@ -89,7 +86,7 @@ impl Scrub {
     async fn next_pass(&self) -> Pass {
         loop {
             let wait = {
-                let (now, mut state) = (self.replicas.host.clock.now(), self.state());
+                let (now, mut state) = (self.replicas.host.clock.now(), self.state.lock());
                 // The last scrub's start time can lie in the future, if the clock was wrong back then. Use the absolute
                 // difference, or the next scrub could be put off for years.
                 let since_last = state.last.map(|last| Duration::from_millis(now.0.abs_diff(last.began_at.0)));
@@ -160,7 +157,7 @@ impl Scrub {
     /// Applies `change` to the scrub state. Does nothing if an operator has meanwhile requested a scrub that replaced
     /// `pass`.
     fn update(&self, pass: &Pass, change: impl FnOnce(&mut State)) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.running.is_some_and(|running| running.is_requested == pass.is_requested) {
             change(&mut state);
         }
@@ -181,21 +178,17 @@ impl Scrub {
     }
 
     async fn save(&self) {
-        let (host, path, state) = (self.replicas.host.clone(), self.file.clone(), self.state().clone());
+        let (host, path, state) = (self.replicas.host.clone(), self.file.clone(), self.state.lock().clone());
         let save = move || write_file(&*host.disk, &path, &serde_json::to_vec(&state)?);
         if let Err(error) = self.replicas.host.blocking.run(save).await {
             tracing::warn!(%error, "failed to save the scrub position");
         }
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Integrity for Scrub {
     fn report(&self) -> IntegrityReport {
-        let State { running, last, verified_at } = self.state().clone();
+        let State { running, last, verified_at } = self.state.lock().clone();
         let used_bytes = self.replicas.transfer.blobs().usage().used.0;
         let progress = |pass: Pass| ScrubProgress {
             is_requested: pass.is_requested,
@@ -212,7 +205,7 @@ impl Integrity for Scrub {
     }
 
     fn start_scrub(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         // Start a new scrub, unless one that an operator requested is already running. A running scheduled scrub is
         // replaced, because it would miss new damage in the blobs that it has already read.
         if !state.running.is_some_and(|running| running.is_requested) {

@@ -5,10 +5,11 @@ use std::{
     io,
     net::UdpSocket,
     pin::Pin,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
+use parking_lot::Mutex;
 use quinn::{
     AsyncTimer, AsyncUdpSocket, Endpoint, Incoming, Runtime, ServerConfig, TokioRuntime, VarInt,
     crypto::rustls::QuicServerConfig,
@@ -70,7 +71,7 @@ struct OwnedTasks(Mutex<Option<JoinSet<()>>>);
 
 impl OwnedTasks {
     fn take(&self) -> Option<JoinSet<()>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.0.lock().take()
     }
 }
 
@@ -80,7 +81,7 @@ impl Runtime for OwnedTasks {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        if let Some(tasks) = self.0.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some(tasks) = self.0.lock().as_mut() {
             while tasks.try_join_next().is_some() {}
             tasks.spawn(future);
         }

@@ -1,11 +1,12 @@
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
 };
 
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
+use parking_lot::{Mutex, MutexGuard};
 use quinn::{
     ClientConfig, Endpoint, ServerConfig, TransportConfig,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
@@ -105,8 +106,7 @@ fn client(tls: Arc<QuicClientConfig>, transport: Arc<TransportConfig>) -> Client
 
 /// Locks a mutex for a single map operation. Never hold the guard across an await.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Ignoring poisoning is safe: each holder of the lock makes a single call on the map.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl QuicShared {

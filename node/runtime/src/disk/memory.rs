@@ -7,10 +7,11 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use flotilla_base::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{Disk, DiskUsage, File, Stat};
 use crate::Entropy;
@@ -161,7 +162,7 @@ impl MemoryDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn make(&self, path: &Path, mode: u32, exclusive: bool) -> io::Result<Arc<dyn File>> {

@@ -4,11 +4,7 @@
 //! Invariant: a `PolicySnapshot` is used only for requests that see exactly the documents and settings from which it
 //! was built.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use flotilla_registry::{
     Settings,
@@ -18,6 +14,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::TtlCache;
 use flotilla_state::View;
+use parking_lot::{Mutex, MutexGuard};
 
 /// Maximum number of compiled policies in the cache. The largest take a few tens of KiB each.
 const MAX_COMPILED_POLICIES: usize = 2_000;
@@ -59,8 +56,7 @@ pub(super) struct IamIdentity {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Poisoning is harmless: each critical section is a single map call or assignment.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    mutex.lock()
 }
 
 impl PolicyCache {

@@ -11,7 +11,7 @@
 use std::{
     collections::{HashMap, hash_map::Entry},
     iter::repeat,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,6 +20,7 @@ use flotilla_oci::{Digest, Manifest, Name, Reference, Tag};
 use flotilla_registry::document::{Block, Documents};
 use flotilla_runtime::Clock;
 use flotilla_state::View;
+use parking_lot::Mutex;
 
 use crate::ServiceError;
 
@@ -121,8 +122,7 @@ impl Blocks {
 
     fn blocked_set(&self, view: &View) -> Result<Arc<BlockedSet>, StoreError> {
         let now = self.clock.now();
-        // Poisoning is harmless: only a completely computed set is ever stored.
-        let mut cached = self.blocked_set.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.blocked_set.lock();
         if let Some(blocked_set) = cached.as_ref()
             && Arc::ptr_eq(&blocked_set.documents, &view.documents)
             && (blocked_set.applied == view.applied || now.since(blocked_set.computed_at) < RECOMPUTE_INTERVAL)

@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::Arc,
 };
 
 use flotilla_base::{ByteLen, Secret, Timestamp, causes, codec};
@@ -21,6 +21,7 @@ use flotilla_registry::{
 use flotilla_runtime::{Host, Published, read_file, write_private_file};
 use flotilla_state::View;
 use flotilla_storage::{Keyring, KeyringError};
+use parking_lot::{Mutex, RwLock};
 
 const FORMAT: u8 = 1;
 /// Maximum size of the file. A thousand keys with a hundred versions each take a sixth of it.
@@ -79,7 +80,7 @@ impl KeyCopies {
     /// Copies the keys in `view`, and forgets those that were deleted. Returns `false` if the cluster's keyring cannot
     /// decrypt one of them yet.
     pub(super) fn follow(&self, view: &Published<View>) -> Result<bool, KeyCopiesError> {
-        let mut followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followed = self.followed.lock();
         let (documents, mut copies) = (view.load().documents.clone(), Copies::clone(&self.copies()));
         for (_, key) in followed.all::<KmsKey>() {
             if matches!(key.state, KeyState::PendingDeletion { .. }) && documents.key(key.id).is_none() {
@@ -94,7 +95,7 @@ impl KeyCopies {
 
     /// Forgets the `unused` keys, except those that `view` has.
     pub(super) fn forget(&self, unused: &BTreeSet<PublicKey>, view: &Published<View>) -> Result<(), KeyCopiesError> {
-        let _followed = self.followed.lock().unwrap_or_else(PoisonError::into_inner);
+        let _followed = self.followed.lock();
         let (former, mut copies) = (self.former(&view.load().documents), Copies::clone(&self.copies()));
         copies.retain(|public_key, _| !(unused.contains(public_key) && former.contains(public_key)));
         self.save(copies)
@@ -121,13 +122,13 @@ impl KeyCopies {
             let content = codec::encode(FORMAT, &copies).map_err(io::Error::other);
             let written = content.and_then(|content| write_private_file(&*self.host.disk, &self.path, &content));
             written.map_err(io_error("write", &self.path))?;
-            *self.copies.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(copies);
+            *self.copies.write() = Arc::new(copies);
         }
         Ok(())
     }
 
     fn copies(&self) -> Arc<Copies> {
-        self.copies.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.copies.read().clone()
     }
 
     pub(super) fn is_empty(&self) -> bool {

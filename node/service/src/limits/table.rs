@@ -1,8 +1,6 @@
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::HashMap;
 
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::{Bucket, Limit};
@@ -79,8 +77,7 @@ impl Table {
 
     fn lock(&self, key: u64) -> MutexGuard<'_, Shard> {
         let shard = usize::try_from(key).unwrap_or(0) % self.shards.len();
-        // Poisoning is harmless, because each bucket is a single number.
-        self.shards[shard].lock().unwrap_or_else(PoisonError::into_inner)
+        self.shards[shard].lock()
     }
 
     #[cfg(test)]

@@ -3,14 +3,12 @@
 //! - The client that triggered the prefetch keeps enough of its rate limits for real pulls. This matters because the
 //!   prefetch counts against those limits.
 
-use std::{
-    collections::HashMap,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::HashMap;
 
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Target;
+use parking_lot::Mutex;
 
 use super::{Prefetch, PrefetchError};
 use crate::Caller;
@@ -47,12 +45,6 @@ impl Cost {
     }
 }
 
-impl Admission {
-    fn pending(&self) -> MutexGuard<'_, HashMap<u64, Cost>> {
-        self.by_payer.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// A guard that keeps a request counted in [`Admission`] until the guard is dropped.
 pub(super) struct Admitted<'a> {
     admission: &'a Admission,
@@ -62,7 +54,7 @@ pub(super) struct Admitted<'a> {
 
 impl Drop for Admitted<'_> {
     fn drop(&mut self) {
-        let mut pending = self.admission.pending();
+        let mut pending = self.admission.by_payer.lock();
         let rest = pending.remove(&self.payer).unwrap_or_default().combine(self.cost, u64::saturating_sub);
         if rest.requests > 0 {
             pending.insert(self.payer, rest);
@@ -91,12 +83,12 @@ impl Prefetch {
             disk_bytes: if has_begun { 0 } else { size.0 },
             upstream_bytes: if has_begun && is_trusted { 0 } else { size.0 },
         };
-        let all = admission.pending().values().fold(cost, |sum, cost| sum.combine(*cost, u64::saturating_add));
+        let all = admission.by_payer.lock().values().fold(cost, |sum, cost| sum.combine(*cost, u64::saturating_add));
         if cost.disk_bytes > 0 && !self.blobs.fits_below_high_watermark(ByteLen(all.disk_bytes)).await.unwrap_or(false)
         {
             return Err(PrefetchError::NoRoom);
         }
-        let (payer, mut pending) = (limits.payer(caller), admission.pending());
+        let (payer, mut pending) = (limits.payer(caller), admission.by_payer.lock());
         let own = pending.get(&payer.key()).map_or(cost, |own| own.combine(cost, u64::saturating_add));
         if !limits.leaves_half(&payer, own.requests, ByteLen(own.upstream_bytes)) {
             return Err(PrefetchError::NoAllowance);

@@ -1,10 +1,8 @@
-use std::{
-    collections::{HashMap, VecDeque},
-    sync::{PoisonError, RwLock},
-};
+use std::collections::{HashMap, VecDeque};
 
 use bytes::Bytes;
 use flotilla_oci::Digest;
+use parking_lot::RwLock;
 
 /// Maximum total size of the cached manifests, enough for about ten thousand images.
 const CAPACITY_BYTES: usize = 32 << 20;
@@ -24,12 +22,11 @@ struct CacheEntries {
 
 impl ManifestCache {
     pub(super) fn get(&self, digest: &Digest) -> Option<Bytes> {
-        // Poisoning is harmless: an interrupted `put` only wastes some capacity.
-        self.0.read().unwrap_or_else(PoisonError::into_inner).manifests.get(digest).cloned()
+        self.0.read().manifests.get(digest).cloned()
     }
 
     pub(super) fn put(&self, digest: Digest, bytes: Bytes) {
-        let mut cache = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.0.write();
         if bytes.len() > CAPACITY_BYTES || cache.manifests.contains_key(&digest) {
             return;
         }

@@ -1,10 +1,11 @@
 use std::{
     collections::HashMap,
     hash::Hash,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
 };
 
 use flotilla_upstream::{Priority, SharedPriority};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Tracks the priority of upstream fetches that several requests share. Each fetch runs at the highest priority of the
@@ -22,8 +23,7 @@ pub(super) struct WorkPriority<K: Eq + Hash> {
 }
 
 fn lock<K: Eq + Hash>(table: &Table<K>) -> MutexGuard<'_, HashMap<K, Weak<WorkPriority<K>>>> {
-    // Poisoning is harmless: each critical section makes a single change to the map.
-    table.lock().unwrap_or_else(PoisonError::into_inner)
+    table.lock()
 }
 
 impl<K: Eq + Hash> Default for PriorityTable<K> {

@@ -10,16 +10,13 @@
 //! - A provisional image is served only while its cache rule is unchanged (invariant 6).
 //! - It is recorded only if its repository and tag have not changed since the upstream was asked (invariant 14).
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, Timestamp, store::StoreError};
 use flotilla_oci::{Name, Reference, Tag};
 use flotilla_registry::{Refusal, cache_rule::Target};
 use flotilla_state::{LinkBlob, Op};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     Freshness, ServedManifest, Source,
@@ -77,13 +74,8 @@ impl Provisional {
         Self { context, importer, kept: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, ProvisionalEntries> {
-        // Ignore poisoning. At worst, a panic leaves the `bytes` counter wrong, which only wastes some capacity.
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn find(&self, name: &Name, reference: &Reference) -> Option<Arc<ProvisionalImage>> {
-        let entries = self.lock();
+        let entries = self.kept.lock();
         let is_match = |entry: &&Arc<ProvisionalImage>| {
             entry.target.repository == *name
                 && match reference {
@@ -95,11 +87,11 @@ impl Provisional {
     }
 
     fn first_image(&self) -> Option<Arc<ProvisionalImage>> {
-        self.lock().images.front().cloned()
+        self.kept.lock().images.front().cloned()
     }
 
     fn first_link(&self) -> Option<(LinkBlob, OnRefused)> {
-        self.lock().links.front().cloned()
+        self.kept.lock().links.front().cloned()
     }
 
     /// Returns whether no image or blob link is still waiting to be recorded. Called by the background task that
@@ -108,7 +100,7 @@ impl Provisional {
     /// If the result is `true`, this call has marked the task as stopped, and the task must exit. Adding another image
     /// or link then starts a new task.
     fn is_done(&self) -> bool {
-        let mut entries = self.lock();
+        let mut entries = self.kept.lock();
         entries.has_recorder = !(entries.images.is_empty() && entries.links.is_empty());
         !entries.has_recorder
     }
@@ -130,7 +122,7 @@ impl Provisional {
             image: image.clone(),
             at,
         };
-        let mut entries = self.lock();
+        let mut entries = self.kept.lock();
         let bytes = entries.bytes + image.bytes.len() as u64;
         if entries.images.len() >= MAX_IMAGES || bytes > MAX_MANIFEST_BYTES.0 {
             return;
@@ -144,7 +136,7 @@ impl Provisional {
     /// Queues a link (the record that a repository has a blob) that could not be committed. Returns `false` if the
     /// queue is full.
     pub(super) fn keep_provisional_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
-        let mut entries = self.lock();
+        let mut entries = self.kept.lock();
         if entries.links.len() >= MAX_LINKS {
             return false;
         }
@@ -157,7 +149,7 @@ impl Provisional {
     /// Resumes or pauses the task that writes the queued entries to the replicated state.
     #[cfg(test)]
     pub(super) fn set_recording(self: &Arc<Self>, is_on: bool) {
-        let mut entries = self.lock();
+        let mut entries = self.kept.lock();
         entries.has_recorder = !is_on;
         self.ensure_recorder(entries);
     }
@@ -219,7 +211,7 @@ impl Provisional {
             if !self.record_image(&entry).await {
                 return false;
             }
-            let mut entries = self.lock();
+            let mut entries = self.kept.lock();
             entries.images.pop_front();
             entries.bytes = entries.bytes.saturating_sub(entry.image.bytes.len() as u64);
             self.context.metrics.unrecorded.dec();
@@ -230,7 +222,7 @@ impl Provisional {
                 Err(ServiceError::Refused(refusal)) => on_refused(&link, &refusal),
                 Err(_) => return false,
             }
-            self.lock().links.pop_front();
+            self.kept.lock().links.pop_front();
             self.context.metrics.unrecorded.dec();
         }
         true

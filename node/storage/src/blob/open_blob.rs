@@ -2,12 +2,13 @@
 //! which prevents its removal.
 
 use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+    Arc, OnceLock,
     atomic::{AtomicU32, AtomicU64, AtomicUsize, Ordering},
 };
 
 use flotilla_oci::Digest;
 use flotilla_runtime::File;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
@@ -92,7 +93,7 @@ impl OpenBlob {
     }
 
     pub(super) fn sums(&self) -> MutexGuard<'_, BlockSums> {
-        self.sums.lock().unwrap_or_else(PoisonError::into_inner)
+        self.sums.lock()
     }
 
     pub(super) fn is_pinned(&self) -> bool {

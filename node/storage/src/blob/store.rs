@@ -45,13 +45,14 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::Digest;
 use flotilla_runtime::{BoxFuture, Host};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
     time::Instant,
@@ -169,10 +170,6 @@ pub(super) struct Inner {
     started: Instant,
     /// The wall-clock time of `started`, for comparison with file modification times.
     pub(super) started_at: Timestamp,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn first_byte(digest: &Digest) -> u8 {
@@ -314,51 +311,51 @@ impl Inner {
     }
 
     pub(super) fn table(&self) -> MutexGuard<'_, BlobTable> {
-        lock(&self.table)
+        self.table.lock()
     }
 
     pub(super) fn space(&self) -> MutexGuard<'_, Space> {
-        lock(&self.space)
+        self.space.lock()
     }
 
     pub(super) fn lru(&self) -> MutexGuard<'_, SegmentedLru> {
-        lock(&self.lru)
+        self.lru.lock()
     }
 
     pub(super) fn marks(&self) -> MutexGuard<'_, PendingMarks> {
-        lock(&self.marks)
+        self.marks.lock()
     }
 
     pub(super) fn uploads(&self) -> MutexGuard<'_, Uploads> {
-        lock(&self.uploads)
+        self.uploads.lock()
     }
 
     pub(super) fn eviction_lock(&self) -> MutexGuard<'_, ()> {
-        lock(&self.eviction_lock)
+        self.eviction_lock.lock()
     }
 
     pub(super) fn last_unevictable_check(&self) -> MutexGuard<'_, Instant> {
-        lock(&self.last_unevictable_check)
+        self.last_unevictable_check.lock()
     }
 
     pub(super) fn eviction_log(&self) -> MutexGuard<'_, EvictionLog> {
-        lock(&self.eviction_log)
+        self.eviction_log.lock()
     }
 
     pub(super) fn damaged(&self) -> MutexGuard<'_, DamagedBlobs> {
-        lock(&self.damaged)
+        self.damaged.lock()
     }
 
     pub(super) fn quarantine_schedule(&self) -> MutexGuard<'_, Quarantine> {
-        lock(&self.quarantine)
+        self.quarantine.lock()
     }
 
     pub(super) fn unscanned(&self) -> MutexGuard<'_, Vec<u8>> {
-        lock(&self.unscanned)
+        self.unscanned.lock()
     }
 
     pub(super) fn written(&self) -> MutexGuard<'_, Vec<Digest>> {
-        lock(&self.written)
+        self.written.lock()
     }
 
     pub(super) fn lock_stripe(&self, digest: &Digest) -> MutexGuard<'_, ()> {
@@ -395,7 +392,7 @@ impl Inner {
     }
 
     pub(super) fn warn_full(&self) {
-        let mut last_full_warning = lock(&self.last_full_warning);
+        let mut last_full_warning = self.last_full_warning.lock();
         if last_full_warning.is_none_or(|last| last.elapsed() >= FULL_WARNING_INTERVAL) {
             *last_full_warning = Some(Instant::now());
             tracing::warn!(dir = %self.layout.dir().display(), "no room for blobs: pulls are passed through, pushes refused");

@@ -4,11 +4,12 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use flotilla_base::store::{Batch, Page, Row, Rows, StoreError, Table};
+use parking_lot::{Mutex, MutexGuard};
 use sled::Db;
 
 use super::{Inner, rows};
@@ -32,7 +33,7 @@ const IMAGE_OVERHEAD_BYTES: usize = 128;
 
 impl BeforeImages {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Saves the current values of the keys that `batch` is about to change, so that the snapshot can still read them.

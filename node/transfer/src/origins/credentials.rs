@@ -1,10 +1,7 @@
 //! Turns a cache rule's secret into the credential for its upstream. A secret is decrypted once per revision, not once
 //! per request.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::{collections::HashMap, sync::Arc};
 
 use flotilla_base::Secret as Bytes;
 use flotilla_registry::{
@@ -15,6 +12,7 @@ use flotilla_registry::{
 use flotilla_state::View;
 use flotilla_storage::Keyring;
 use flotilla_upstream::{Account, AwsKeys, Credential, Upstreams};
+use parking_lot::Mutex;
 use serde::Deserialize;
 
 /// Maximum number of decrypted secrets in the cache. The state cannot hold more secrets than this.
@@ -96,7 +94,7 @@ impl CredentialCache {
         if secret.pinned_host.as_ref() != Some(host) {
             return Err(CredentialError::NotPinned { secret: secret.name, host: host.clone() });
         }
-        let mut opened = self.lock();
+        let mut opened = self.decrypted.lock();
         if let Some(opened) = opened.get(&secret.name)
             && opened.suffix == secret.suffix
             && opened.revision == secret.revision
@@ -120,7 +118,7 @@ impl CredentialCache {
 
     /// Removes a deleted secret from the cache, and drops its account's client and tokens.
     fn forget(&self, id: &str, upstreams: &Upstreams) {
-        let mut opened = self.lock();
+        let mut opened = self.decrypted.lock();
         for reading in SecretId::candidates(id) {
             if let Some(DecryptedSecret { account: Ok(account), .. }) = opened.remove(&reading.name) {
                 upstreams.forget(&account);
@@ -138,11 +136,6 @@ impl CredentialCache {
         let value = opened.ok().and_then(|plaintext| SecretValue::from_plaintext(&plaintext));
         let value = value.ok_or_else(|| CredentialError::Undecryptable(name()))?;
         parse(value.bytes()).map_err(|why| CredentialError::Syntax { secret: name(), why })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, DecryptedSecret>> {
-        // Ignoring poisoning is safe: each entry is inserted in one step, and a missing entry is decrypted again.
-        self.decrypted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,12 +7,13 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use flotilla_base::ByteLen;
 use flotilla_upstream::Priority;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::Instant,
@@ -60,7 +61,7 @@ impl FillQuotas {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, usize>> {
-        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+        self.running.lock()
     }
 
     /// Takes a slot for a download from `host`. Returns `None` if the upstream's quota is used up.
@@ -132,7 +133,7 @@ impl HostSlots {
 
 impl PassThroughLimiter {
     fn slots_for(&self, site: &UpstreamHost) -> Arc<HostSlots> {
-        let mut hosts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut hosts = self.0.lock();
         if let Some(slots) = hosts.get(&site.host).and_then(Weak::upgrade) {
             return slots;
         }
@@ -239,7 +240,7 @@ mod tests {
         assert!(passes.acquire(&site("a"), SIGNED_IN).await.is_some());
         drop(second);
         drop(passes.try_acquire(&site("c"), SIGNED_IN));
-        assert_eq!(passes.0.lock().unwrap().len(), 1, "hosts that nothing passes from are forgotten");
+        assert_eq!(passes.0.lock().len(), 1, "hosts that nothing passes from are forgotten");
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_oci::{Digest, Name};
@@ -6,6 +6,7 @@ use flotilla_registry::{NodeState, Settings, cache_rule::CacheRules, document::D
 use flotilla_runtime::Published;
 use flotilla_state::View;
 use flotilla_storage::Evictable;
+use parking_lot::Mutex;
 
 use crate::{
     Handovers,
@@ -83,7 +84,7 @@ impl EvictionPolicy {
     }
 
     fn without_upstream(&self, view: &View) -> Result<Arc<[Name]>, StoreError> {
-        let mut without_upstream = self.without_upstream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut without_upstream = self.without_upstream.lock();
         if let Some(known) = without_upstream.as_ref().filter(|known| known.is_current_for(view)) {
             return Ok(known.repositories.clone());
         }

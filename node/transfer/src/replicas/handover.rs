@@ -3,17 +3,14 @@
 //! The nodes that must store the blob read their copies and check them against the digest. Checking only the file's
 //! name and length would miss damage.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_runtime::{ByteStream, TtlCache};
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 use crate::{Transfer, keepers};
@@ -121,7 +118,7 @@ impl Handovers {
     /// its own. If not, queues the blob for such a verification in the background.
     pub(crate) fn is_confirmed(&self, digest: &Digest) -> bool {
         let is_confirmed = self.confirmed.get(digest).is_some();
-        let mut pending = self.pending();
+        let mut pending = self.pending.lock();
         if !is_confirmed && pending.len() < MAX_BLOBS {
             pending.insert(*digest);
             self.work_available.notify_one();
@@ -130,11 +127,7 @@ impl Handovers {
     }
 
     pub(crate) fn is_busy(&self) -> bool {
-        !self.pending().is_empty()
-    }
-
-    fn pending(&self) -> MutexGuard<'_, BTreeSet<Digest>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        !self.pending.lock().is_empty()
     }
 }
 
@@ -161,7 +154,7 @@ impl Transfer {
     }
 
     async fn confirm_pending(&self, handovers: &Handovers) {
-        let pending: BTreeSet<Digest> = handovers.pending().iter().take(BATCH_SIZE).copied().collect();
+        let pending: BTreeSet<Digest> = handovers.pending.lock().iter().take(BATCH_SIZE).copied().collect();
         let mut any_confirmed = false;
         for digest in &pending {
             let keepers = self.other_keepers(digest);
@@ -174,7 +167,7 @@ impl Transfer {
         if any_confirmed {
             self.core.blobs.reconsider_unevictable();
         }
-        handovers.pending().retain(|digest| !pending.contains(digest));
+        handovers.pending.lock().retain(|digest| !pending.contains(digest));
     }
 
     /// Returns the other nodes that must keep the blob permanently. The list is empty if the blob is only cached.

@@ -1,13 +1,11 @@
 //! The cache of bearer tokens. Concurrent requests for the same scope share one fetch. A token is used for 80 % of its
 //! lifetime, and dropped when it is rejected.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use flotilla_runtime::{Flight, SingleFlight};
 use http::HeaderValue;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 use url::Url;
@@ -82,14 +80,14 @@ impl TokenCache {
                     }
                     let fetched = fetch().await;
                     if let Ok(token) = &fetched {
-                        self.lock().insert(key.clone(), token.clone());
+                        self.cache.lock().insert(key.clone(), token.clone());
                     }
                     let granted = match (fetched, stored) {
                         // The service is failing, but the old token is still valid. Keep using it for a while, so that
                         // not every request waits for the service to fail again.
                         (Err(UpstreamError::Unavailable { .. } | UpstreamError::Throttled { .. }), Some(token)) => {
                             let refresh_at = Instant::now() + REFRESH_RETRY_DELAY;
-                            self.lock().insert(key.clone(), Token { refresh_at, ..token.clone() });
+                            self.cache.lock().insert(key.clone(), Token { refresh_at, ..token.clone() });
                             Ok((token, true))
                         }
                         (fetched, _) => fetched.map(|token| (token, false)),
@@ -109,26 +107,20 @@ impl TokenCache {
     }
 
     fn unexpired(&self, key: &TokenKey) -> Option<Token> {
-        self.lock().get(key).filter(|token| Instant::now() < token.expires_at).cloned()
+        self.cache.lock().get(key).filter(|token| Instant::now() < token.expires_at).cloned()
     }
 
     /// Drops all tokens of `account`.
     pub(crate) fn drop_account(&self, account: u64) {
-        self.lock().retain(|key| key.account != account);
+        self.cache.lock().retain(|key| key.account != account);
     }
 
     /// Drops `token`, unless it has already been replaced.
     pub(crate) fn drop_refused(&self, key: &TokenKey, token: &Token) {
-        let mut cache = self.lock();
+        let mut cache = self.cache.lock();
         if cache.get(key).is_some_and(|stored| stored.header == token.header) {
             cache.remove(key);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LruMap<TokenKey, Token>> {
-        // Ignoring poisoning is safe: each holder of the lock makes a single call on the cache. At worst a token is
-        // lost, and is fetched again.
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,12 +1,10 @@
 //! A circuit breaker: stops requests to an upstream that has failed repeatedly, then probes it with one request at a
 //! time.
 
-use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_runtime::Backoff;
+use parking_lot::{Mutex, MutexGuard};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
@@ -101,8 +99,7 @@ impl Breaker {
     }
 
     fn lock(&self) -> MutexGuard<'_, BreakerState> {
-        // The state stays valid after a panic, because no critical section can panic between two writes.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

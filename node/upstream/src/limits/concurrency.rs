@@ -1,8 +1,6 @@
-use std::{
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
+use parking_lot::RwLock;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::timeout,
@@ -36,11 +34,11 @@ impl NodeShareLimiter {
     }
 
     pub(crate) fn current(&self) -> Arc<ConcurrencyLimiter> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).1.clone()
+        self.current.read().1.clone()
     }
 
     pub(crate) fn share_among(&self, nodes: usize) {
-        let mut now = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut now = self.current.write();
         let share = Self::share(self.concurrency, nodes);
         if Self::share(self.concurrency, now.0) != share {
             *now = (nodes, Arc::new(ConcurrencyLimiter::new(share, self.request_timeout, self.blob_timeout)));

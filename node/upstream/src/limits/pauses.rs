@@ -1,12 +1,10 @@
 //! Pauses an account's requests after the upstream has answered 429. A pause applies to one kind of request, such as
 //! HEAD. Nodes share their pauses, so that all of them wait.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use flotilla_runtime::Backoff;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Maximum length of a pause, so that a mistaken `Retry-After` cannot block an upstream for a day.
@@ -46,12 +44,6 @@ struct PauseEnds {
 }
 
 impl Pauses {
-    fn lock(&self) -> MutexGuard<'_, PauseEnds> {
-        // Ignoring poisoning is safe: code that holds the lock only assigns whole values, so a panic leaves none
-        // half-changed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Begins the pause after a 429, and returns its length. If the upstream has `requested` no wait, the pause doubles
     /// for as long as the upstream keeps refusing.
     pub(crate) fn note_throttled(&self, kind: RequestKind, requested: Option<Duration>) -> Duration {
@@ -62,11 +54,11 @@ impl Pauses {
 
     /// Records a response other than 429, after which a guessed pause is short again.
     pub(crate) fn note_accepted(&self, kind: RequestKind) {
-        self.lock().guessed[kind as usize] = None;
+        self.0.lock().guessed[kind as usize] = None;
     }
 
     fn guess(&self, kind: RequestKind) -> Duration {
-        let (now, guessed) = (Instant::now(), &mut self.lock().guessed[kind as usize]);
+        let (now, guessed) = (Instant::now(), &mut self.0.lock().guessed[kind as usize]);
         let wait = match *guessed {
             // The request was sent before this pause began, so it does not show that the pause is too short.
             Some((_, end)) if now < end => return end - now,
@@ -78,14 +70,14 @@ impl Pauses {
     }
 
     pub(crate) fn begin(&self, kind: RequestKind, wait: Duration) {
-        let mut ends = self.lock();
+        let mut ends = self.0.lock();
         prolong(&mut ends.own[kind as usize], wait);
         ends.requested[kind as usize] = Instant::now().checked_add(wait);
     }
 
     /// Records a pause reported by another node. Kinds that this program does not know are ignored.
     pub(crate) fn add_from_peer(&self, kind: u8, wait: Duration) {
-        if let Some(end) = self.lock().from_peers.get_mut(usize::from(kind)) {
+        if let Some(end) = self.0.lock().from_peers.get_mut(usize::from(kind)) {
             prolong(end, wait);
         }
     }
@@ -93,7 +85,7 @@ impl Pauses {
     /// Returns `None` if this kind of request may be sent to the upstream. During a pause, returns how long clients
     /// should wait before they retry.
     pub(crate) fn left(&self, kind: RequestKind) -> Option<Duration> {
-        let ends = self.lock();
+        let ends = self.0.lock();
         let pause = remaining(ends.own[kind as usize].max(ends.from_peers[kind as usize]))?;
         Some(pause.max(remaining(ends.requested[kind as usize]).unwrap_or_default()))
     }
@@ -101,7 +93,7 @@ impl Pauses {
     /// Returns the pauses that the upstream has imposed on this node directly. Each item is a kind of request and the
     /// time left in its pause. Pauses reported by other nodes are left out.
     pub(crate) fn own(&self) -> impl Iterator<Item = (u8, Duration)> + use<> {
-        let own = self.lock().own;
+        let own = self.0.lock().own;
         KINDS.into_iter().filter_map(move |kind| Some((kind as u8, remaining(own[kind as usize])?)))
     }
 }

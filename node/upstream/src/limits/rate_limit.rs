@@ -1,12 +1,10 @@
 //! Tracks how much of an account's rate limit is left, as the upstream last reported it. For example, Docker Hub limits
 //! the number of manifest GETs and reports how many remain.
 
-use std::{
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::time::Duration;
 
 use http::HeaderMap;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::requests::headers;
@@ -30,11 +28,6 @@ struct RateLimitReport {
 }
 
 impl RateLimitTracker {
-    fn lock(&self) -> MutexGuard<'_, Option<RateLimitReport>> {
-        // The value stays valid after a panic, because it is only ever replaced as a whole.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records the rate limit that a response reports. Does nothing unless the headers give both the limit and the
     /// number of requests left.
     pub(crate) fn update(&self, headers: &HeaderMap) {
@@ -42,13 +35,13 @@ impl RateLimitTracker {
         let Some(remaining) = headers::rate_limit_remaining(headers) else { return };
         let until = headers::rate_limit_reset(headers).or(window).unwrap_or(MAX_REPORT_AGE).min(MAX_REPORT_AGE);
         let remaining = u64::try_from(remaining).unwrap_or(0);
-        *self.lock() = Some(RateLimitReport { limit, remaining, until: Instant::now() + until });
+        *self.0.lock() = Some(RateLimitReport { limit, remaining, until: Instant::now() + until });
     }
 
     /// Returns how much of the rate limit is left, as the upstream last reported it. Returns `None` if there is no
     /// report or it has expired.
     pub(crate) fn remaining(&self) -> Option<u64> {
-        (*self.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
+        (*self.0.lock()).filter(|report| report.until > Instant::now()).map(|report| report.remaining)
     }
 
     /// Returns how long anonymous callers must wait before they may use the upstream again, or `None` if they may use
@@ -57,7 +50,7 @@ impl RateLimitTracker {
     /// They must wait when less than a tenth of the upstream's rate limit is left. That rest is reserved for signed-in
     /// callers and for checking cached tags.
     pub(crate) fn reserved_for(&self) -> Option<Duration> {
-        let RateLimitReport { limit, remaining, until } = (*self.lock())?;
+        let RateLimitReport { limit, remaining, until } = (*self.0.lock())?;
         let left = until.saturating_duration_since(Instant::now());
         (remaining.saturating_mul(RESERVE_DIVISOR) < limit && !left.is_zero()).then_some(left)
     }

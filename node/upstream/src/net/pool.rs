@@ -5,7 +5,7 @@
 
 use std::{
     collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
@@ -14,6 +14,7 @@ use flotilla_runtime::Tasks;
 use http_body_util::Full;
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     time::{Instant, sleep},
@@ -61,7 +62,7 @@ struct IdleConnections {
 impl Pool {
     /// Takes the most recently used idle connection for `key`. Skips connections for which `permits` returns `false`.
     pub(crate) fn take(&self, key: &PoolKey, permits: impl Fn(RemoteEnd) -> bool) -> Option<Connection> {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         idle.prune();
         let connections = idle.by_key.get_mut(key)?;
         let at = connections.iter().rposition(|(connection, _)| permits(connection.peer))?;
@@ -74,7 +75,7 @@ impl Pool {
     }
 
     pub(crate) fn put(&self, key: PoolKey, connection: Connection) {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         if !idle.closed && idle.len < MAX_IDLE && !connection.sender.is_closed() {
             idle.by_key.entry(key).or_default().push((connection, Instant::now()));
             idle.len += 1;
@@ -82,18 +83,13 @@ impl Pool {
     }
 
     fn prune(&self) {
-        self.lock().prune();
+        self.0.lock().prune();
     }
 
     /// Closes all idle connections, and stops pooling new ones.
     fn close(&self) {
-        let mut idle = self.lock();
+        let mut idle = self.0.lock();
         *idle = IdleConnections { closed: true, ..IdleConnections::default() };
-    }
-
-    fn lock(&self) -> MutexGuard<'_, IdleConnections> {
-        // Ignore poisoning. `by_key` and `len` always agree, because nothing can panic between their updates.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,15 +1,12 @@
 //! `flotilla cache warm`: fetches images into the cache before a rollout pulls them.
 
-use std::{
-    path::PathBuf,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
 use clap::Args;
 use flotilla_aws::flotilla::{StartWarmingInput, WarmImage, WarmImageInput, WarmImageOutput};
 use flotilla_base::ByteLen;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use serde::Serialize;
 use tokio::time::Instant;
 
@@ -133,7 +130,7 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
         .buffered(IMAGES_AT_ONCE)
         .collect::<Vec<_>>()
         .await;
-    bar.into_inner().unwrap_or_else(PoisonError::into_inner).progress.end();
+    bar.into_inner().progress.end();
     let failures = warmed.iter().filter(|image| image.failure.is_some()).count();
     let warmed = WarmedImages { images: warmed };
     let mut report = session.report(&warmed, || text(&warmed.images));
@@ -162,7 +159,7 @@ async fn warm(
                     last_progress = Instant::now();
                 }
                 last = output;
-                bar.lock().unwrap_or_else(PoisonError::into_inner).show(at, &last);
+                bar.lock().show(at, &last);
                 if last.done {
                     break None;
                 }

@@ -56,7 +56,7 @@ impl Replicas {
     /// Builds an event for each damaged or repaired blob that has not been reported yet. Each event names images that
     /// contain the blob. The same names are also added to this node's integrity report.
     async fn build_damage_events(&self) -> Vec<EventKind> {
-        let changes: Vec<(Digest, CopyState)> = self.damage.state().unreported.iter().copied().collect();
+        let changes: Vec<(Digest, CopyState)> = self.damage.state.lock().unreported.iter().copied().collect();
         if changes.is_empty() {
             return Vec::new();
         }
@@ -67,7 +67,7 @@ impl Replicas {
             tracing::warn!(error = causes(&error), "failed to look up the images of damaged blobs");
             Images::new()
         });
-        let state = &mut *self.damage.state();
+        let state = &mut *self.damage.state.lock();
         state.unreported.drain(..changes.len());
         for blob in state.open.values_mut().map(|open| &mut open.blob).chain(&mut state.closed) {
             if let Some(repositories) = images.get(&blob.digest) {

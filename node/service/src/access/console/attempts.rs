@@ -1,12 +1,9 @@
 //! Limits the failed sign-ins of each client.
 
-use std::{
-    net::IpAddr,
-    sync::{Mutex, PoisonError},
-    time::Duration,
-};
+use std::{net::IpAddr, time::Duration};
 
 use flotilla_runtime::TtlCache;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::audit::client_network;
@@ -36,7 +33,7 @@ impl AttemptLimiter {
     /// client has none left.
     pub(super) fn begin(&self, source: Option<IpAddr>) -> Result<Attempt, Duration> {
         let (client, now) = (source.map(client_network), Instant::now());
-        let windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = self.0.lock();
         let (window_end, attempts) = windows.get(&client).unwrap_or((now + WINDOW, 0));
         if attempts >= MAX_FAILURES {
             return Err(window_end - now);
@@ -46,7 +43,7 @@ impl AttemptLimiter {
     }
 
     pub(super) fn give_back(&self, Attempt { client, window_end }: Attempt) {
-        let windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let windows = self.0.lock();
         match windows.get(&client).filter(|(end, _)| *end == window_end) {
             Some((_, 0 | 1)) => windows.remove(&client),
             Some((_, attempts)) => windows.put(client, (window_end, attempts - 1), window_end - Instant::now()),

@@ -2,7 +2,7 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
@@ -10,6 +10,7 @@ use flotilla_base::causes;
 use flotilla_registry::{document::Documents, kms::KmsKey};
 use flotilla_runtime::Host;
 use flotilla_storage::BlobStore;
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::DataKeys;
@@ -65,7 +66,7 @@ impl DataKeys {
     }
 
     fn has_all_copies(&self, documents: &Arc<Documents>) -> bool {
-        let saved_for = self.copying.get().map(|it| it.saved_for.lock().unwrap_or_else(PoisonError::into_inner));
+        let saved_for = self.copying.get().map(|it| it.saved_for.lock());
         saved_for.is_some_and(|saved_for| saved_for.as_ref().is_some_and(|saved| Arc::ptr_eq(saved, documents)))
     }
 
@@ -79,7 +80,7 @@ impl DataKeys {
 
     fn attempt_to_save(&self) -> bool {
         let Some(copying) = self.copying.get() else { return true };
-        let mut has_failed = copying.attempt.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut has_failed = copying.attempt.lock();
         let documents = self.view.load().documents.clone();
         let save = || -> Result<bool, KeyCopiesError> {
             if let Some(copies) = copying.copies.get() {
@@ -97,7 +98,7 @@ impl DataKeys {
             tracing::warn!(error = causes(error), "failed to save this node's copies of the keys of its blobs");
         }
         if matches!(saved, Ok(true)) {
-            *copying.saved_for.lock().unwrap_or_else(PoisonError::into_inner) = Some(documents);
+            *copying.saved_for.lock() = Some(documents);
         }
         saved.is_ok()
     }

@@ -3,13 +3,14 @@
 use std::{
     io,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use flotilla_base::{ByteLen, Timestamp, causes, text};
 use flotilla_runtime::{Disk, Flight, Host, SingleFlight, read_file};
 use flotilla_upstream::Upstreams;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -200,7 +201,6 @@ impl Issuers {
 
 impl Issuer {
     fn cached(&self) -> MutexGuard<'_, CachedKeys> {
-        // Poisoning is harmless, because the value is only ever replaced entirely.
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cached.lock()
     }
 }

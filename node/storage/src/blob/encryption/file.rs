@@ -10,7 +10,7 @@ use std::{
     cell::RefCell,
     io,
     sync::{
-        Arc, PoisonError, RwLock, RwLockWriteGuard,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -19,6 +19,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKe
 use flotilla_base::Secret;
 use flotilla_registry::kms::PublicKey;
 use flotilla_runtime::{Entropy, File};
+use parking_lot::RwLock;
 
 use super::slots::{self, HEADER_BYTES, PrivateKeys, Slots, damaged};
 use crate::blob::write::resume::read_at;
@@ -95,10 +96,6 @@ impl EncryptedFile {
             }
         }
         Ok(())
-    }
-
-    fn lock_tail(&self) -> RwLockWriteGuard<'_, Tail> {
-        self.tail.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the plain bytes of the unfinished frame out of `tail`, or reads them from the disk.
@@ -178,7 +175,7 @@ impl EncryptedFile {
         }
         let tail = match self.tail.try_read() {
             Ok(tail) => tail,
-            Err(_) if may_wait => self.tail.read().unwrap_or_else(PoisonError::into_inner),
+            Err(_) if may_wait => self.tail.read(),
             Err(_) => return Ok(None),
         };
         // The writer may have filled and written the frame since the length was read.
@@ -220,7 +217,7 @@ impl File for EncryptedFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let mut tail = self.lock_tail();
+        let mut tail = self.tail.write();
         if offset != self.len.load(Ordering::Acquire) {
             return Err(io::Error::other("an encrypted file can only be appended to"));
         }
@@ -245,7 +242,7 @@ impl File for EncryptedFile {
 
     /// Cuts the file at the start of a frame, or at its end.
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let (mut tail, current) = (self.lock_tail(), self.len.load(Ordering::Acquire));
+        let (mut tail, current) = (self.tail.write(), self.len.load(Ordering::Acquire));
         if len == current && tail.is_unwritten {
             return Ok(());
         }
@@ -264,7 +261,7 @@ impl File for EncryptedFile {
 
     fn sync(&self) -> io::Result<()> {
         {
-            let mut tail = self.lock_tail();
+            let mut tail = self.tail.write();
             if let Tail { bytes: Some(bytes), is_unwritten: true } = &*tail {
                 let (start, mut frame) = (frame_start(self.len.load(Ordering::Acquire)), Vec::new());
                 self.encrypt(start, bytes, &mut frame)?;

@@ -8,12 +8,13 @@
 use std::{
     ops::Range,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use crate::blob::integrity::pieces::PIECE_BYTES;
 
@@ -152,8 +153,8 @@ impl BufferPool {
         Buffer { bytes, part: 0..len, pool: self.clone(), guard: None }
     }
 
-    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<Vec<u8>>> {
-        self.0.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle(&self) -> std::sync<'_, Vec<Vec<u8>>> {
+        self.0.idle.lock()
     }
 }
 

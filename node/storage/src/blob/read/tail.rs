@@ -2,12 +2,10 @@
 //! not read the disk. All tails share one memory budget, which bounds their total size however many downloads are
 //! running.
 
-use std::{
-    collections::VecDeque,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::collections::VecDeque;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::buffers::{BufferPool, Reservation, SMALL_BYTES};
 
@@ -25,11 +23,6 @@ struct CachedChunk {
 }
 
 impl Tail {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<CachedChunk>> {
-        // Ignoring poisoning is safe: each chunk is valid on its own, and a missing chunk is read from the disk.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Caches the bytes written at offset `from`, dropping the oldest chunks if necessary.
     ///
     /// Small chunks are not cached. A small chunk may be a slice of a large network buffer, and would keep that whole
@@ -38,7 +31,7 @@ impl Tail {
         if (bytes.len() as u64) < SMALL_BYTES {
             return;
         }
-        let mut chunks = self.lock();
+        let mut chunks = self.0.lock();
         let mut sum = bytes.len() + chunks.iter().map(|part| part.bytes.len()).sum::<usize>();
         while sum > MAX_TAIL_BYTES
             && let Some(oldest) = chunks.pop_front()
@@ -52,7 +45,7 @@ impl Tail {
 
     /// Returns the bytes from `from` to `upto` or to the end of their cached chunk, whichever comes first.
     pub(in crate::blob) fn get(&self, from: u64, upto: u64) -> Option<Bytes> {
-        let chunks = self.lock();
+        let chunks = self.0.lock();
         let part = chunks.iter().rev().find(|part| part.from <= from)?;
         let upto = upto.min(part.from + part.bytes.len() as u64);
         let at = |offset: u64| usize::try_from(offset - part.from).unwrap_or(usize::MAX);
@@ -60,7 +53,7 @@ impl Tail {
     }
 
     pub(in crate::blob) fn clear(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 }
 

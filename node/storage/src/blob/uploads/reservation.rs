@@ -1,9 +1,8 @@
 //! Reserves space for uploads in the store's space accounting.
 
-use std::{
-    path::Path,
-    sync::{Mutex, MutexGuard, PoisonError},
-};
+use std::path::Path;
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     super::{layout, store::Inner},
@@ -26,7 +25,7 @@ impl UploadReservation {
     }
 
     pub(super) fn lock(room: &Mutex<Self>) -> MutexGuard<'_, Self> {
-        room.lock().unwrap_or_else(PoisonError::into_inner)
+        room.lock()
     }
 }
 

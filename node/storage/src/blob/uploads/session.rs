@@ -1,14 +1,12 @@
 //! An upload session, and the handle that gives one request exclusive access to it.
 
-use std::{
-    path::PathBuf,
-    sync::{Arc, Mutex as Lock, PoisonError},
-};
+use std::{path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, Host};
+use parking_lot::Mutex as Lock;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard, oneshot},
     time::Instant,
@@ -52,11 +50,11 @@ impl UploadSession {
     }
 
     pub(super) fn last_active(&self) -> Instant {
-        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_active.lock()
     }
 
     fn touch(&self) {
-        *self.last_active.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_active.lock() = Instant::now();
     }
 }
 

@@ -4,10 +4,9 @@
 //! Invariant: once one sync has failed, all later syncs fail. The kernel reports a write-back error only once, and does
 //! not write the affected pages again.
 
-use std::sync::{
-    Mutex, PoisonError,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use parking_lot::Mutex;
 
 use crate::blob::StorageError;
 
@@ -41,7 +40,7 @@ impl BackgroundSync {
     /// # Errors
     /// Fails if this sync or an earlier one failed.
     pub(in crate::blob) fn run(&self, sync: impl FnOnce() -> Result<(), StorageError>) -> Result<(), StorageError> {
-        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.failed.lock();
         if failed.is_none() {
             *failed = sync().err();
         }

@@ -6,11 +6,12 @@
 use std::{
     collections::VecDeque,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     task::{Context, Waker},
 };
 
 use flotilla_runtime::{Blocking, Host};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::blob::{StorageError, integrity::pieces::BlobChunk};
@@ -74,7 +75,7 @@ struct State<W> {
 
 impl<W> Shared<W> {
     fn lock(&self) -> MutexGuard<'_, State<W>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

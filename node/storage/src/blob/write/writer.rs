@@ -1,10 +1,11 @@
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use aws_lc_rs::digest;
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest};
 use flotilla_runtime::{Blocking, File};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::{
@@ -228,7 +229,7 @@ impl WriteGuard {
     }
 
     pub(in crate::blob) fn progress(&self) -> MutexGuard<'_, WriteProgress> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     /// Records that the file has `total` bytes, of which `new` were added since the last call.
@@ -269,7 +270,7 @@ impl WriteGuard {
 
 impl Drop for WriteGuard {
     fn drop(&mut self) {
-        let progress = std::mem::take(self.progress.get_mut().unwrap_or_else(PoisonError::into_inner));
+        let progress = std::mem::take(self.progress.get_mut());
         self.blob.tail.clear();
         let mut space = self.inner.space();
         space.reserved_bytes = space.reserved_bytes.saturating_sub(self.blob.len);

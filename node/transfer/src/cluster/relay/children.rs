@@ -1,17 +1,14 @@
 //! Tracks the nodes to which this node is forwarding blobs, and the rollouts of which it is the source. All of this is
 //! only in memory.
 
-use std::{
-    collections::HashMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_placement::{Rank, Rollout};
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::TtlCache;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::{sync::oneshot, time::Instant};
 
 use crate::{cluster::frames::End, fill::Fill};
@@ -68,8 +65,7 @@ impl Default for Children {
 
 impl Children {
     fn lock(&self) -> MutexGuard<'_, HashMap<RolloutKey, Vec<Child>>> {
-        // Ignoring poisoning is safe: any list of children is valid.
-        self.children.lock().unwrap_or_else(PoisonError::into_inner)
+        self.children.lock()
     }
 
     /// Returns whether this node is forwarding no blob at all.
@@ -92,7 +88,7 @@ impl Children {
             self.rollouts.put(key.clone(), shared.clone(), ROLLOUT_TTL);
             shared
         };
-        let mut rollout = rollout.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rollout = rollout.lock();
         change(&mut rollout, u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
