@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 use flotilla_admin::{Admitted, EnrolAnswer, EnrolRequest, RejoinParams};
 use flotilla_base::{Epoch, NodeId, causes};
 use flotilla_consensus::{Consensus, RestartReason};
-use flotilla_peer::{EnrolError, FaultKind, IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
+use flotilla_peer::{IDENTITY_FOLDER, NodeIdentity, NodeKey, enrol};
 use flotilla_recovery::divergence_point;
 use flotilla_runtime::Host;
 use flotilla_storage::data_folder::DataFolder;
@@ -138,21 +138,11 @@ pub(crate) async fn rejoin(
         http_addresses: addresses.http.clone(),
         max_level,
     };
-    let plain_rejoin = EnrolRequest::Rejoin(Box::new(ask.clone())).encode().map_err(MemberError::Answer)?;
-    let mut request = match is_lost {
-        true => EnrolRequest::Return(Box::new(ask)).encode().map_err(MemberError::Answer)?,
-        false => plain_rejoin.clone(),
-    };
+    let request = if is_lost { EnrolRequest::Return(Box::new(ask)) } else { EnrolRequest::Rejoin(Box::new(ask)) };
+    let request = request.encode().map_err(MemberError::Answer)?;
     let admitted = loop {
         match enrol::renew(&seeds, &pins, &identity, request.clone()).await {
             Ok(answer) => break admitted(&identity, &answer)?,
-            // The other node runs an older release that does not understand the `Return` request, so send `Rejoin`
-            // instead. `Return` only adds a check that is needed after a disaster recovery. Skipping it is safe,
-            // because that release has no disaster recovery.
-            Err(EnrolError::Fault { source, .. }) if source.kind == FaultKind::Malformed && request != plain_rejoin => {
-                request = plain_rejoin.clone();
-                continue;
-            }
             Err(error) if error.is_permanent() => return Err(MemberError::Enrol(error)),
             Err(error) => tracing::info!(error = causes(&error), "waiting for a node of the cluster"),
         }
