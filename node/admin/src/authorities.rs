@@ -59,7 +59,7 @@ impl Authorities {
     /// founded, and when a standalone node is first configured to accept other nodes.
     ///
     /// # Errors
-    /// Fails if the authority cannot be generated or committed, or if the cluster version is below 3.
+    /// Fails if the authority cannot be generated or committed.
     pub async fn create_first(&self) -> Result<(), ServiceError> {
         // Catch up with the leader first, because another node may have created the authority already.
         self.proposer.barrier().await?;

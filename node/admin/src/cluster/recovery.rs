@@ -35,8 +35,6 @@ const SAFE_COPIES: usize = 2;
 ///
 /// This must stay below two minutes, after which the command line client gives up.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
-/// The lowest version (level) of the cluster's state format that supports promoting a node for disaster recovery.
-const MIN_PROMOTION_LEVEL: u16 = 5;
 
 /// The current disaster recovery status: which regions have which changes and blobs.
 #[derive(Clone, Debug)]
@@ -285,13 +283,7 @@ impl Cluster {
 
     async fn run_promotion(&self, options: &PromotionOptions) -> Result<PromotionOutcome, ServiceError> {
         let view = self.view.load();
-        let cluster = view.meta.cluster.filter(|_| view.meta.level >= MIN_PROMOTION_LEVEL);
-        let cluster = cluster.ok_or_else(|| {
-            ServiceError::NotNow(format!(
-                "the cluster is at level {}, and this needs {MIN_PROMOTION_LEVEL}",
-                view.meta.level
-            ))
-        })?;
+        let cluster = view.meta.cluster.ok_or_else(|| ServiceError::NotNow("no cluster is founded here yet".into()))?;
         let participants = self.participants(&view, options)?;
         let consent = self.collect_promises(&view, &participants, options).await?;
         let promotion = Promotion {
