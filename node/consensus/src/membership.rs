@@ -259,7 +259,6 @@ impl MembershipManager {
         let raise_to = since.filter(|since| since.elapsed() >= self.upgrade_after).map(|_| common_level);
         MembershipSnapshot {
             own: self.leader_client.writer.node,
-            level: view.meta.level,
             voters,
             group,
             may_hand_over: leader_state.last_hand_over.is_none_or(|at| at.elapsed() >= HAND_OVER_RETRY_DELAY),

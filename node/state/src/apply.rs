@@ -40,7 +40,7 @@ use serde::Serialize;
 use crate::{
     Command, CommandBatch, MAX_LEVEL, Meta, Op, Outcome, Overlay, Reply, Tables,
     format::{KEY_COUNTERS, KEY_META, META},
-    meta::Counters,
+    meta::{Counters, MIN_LEVEL},
 };
 
 /// A fatal error that stops the node. A refused operation is not fatal: its `Refusal` is a normal reply, and is the
@@ -51,6 +51,8 @@ pub enum ApplyError {
     Store(#[from] StoreError),
     #[error("the log holds a command of version {0}, which this program does not know: upgrade it")]
     Unknown(u8),
+    #[error("the cluster is at level {0}, which no release supports: the lowest level is {MIN_LEVEL}")]
+    LevelTooLow(u16),
     #[error("a committed command cannot be read: upgrade this program, or restore this node from the others")]
     Undecodable(#[source] CodecError),
 }
@@ -79,6 +81,7 @@ pub fn apply_at_level(overlay: &mut Overlay<'_>, entry: &[u8], supported_level: 
         check_level(command.op.properties().level, supported_level)?;
     }
     let (meta, counters) = (overlay.tables().meta()?, overlay.tables().counters()?);
+    check_min_level(&meta, &batch)?;
     let mut applier = Applier { overlay, meta, counters, supported_level };
     let replies = if applier.advance_time(&batch)? {
         let single = batch.commands.len() == 1;
@@ -99,6 +102,19 @@ fn check_level(level: u16, supported_level: u16) -> Result<(), ApplyError> {
         return Err(ApplyError::Unknown(u8::try_from(level).unwrap_or(u8::MAX)));
     }
     Ok(())
+}
+
+/// Fails if the cluster is below [`MIN_LEVEL`], or if `batch` would found it there. No other code handles such levels.
+fn check_min_level(meta: &Meta, batch: &CommandBatch) -> Result<(), ApplyError> {
+    let founding_level = |command: &Command| match &command.op {
+        Op::Found(founding) => Some(founding.node.max_level),
+        _ => None,
+    };
+    let level = if meta.cluster.is_some() { Some(meta.level) } else { batch.commands.iter().find_map(founding_level) };
+    match level {
+        Some(level) if level < MIN_LEVEL => Err(ApplyError::LevelTooLow(level)),
+        _ => Ok(()),
+    }
 }
 
 /// The context for applying one entry: the pending writes, and the metadata and counters that are written back at the

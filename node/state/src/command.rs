@@ -164,7 +164,6 @@ pub enum Op {
     /// most once a minute.
     RecordUse(UsageReport),
 
-    // The following operations need cluster version 2.
     /// Replaces all options of a cache rule, provided that the rule's version is still `expect_version`. If
     /// `revalidate_after` is `None`, that one setting is left unchanged.
     PutCacheRuleOptions {
@@ -202,7 +201,6 @@ pub enum Op {
         options: Box<CacheRuleOptions>,
     },
 
-    // The following operations need cluster version 3.
     PutAuthority(Box<Authority>),
     /// Stops an authority from issuing certificates. Nodes must renew the certificates that it issued.
     RetireAuthority {
@@ -277,7 +275,6 @@ pub enum Op {
     /// Otherwise it is skipped too.
     ForgetCached(Vec<Digest>),
 
-    // The following operations need cluster version 4.
     /// Imports an image under a tag that does not exist yet.
     ///
     /// A slow import must not bring back a tag that was deleted in the meantime. So the proposer reads a counter of
@@ -288,7 +285,6 @@ pub enum Op {
         expect_deletions: u64,
     },
 
-    // The following operations need cluster version 5.
     /// Stores a document, which is a small record such as a user or a policy. Refused if the stored document's revision
     /// is not `expect_revision`. To create a new document, pass revision 0.
     PutDocument {

@@ -1,11 +1,15 @@
 use flotilla_base::{ClusterId, Epoch, Timestamp};
 use serde::{Deserialize, Serialize};
 
-/// The newest version of the state's format and rules that this program supports. This version is also called the
-/// *level*.
+/// The highest *level* that this program supports.
 ///
-/// The node stops if it has to apply a command that needs a newer version.
+/// A level is a version of the replicated state's format and rules. A cluster has one level, [`Meta::level`]. It starts
+/// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
+/// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not support.
 pub const MAX_LEVEL: u16 = 12;
+
+/// The level of release 0.1.0, and so the lowest that a cluster can have.
+pub(crate) const MIN_LEVEL: u16 = 5;
 
 /// Metadata about the replicated state as a whole.
 ///
@@ -17,6 +21,7 @@ pub struct Meta {
     pub cluster: Option<ClusterId>,
     pub cluster_epoch: Epoch,
     pub ring_epoch: u64,
+    /// The cluster's level (see [`MAX_LEVEL`]); 0 until the cluster is founded.
     pub level: u16,
     /// State time: the leader's clock as stamped on log entries. Never goes backwards.
     pub time: Timestamp,
@@ -26,12 +31,6 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Whether the state counts how often each tag is deleted. This needs cluster version 4, because older programs do
-    /// not keep these counts.
-    pub fn counts_deletions(&self) -> bool {
-        self.level >= 4
-    }
-
     /// Whether the strict rules apply for checking that an upstream has a blob. A repository may serve a stored blob
     /// only after such a check. The strict rules are:
     /// - The upstream must answer with 2xx. A redirect alone is not enough.
@@ -51,21 +50,6 @@ impl Meta {
     /// image. Releases before cluster version 6 cannot store these lists.
     pub fn stores_referrer_lists(&self) -> bool {
         self.level >= 6
-    }
-
-    /// Whether changes to images are recorded as events.
-    pub(crate) fn records_events(&self) -> bool {
-        self.level >= 5
-    }
-
-    /// Whether replication rules queue images for other regions.
-    pub(crate) fn replicates(&self) -> bool {
-        self.level >= 5
-    }
-
-    /// Whether explicitly created repositories count against a quota.
-    pub(crate) fn has_quotas(&self) -> bool {
-        self.level >= 5
     }
 
     /// Whether these two replication rules are in effect:
@@ -124,12 +108,6 @@ impl Meta {
     /// Whether the state keeps [`crate::ScanDetails`], gates with all their settings, and VEX documents.
     pub fn has_scan_details(&self) -> bool {
         self.level >= 12
-    }
-
-    /// Whether deleting an image also removes its blobs from the repository. Blobs that another image refers to always
-    /// stay.
-    pub(crate) fn drops_links(&self) -> bool {
-        self.level >= 4
     }
 }
 

@@ -12,8 +12,6 @@ const MAX_VOTERS: usize = 5;
 #[derive(Clone, Debug)]
 pub(crate) struct MembershipSnapshot {
     pub own: NodeId,
-    /// The cluster's current version of the state's format and rules.
-    pub level: u16,
     /// The voter sets: normally one, and two during a change of voters.
     pub voters: Vec<BTreeSet<NodeId>>,
     /// All members of the Raft group, both voters and learners.
@@ -80,10 +78,6 @@ pub(crate) enum MembershipStep {
     RaiseLevel(u16),
 }
 
-/// The lowest cluster version at which a node's state and the desired set of voters can be changed. Older versions lack
-/// the commands for that.
-const MIN_LEVEL: u16 = 3;
-
 /// Returns the next step from the actual membership towards the desired one, if any.
 pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     let [voters] = snapshot.voters.as_slice() else {
@@ -99,9 +93,6 @@ pub(crate) fn plan(snapshot: &MembershipSnapshot) -> Option<MembershipStep> {
     }
     if let Some(to) = snapshot.raise_to {
         return Some(MembershipStep::RaiseLevel(to));
-    }
-    if snapshot.level < MIN_LEVEL {
-        return None;
     }
     if let Some(node) = present().find(|node| node.is_lost && node.node != snapshot.own) {
         return Some(MembershipStep::MarkLost(node.node));
@@ -207,7 +198,6 @@ mod tests {
     fn picture(voters: &[u64], nodes: Vec<NodeInfo>) -> MembershipSnapshot {
         MembershipSnapshot {
             own: NodeId(1),
-            level: MIN_LEVEL,
             voters: vec![ids(voters)],
             group: nodes.iter().map(|node| node.node).collect(),
             may_hand_over: true,
@@ -324,11 +314,9 @@ mod tests {
     }
 
     #[test]
-    fn below_level_three_new_nodes_get_no_vote() {
+    fn the_level_is_raised_before_the_voters_change() {
         let mut old = picture(&[1], (1..=3).map(node).collect());
-        old.level = 2;
-        assert_eq!(plan(&old), None);
-        old.raise_to = Some(3);
-        assert_eq!(plan(&old), Some(MembershipStep::RaiseLevel(3)));
+        old.raise_to = Some(6);
+        assert_eq!(plan(&old), Some(MembershipStep::RaiseLevel(6)));
     }
 }

@@ -175,19 +175,19 @@ async fn an_operation_above_the_cluster_level_is_refused_until_the_level_rises()
     let machine = Machine::new(NODE);
     let consensus = machine.start().await.unwrap();
     let mut old = founding(NODE);
-    old.node.max_level = 2;
+    old.node.max_level = 8;
     consensus.found(old).await.unwrap();
-    let op = Op::SetWeight { node: NODE, weight: 2 };
+    let op = Op::CountPulls(Vec::new());
     let refused = consensus.propose(&root(), None, op.clone()).await;
-    assert_eq!(refused, Err(ProposeError::Level { needed: 3, cluster: 2 }));
-    // The node reports that it supports level 3. The leader raises the cluster's level after `upgrade_after_seconds`.
+    assert_eq!(refused, Err(ProposeError::Level { needed: 9, cluster: 8 }));
+    // The node reports that it supports level 9. The leader raises the cluster's level after `upgrade_after_seconds`.
     let mut record = founding(NODE).node;
-    record.max_level = 3;
+    record.max_level = 9;
     consensus.propose(&root(), None, Op::PutNode(Box::new(record))).await.unwrap();
     tokio::time::sleep(Duration::from_secs(ConsensusConfig::default().upgrade_after_seconds - 5)).await;
-    assert_eq!(consensus.view().load().meta.level, 2);
+    assert_eq!(consensus.view().load().meta.level, 8);
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert_eq!(consensus.view().load().meta.level, 3);
+    assert_eq!(consensus.view().load().meta.level, 9);
     consensus.propose(&root(), None, op).await.unwrap();
 }
 

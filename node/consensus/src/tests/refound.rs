@@ -104,11 +104,11 @@ async fn a_damaged_truncated_or_too_new_export_is_refused() {
         }
     }
     let mut newer = refounding();
-    newer.node.max_level = 1;
+    newer.node.max_level = 5;
     let machine = Machine::new(RESTORED_NODE);
     let home: Arc<dyn StoreFactory> = Arc::new(machine.stores.clone());
     let refused = refound_in(&machine.host(), &Machine::dir(), &home, &*exported.file, &newer).unwrap_err();
-    assert!(matches!(refused, RefoundError::State(SnapshotError::Newer { program: 1, .. })), "{refused}");
+    assert!(matches!(refused, RefoundError::State(SnapshotError::Newer { program: 5, .. })), "{refused}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -104,9 +104,6 @@ impl Applier<'_, '_> {
     /// The counter keeps a slow pull from bringing back a deleted tag. If the counter changes while the tag is being
     /// fetched from its upstream, the result is not stored (invariant 16 in `docs/invariants.md`).
     pub(super) fn count_deletion(&mut self, name: &Name, tag: &Tag) -> Result<(), StoreError> {
-        if !self.meta.counts_deletions() {
-            return Ok(());
-        }
         let counted = self.tables().deletions(name, tag)?.saturating_add(1);
         self.put(DELETIONS, deletions_key(name, tag), &counted)
     }

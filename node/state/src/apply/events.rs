@@ -23,9 +23,6 @@ const MAX_RETAINED_EVENTS: u64 = 10_000;
 impl Applier<'_, '_> {
     /// Appends an event to the log. Every operation that visibly changes images calls this.
     pub(super) fn emit(&mut self, what: EventKind) -> Result<(), StoreError> {
-        if !self.meta.records_events() {
-            return Ok(());
-        }
         let EventRange { first, next } = self.tables().event_range()?;
         let is_finding = matches!(what, EventKind::Finding(_) | EventKind::FindingGroup(..));
         let stored: Option<EventCounts> = self.tables().row(META, KEY_EVENT_COUNTS)?;

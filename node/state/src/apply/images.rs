@@ -141,7 +141,7 @@ impl Applier<'_, '_> {
     /// as if it had just been added. Garbage collection removes it later, unless a new image uses it by then.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
-        let blob = self.tables().blob(digest)?.filter(|blob| self.meta.drops_links() && !is_referenced(blob));
+        let blob = self.tables().blob(digest)?.filter(|blob| !is_referenced(blob));
         let (Some(blob), Some(link)) = (blob, self.tables().link(name, digest)?) else { return Ok(()) };
         if !blob.homes.is_empty() {
             let refreshed = LinkRecord { linked_at: self.meta.time, ..link };

@@ -59,9 +59,6 @@ impl Applier<'_, '_> {
     /// Queues a new or restored image for every region that should have it. If the image is a manifest list, its
     /// children are queued too.
     pub(super) fn replicate(&mut self, name: &Name, digest: &Digest, manifest: &Manifest) -> Result<(), StoreError> {
-        if !self.meta.replicates() {
-            return Ok(());
-        }
         self.replicate_to(self.target_regions(name)?, name, digest, manifest)
     }
 

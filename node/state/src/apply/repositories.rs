@@ -33,9 +33,7 @@ impl Applier<'_, '_> {
         if self.tables().repository(&name)?.is_some() {
             return Err(Refusal::RepositoryExists(name).into());
         }
-        if self.meta.has_quotas() {
-            self.check_quota(Quota::Repositories, self.counters.repositories)?;
-        }
+        self.check_quota(Quota::Repositories, self.counters.repositories)?;
         let repository = self.put_new_repository(name, None, settings)?;
         Ok(Outcome::Repository(Box::new(repository)))
     }

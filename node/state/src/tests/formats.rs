@@ -174,7 +174,7 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record::<Reply>("reply", &Ok(Outcome::Repository(Box::new(repository))));
     fixtures.record("kept-outcome", &StoredOutcome { at: START, outcome: Outcome::Done });
 
-    // The following records were added in cluster version 3.
+    // The records of membership.
     fixtures.record("node-lost", &NodeRecord { max_level: 3, state: NodeState::Lost, ..node(2) });
     fixtures.record("member", &Member { maintenance_until: Some(at(3)), placed: 300, ..member(2) });
     fixtures.record("authority", &authority(300));
@@ -314,11 +314,7 @@ fn operations_keep_their_numbers() {
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
         let level = match number {
-            0..23 => 1,
-            23..30 => 2,
-            30..49 => 3,
-            49 => 4,
-            50..70 => 5,
+            0..70 => 5,
             70..72 => 6,
             72..78 => 8,
             78 => 9,

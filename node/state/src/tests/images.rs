@@ -278,23 +278,13 @@ fn a_stale_import_does_not_restore_a_deleted_tag() {
     }
 }
 
-/// At level 3 deletions must not be counted, or the state would differ from that of a node running a level 3 release.
 #[test]
-fn deletions_are_counted_from_level_four_on() {
-    let mut world = World::unfounded();
-    let mut founding = founding();
-    founding.node.max_level = 3;
-    world.ok(Op::Found(Box::new(founding)));
-    world.ok(Op::CreateCacheRule(Box::new(rule("hub"))));
-    let a = image(&[1], None);
-    for (level, expected) in [(3, 0), (4, 1)] {
-        world.ok(Op::PutNode(Box::new(node(1))));
-        world.ok(Op::RaiseClusterVersion { to: level });
-        let import = world.import(REPO, Some("latest"), &a);
-        world.ok(Op::ImportImage(Box::new(import)));
-        delete(&mut world, None, Some("latest"));
-        assert_eq!(world.replica.rows(crate::format::DELETIONS).len(), expected, "level {level}");
-    }
+fn the_deletion_of_a_tag_is_counted() {
+    let mut world = World::new();
+    let import = world.import(REPO, Some("latest"), &image(&[1], None));
+    world.ok(Op::ImportImage(Box::new(import)));
+    delete(&mut world, None, Some("latest"));
+    assert_eq!(world.replica.rows(crate::format::DELETIONS).len(), 1);
 }
 
 #[test]

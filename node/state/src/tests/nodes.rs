@@ -149,7 +149,7 @@ fn put_node_updates_the_ring_but_cannot_revive_a_lost_node() {
 #[test]
 fn only_current_members_block_raising_the_level() {
     let mut world = World::with_join_token();
-    let old = |state| Box::new(NodeRecord { max_level: 1, state, ..node(2) });
+    let old = |state| Box::new(NodeRecord { max_level: MAX_LEVEL - 1, state, ..node(2) });
     for state in [Joining, Active, Draining] {
         world.ok(Op::PutNode(old(state)));
         let refused = Err(Refusal::BadSetting("cluster_version".into()));

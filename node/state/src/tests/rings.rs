@@ -119,20 +119,3 @@ fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
     world.set_node_state(10, Active).unwrap();
     assert_eq!(epochs(&world), [12, 11, 8]);
 }
-
-#[test]
-fn a_state_of_level_two_gets_no_rows_of_level_three() {
-    let mut world = World::unfounded();
-    let mut founding = founding();
-    founding.node.max_level = 2;
-    world.ok(Op::Found(Box::new(founding)));
-    world.ok(Op::PutNode(Box::new(node(1))));
-    world.ok(Op::PutNode(Box::new(node(2))));
-    for table in crate::TABLES.iter().filter(|table| table.0 >= 26) {
-        assert!(world.replica.rows(*table).is_empty(), "{table:?}");
-    }
-    assert_eq!(epochs(&world), [1]);
-    world.ok(Op::RaiseClusterVersion { to: 3 });
-    world.ok(Op::PutNode(Box::new(node(3))));
-    assert_eq!(epochs(&world), [2, 1]);
-}

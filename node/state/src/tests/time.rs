@@ -1,7 +1,11 @@
-use flotilla_base::{NodeId, Timestamp};
+use flotilla_base::{NodeId, Timestamp, store::InMemoryStore};
 use flotilla_registry::{NodeRecord, NodeState, Refusal};
 
-use crate::{ApplyError, CommandBatch, Founding, Op, Outcome, Overlay, apply, apply_at_level, tests::support::*};
+use crate::{
+    ApplyError, CommandBatch, Founding, Meta, Op, Outcome, Overlay, apply, apply_at_level,
+    format::{KEY_META, META},
+    tests::support::*,
+};
 
 fn time(world: &World) -> Timestamp {
     world.tables().meta().unwrap().time
@@ -131,12 +135,29 @@ fn an_unsupported_level_stops_the_node() {
 }
 
 #[test]
+fn a_level_below_that_of_the_first_release_stops_the_node() {
+    let entry = |op| CommandBatch { at: START, commands: vec![World::unfounded().command(op)] }.encode().unwrap();
+    let found = |max_level| Op::Found(Box::new(Founding { node: NodeRecord { max_level, ..node(1) }, ..founding() }));
+    let store = InMemoryStore::default();
+    let error = apply(&mut Overlay::over(&store).unwrap(), &entry(found(4))).unwrap_err();
+    assert_eq!(error.to_string(), "the cluster is at level 4, which no release supports: the lowest level is 5");
+
+    let mut overlay = Overlay::over(&store).unwrap();
+    assert_eq!(apply(&mut overlay, &entry(found(5))).unwrap(), [Ok(Outcome::Done)]);
+    let meta = Meta { level: 4, ..overlay.tables().meta().unwrap() };
+    overlay.put(META, KEY_META.to_vec(), &meta).unwrap();
+    let raised = apply(&mut overlay, &entry(Op::RaiseClusterVersion { to: 5 }));
+    assert!(matches!(raised, Err(ApplyError::LevelTooLow(4))), "a stored state below level 5 must not be upgraded");
+}
+
+#[test]
 fn an_operation_above_the_supported_level_stops_the_node() {
     let mut world = World::new();
-    let import = world.import_op(world.import("hub/a", Some("latest"), &image(&[1], None)));
-    let commands = [Op::Tick, import].map(|op| world.command(op)).into();
+    world.pull("hub/a", Some("latest"), &image(&[1], None));
+    let delete = Op::DeleteTag { repository: name("hub/a"), tag: tag("latest") };
+    let commands = [Op::Tick, delete].map(|op| world.command(op)).into();
     let entry = CommandBatch { at: world.now, commands }.encode().unwrap();
     let mut overlay = Overlay::over(&world.replica.store).unwrap();
-    assert!(matches!(apply_at_level(&mut overlay, &entry, 3), Err(ApplyError::Unknown(4))));
-    assert!(apply_at_level(&mut overlay, &entry, 4).unwrap().iter().all(Result::is_ok));
+    assert!(matches!(apply_at_level(&mut overlay, &entry, 5), Err(ApplyError::Unknown(6))));
+    assert!(apply_at_level(&mut overlay, &entry, 6).unwrap().iter().all(Result::is_ok));
 }

@@ -14,13 +14,11 @@ use crate::{
     format::{ACCESS_KEYS, KEY_SETTINGS, NODES, SETTINGS, node_key},
 };
 
-const IMPORT_PERMISSION: &str = "PULL_THROUGH_IMPORT_PERMISSION";
-
 /// The account settings that can be stored, each with its allowed values.
 const ACCOUNT_SETTINGS: [(&str, [&str; 2]); 5] = [
     // Who may pull an image that is not cached yet. With `CALLER`, the caller needs permission to import it. With
     // `RULE`, it is enough that a cache rule covers it.
-    (IMPORT_PERMISSION, ["CALLER", "RULE"]),
+    ("PULL_THROUGH_IMPORT_PERMISSION", ["CALLER", "RULE"]),
     (Settings::OFFLINE, ["ENABLED", "DISABLED"]),
     ("BASIC_SCAN_TYPE_VERSION", ["AWS_NATIVE", "CLAIR"]),
     ("REGISTRY_POLICY_SCOPE", ["V1", "V2"]),
@@ -66,31 +64,17 @@ impl Applier<'_, '_> {
 
     pub(in crate::apply) fn put_node(&mut self, node: &NodeRecord) -> Result<Outcome, OpError> {
         let stored = self.tables().node(node.id)?;
-        if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) && self.has_rings() {
+        if stored.as_ref().is_some_and(|stored| stored.state.is_gone() && !node.state.is_gone()) {
             return Err(Refusal::NodeGone(node.id).into());
         }
-        // Normally a change to a node must also update the hash ring, which `change_node` does. There are two
-        // exceptions:
-        // - The cluster's first node needs no update, because the initial ring already consists of it.
-        // - Cluster versions below 3 store no rings.
-        let is_founding = stored.is_none() && self.tables().nodes()?.is_empty();
-        if self.has_rings() && !is_founding {
+        if stored.is_none() && self.tables().nodes()?.is_empty() {
+            // The ring needs no update for the cluster's first node, because the initial ring consists of that node.
+            self.put(NODES, node_key(node.id), node)?;
+        } else {
             let member = self.tables().member(node.id)?;
             self.change_node(&ClusterNode { record: node.clone(), member })?;
-            return Ok(Outcome::Done);
-        }
-        self.put(NODES, node_key(node.id), node)?;
-        if node.state.is_gone() {
-            self.forget_replies(node.id)?;
         }
         Ok(Outcome::Done)
-    }
-
-    /// Returns whether the state stores the hash ring, so that a change to a node must also update the ring. This
-    /// starts at cluster version 3. Before that, some nodes may run a release that stores no ring, and their states
-    /// would diverge.
-    fn has_rings(&self) -> bool {
-        self.meta.level >= 3
     }
 
     pub(in crate::apply) fn put_access_key(&mut self, key: &AccessKey) -> Result<Outcome, OpError> {
@@ -107,9 +91,6 @@ impl Applier<'_, '_> {
             }
             ("PULL_THROUGH_REPOSITORY_CREATION", "TEMPLATE_REQUIRED") => {
                 settings.repository_creation = RepositoryCreation::TemplateRequired;
-            }
-            (IMPORT_PERMISSION | Settings::OFFLINE, _) if self.meta.level < 5 => {
-                return Err(Refusal::TooEarly.into());
             }
             // Without the cluster's key, the setting would claim what is not true. No such key exists below cluster
             // version 9, so the refusal is the same as on nodes that do not know the setting.

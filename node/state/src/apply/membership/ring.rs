@@ -6,8 +6,7 @@
 //!
 //! Invariant: the newest row lists the nodes that currently own a part of the ring.
 //!
-//! No rows exist until the ring first changes. This keeps a new cluster compatible with cluster version 2, which stores
-//! no rings.
+//! No rows exist until the ring first changes.
 
 use flotilla_base::{NodeId, store::StoreError};
 use flotilla_placement::RingNode;

@@ -23,7 +23,7 @@ use crate::{
     TemplateUpdate, UsageReport, WaitingImage, policy_hash, tags_hash, tests::support::*,
 };
 
-/// Returns the operations of cluster versions 1 and 2.
+/// Returns the first operations of [`Op`], up to those of membership.
 pub(crate) fn first_ops() -> Vec<Op> {
     let repository = || name("a");
     let template_update = TemplateUpdate {
@@ -75,7 +75,7 @@ pub(crate) fn first_ops() -> Vec<Op> {
     ]
 }
 
-/// Returns the operations of cluster version 3, with the values that nodes of that version wrote.
+/// Returns the operations of membership and blob placement. The levels in them are part of the stored samples.
 pub(crate) fn cluster_ops() -> Vec<Op> {
     let (node_id, spki) = (NodeId(2), [2; 32]);
     let record = || NodeRecord { max_level: 3, ..node(2) };
@@ -102,7 +102,6 @@ pub(crate) fn cluster_ops() -> Vec<Op> {
     ]
 }
 
-/// Returns the only operation of cluster version 4.
 pub(crate) fn import_new_tag() -> Op {
     Op::ImportNewTag { import: Box::new(import()), expect_deletions: 300 }
 }
@@ -128,7 +127,7 @@ pub(crate) fn image_pushed() -> EventKind {
     }
 }
 
-/// Returns a `PutDocument` operation (cluster version 5) for each document family.
+/// Returns a `PutDocument` operation for each document family.
 pub(crate) fn document_ops() -> Vec<Op> {
     let policies = IdentityPolicies {
         inline: [("pull".into(), "{}".into())].into(),
