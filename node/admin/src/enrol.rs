@@ -28,7 +28,7 @@ use subtle::ConstantTimeEq;
 pub use wire::{Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, JoinParams, RejoinParams, SeedStatus};
 
 use crate::{
-    Authorities, Cluster, NodeCredentials,
+    Authorities, Joining, NodeCredentials,
     authorities::is_bad_request,
     enrol::metrics::{EnrolOutcome, Metrics},
     sha256::sha256,
@@ -41,7 +41,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(1);
 pub struct Enrolment {
     authorities: Authorities,
     /// `None` if only join tokens admit nodes.
-    cluster: Option<Arc<Cluster>>,
+    joining: Option<Arc<Joining>>,
     metrics: Metrics,
 }
 
@@ -90,12 +90,12 @@ pub fn node_with_key(view: &View, spki: &[u8; 32]) -> Option<NodeId> {
 
 impl Enrolment {
     pub fn new(authorities: Authorities, registry: &mut Registry) -> Self {
-        Self { authorities, cluster: None, metrics: Metrics::register(registry) }
+        Self { authorities, joining: None, metrics: Metrics::register(registry) }
     }
 
-    /// Also admits nodes that have the bootstrap secret, once `cluster` has been given one.
-    pub(crate) fn with_cluster(self, cluster: Arc<Cluster>) -> Self {
-        Self { cluster: Some(cluster), ..self }
+    /// Also admits nodes that have the bootstrap secret, once `joining` has been given one.
+    pub(crate) fn with_joining(self, joining: Arc<Joining>) -> Self {
+        Self { joining: Some(joining), ..self }
     }
 
     fn view(&self) -> Arc<View> {

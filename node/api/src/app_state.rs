@@ -83,7 +83,7 @@ impl AppState {
         mut registry: Registry,
     ) -> Self {
         let metrics = ApiMetrics::register(&mut registry);
-        let node = admin.cluster.node();
+        let node = admin.local.node();
         register_node_info(&mut registry, node);
         let observer = Observer { node: node.name.clone(), region: node.region.clone(), metrics };
         Self {
@@ -125,7 +125,7 @@ impl AppState {
         if !headers.contains_key(HOP_HEADER) {
             return Some(Trail::default());
         }
-        let own = self.admin.cluster.node().cluster.to_string();
+        let own = self.admin.local.node().cluster.to_string();
         let lines = headers.get_all(HOP_HEADER).iter();
         let hops: Vec<_> =
             lines.flat_map(|line| line.as_bytes().split(|c| *c == b',')).map(<[u8]>::trim_ascii).collect();
@@ -142,7 +142,7 @@ impl AppState {
     /// Updates the metrics that change independently of requests.
     pub(crate) fn refresh_metrics(&self) {
         self.services.pull.refresh_metrics();
-        if let Some(ends_at) = self.admin.cluster.certificate_ends_at() {
+        if let Some(ends_at) = self.admin.local.certificate_ends_at() {
             let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
             let labels = CertificateLabels { purpose: "peer" };
             self.observer.metrics.certificate_expiry.get_or_create(&labels).set(ends_unix_seconds);
@@ -151,7 +151,7 @@ impl AppState {
 
     /// Returns the cluster's 12-digit AWS account id.
     pub(crate) fn account_id(&self) -> String {
-        self.admin.cluster.account_id()
+        self.admin.account.account_id()
     }
 }
 

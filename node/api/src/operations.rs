@@ -46,8 +46,7 @@ fn is_verbose(parameter: &str) -> bool {
 /// Answers `/readyz`. A node is ready once it has caught up with the leader after starting. A node that is cut off from
 /// the cluster also counts as ready, because it can still serve its stored content.
 fn ready(app: &AppState, verbose: bool) -> Response<Body> {
-    let not_ready =
-        if app.draining.load(Ordering::Relaxed) { Some("stopping") } else { app.admin.cluster.ready().err() };
+    let not_ready = if app.draining.load(Ordering::Relaxed) { Some("stopping") } else { app.admin.local.ready().err() };
     let status = if not_ready.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     if !verbose {
         let mut response = plain(status, format!("{}\n", not_ready.unwrap_or("ready")));
@@ -56,8 +55,8 @@ fn ready(app: &AppState, verbose: bool) -> Response<Body> {
         }
         return response;
     }
-    let raft = app.admin.cluster.raft();
-    let node = app.admin.cluster.node();
+    let raft = app.admin.local.raft();
+    let node = app.admin.local.node();
     let fields = json!({
         "ready": not_ready.is_none(),
         "reason": not_ready,

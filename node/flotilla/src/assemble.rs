@@ -254,16 +254,16 @@ pub async fn assemble(
         keys,
         bytes_per_second: config.repair.scrub_bytes_per_second,
     });
-    admin.cluster.set_conversion_source(Arc::new(move || conversion.report()));
-    admin.cluster.set_backlog_source(replica_progress_source(host, &replicas));
-    admin.cluster.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
+    admin.reports.set_conversion_source(Arc::new(move || conversion.report()));
+    admin.reports.set_backlog_source(replica_progress_source(host, &replicas));
+    admin.reports.set_integrity_source(Scrub::start(replicas, folder.join("scrub.json")).await);
     if let Some(port) = &port {
         let router = Router::new(view.clone());
         if let Some(file) = &config.cluster.bootstrap_secret_file {
-            admin.cluster.set_bootstrap_secret_file(file.clone());
+            admin.joining.set_bootstrap_secret_file(file.clone());
         }
         port.quic().set_enrol_handler(admin.enrolment.clone());
-        port.serve(services.mount(admin.cluster.mount(transfer.mount(consensus.mount(router)))), view);
+        port.serve(services.mount(admin.mount(transfer.mount(consensus.mount(router)))), view);
         let upkeep = MembershipUpkeep { host: host.clone(), node, consensus: consensus.clone() };
         upkeep.announce(advertised);
         maintenance::end(host, &consensus, node);

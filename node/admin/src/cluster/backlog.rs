@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::Cluster;
+use super::Reports;
 
 /// The repair and rebalancing backlog of one node, or the sum over all nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub struct CopyProgress {
 /// A callback that returns this node's backlog. It is called for every status report, so it must only read from memory.
 pub type BacklogSource = Arc<dyn Fn() -> ReplicaBacklog + Send + Sync>;
 
-impl Cluster {
+impl Reports {
     /// Registers the source of this node's backlog. Later calls are ignored.
     pub fn set_backlog_source(&self, source: BacklogSource) {
         // A second registration would be a bug in the startup code, but is no reason to stop the node.

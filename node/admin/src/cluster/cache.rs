@@ -4,16 +4,17 @@
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, NodeId, causes};
-use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
+use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Peers, Protocol, Serve};
 use flotilla_registry::{Prefix, Refusal};
-use flotilla_runtime::ByteStream;
+use flotilla_runtime::{ByteStream, Published};
 use flotilla_service::{Permit, ServiceError, blobs_of, budget_of};
-use flotilla_storage::{BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest};
-use flotilla_transfer::Holdings;
+use flotilla_state::View;
+use flotilla_storage::{BlobStore, BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest};
+use flotilla_transfer::{Holdings, Transfer};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::Cluster;
+use super::Nodes;
 
 /// How long one eviction call works. The client calls again to continue.
 const EVICTION_TIME_LIMIT: Duration = Duration::from_secs(10);
@@ -85,13 +86,23 @@ pub struct NodeCache {
     pub report: Result<CacheReport, String>,
 }
 
-impl Serve<GetCacheReport> for Cluster {
+/// The nodes' blob caches, as an operator inspects and empties them.
+pub struct Caches {
+    pub(crate) node: NodeId,
+    pub(crate) view: Published<View>,
+    pub(crate) peers: Peers,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) blobs: BlobStore,
+    pub(crate) nodes: Arc<Nodes>,
+}
+
+impl Serve<GetCacheReport> for Caches {
     async fn serve(self: Arc<Self>, _: Peer, by_rule: bool, _: ByteStream) -> Result<Answer<CacheReport>, Fault> {
         self.local_cache_report(by_rule).await.map(Answer::head).map_err(|error| Fault::failed(&error))
     }
 }
 
-impl Serve<Evict> for Cluster {
+impl Serve<Evict> for Caches {
     async fn serve(
         self: Arc<Self>,
         _: Peer,
@@ -102,16 +113,16 @@ impl Serve<Evict> for Cluster {
     }
 }
 
-impl Cluster {
+impl Caches {
     /// Returns the cache usage of all nodes, ordered by name. Queries them in parallel. A node that seems unreachable
     /// is not asked, and is listed with an error.
-    pub async fn caches(&self, _: Permit<'_>, by_rule: bool) -> Vec<NodeCache> {
+    pub async fn usage(&self, _: Permit<'_>, by_rule: bool) -> Vec<NodeCache> {
         let (mut calls, mut caches) = (JoinSet::new(), Vec::new());
-        for node in self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()) {
+        for node in self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone()) {
             let id = node.record.id;
             let reason = if node.suspect { "it is unreachable" } else { "it did not answer" };
             caches.push(NodeCache { id, name: node.record.name, report: Err(reason.to_owned()) });
-            if id != self.node.node && !node.suspect {
+            if id != self.node && !node.suspect {
                 let peers = self.peers.clone();
                 calls.spawn(async move { (id, peers.call::<GetCacheReport>(id, &by_rule).await) });
             }
@@ -122,7 +133,7 @@ impl Cluster {
                 cache.report = report;
             }
         };
-        set_report(self.node.node, own);
+        set_report(self.node, own);
         while let Some(answered) = calls.join_next().await {
             if let Ok((id, answer)) = answered {
                 set_report(id, answer.map(|answer| answer.head).map_err(|error| causes(&error)));
@@ -143,11 +154,11 @@ impl Cluster {
         node: &str,
         order: EvictCacheRequest,
     ) -> Result<EvictionOutcome, ServiceError> {
-        let found = self.find(node).await?;
+        let found = self.nodes.find(node).await?;
         if let Some(rule) = order.rule.as_ref().filter(|rule| self.view.load().rules.get(rule).is_none()) {
             return Err(Refusal::NoRule(rule.clone()).into());
         }
-        if found.id() == self.node.node {
+        if found.id() == self.node {
             return self.evict_locally(order).await;
         }
         let answer = self.peers.call::<Evict>(found.id(), &order).await;

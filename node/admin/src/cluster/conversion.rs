@@ -9,7 +9,7 @@ use flotilla_service::Permit;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, NodeView};
+use super::{NodeView, Reports};
 
 /// Returns this node's progress, or `None` if it has nothing left to do. It must not block.
 pub type ConversionSource = Arc<dyn Fn() -> Option<ConversionReport> + Send + Sync>;
@@ -35,13 +35,13 @@ impl Protocol for GetConversionReport {
     type Response = Option<ConversionReport>;
 }
 
-impl Serve<GetConversionReport> for Cluster {
+impl Serve<GetConversionReport> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Option<ConversionReport>>, Fault> {
         Ok(Answer::head(self.own_conversion()))
     }
 }
 
-impl Cluster {
+impl Reports {
     /// Registers the source of this node's progress. Later calls are ignored.
     pub fn set_conversion_source(&self, source: ConversionSource) {
         let _already_set = self.conversion.set(source);
@@ -60,13 +60,13 @@ impl Cluster {
         }
         let ask = async |node: NodeView| {
             let report = match node.record.id {
-                id if id == self.node.node => Some(self.own_conversion()),
+                id if id == self.node => Some(self.own_conversion()),
                 _ if node.suspect => None,
                 id => self.peers.call::<GetConversionReport>(id, &()).await.ok().map(|answer| answer.head),
             };
             (node.record.name, report)
         };
-        let nodes = self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone());
+        let nodes = self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone());
         for (name, report) in join_all(nodes.map(ask)).await {
             match report {
                 Some(report) => unfinished.extend(report.map(|report| (name, report))),

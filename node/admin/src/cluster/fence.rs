@@ -3,14 +3,15 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive, time::Duration};
 
+use flotilla_consensus::Consensus;
 use flotilla_registry::{
     Refusal,
     document::{DocumentId, Recovery},
 };
 use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{Op, Outcome};
+use flotilla_state::{Op, Outcome, View};
 
-use super::{Cluster, NodeView};
+use super::{DisasterRecovery, NodeView};
 
 /// The allowed durations of the recovery lease. If a node has not heard from the disaster recovery regions for this
 /// long, it stops acknowledging changes.
@@ -46,7 +47,7 @@ pub struct RecoveryUpdate {
     pub by_force: bool,
 }
 
-impl Cluster {
+impl DisasterRecovery {
     /// Changes the disaster recovery settings. They are in effect on all nodes when this returns. An interrupted call
     /// can be repeated.
     ///
@@ -120,33 +121,33 @@ impl Cluster {
             Err(error) => Err(error),
         }
     }
+}
 
-    /// Returns warnings that explain why this node cannot acknowledge changes although there is a leader.
-    pub(super) fn fence_warnings(&self, nodes: &[NodeView]) -> Vec<String> {
-        let recovery = self.view.load().recovery();
-        let mut warnings = Vec::new();
-        if self.consensus.lease_left() == Some(Duration::ZERO) {
-            warnings.push(
-                "the disaster recovery regions are unreachable and may be promoted: this node acknowledges \
-                 no changes (`flotilla dr configure --fence`)"
-                    .to_owned(),
-            );
-        }
-        if recovery.sync {
-            let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
-            for node in nodes.iter().filter(|node| node.member.as_ref().is_some_and(|member| member.dr)) {
-                let (all, reachable) = regions.entry(&node.record.region).or_default();
-                *all += 1;
-                *reachable += usize::from(!node.suspect);
-            }
-            let short = regions.into_iter().filter(|(_, (all, reachable))| *reachable < (*all).min(SYNC_COPIES));
-            warnings.extend(short.map(|(region, (all, reachable))| {
-                format!(
-                    "{reachable} of {all} nodes in '{region}' are reachable, and all changes wait for that \
-                     region (`flotilla dr configure --sync`)"
-                )
-            }));
-        }
-        warnings
+/// Returns warnings that explain why this node cannot acknowledge changes although there is a leader.
+pub(super) fn warnings(view: &View, consensus: &Consensus, nodes: &[NodeView]) -> Vec<String> {
+    let recovery = view.recovery();
+    let mut warnings = Vec::new();
+    if consensus.lease_left() == Some(Duration::ZERO) {
+        warnings.push(
+            "the disaster recovery regions are unreachable and may be promoted: this node acknowledges \
+             no changes (`flotilla dr configure --fence`)"
+                .to_owned(),
+        );
     }
+    if recovery.sync {
+        let mut regions: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+        for node in nodes.iter().filter(|node| node.member.as_ref().is_some_and(|member| member.dr)) {
+            let (all, reachable) = regions.entry(&node.record.region).or_default();
+            *all += 1;
+            *reachable += usize::from(!node.suspect);
+        }
+        let short = regions.into_iter().filter(|(_, (all, reachable))| *reachable < (*all).min(SYNC_COPIES));
+        warnings.extend(short.map(|(region, (all, reachable))| {
+            format!(
+                "{reachable} of {all} nodes in '{region}' are reachable, and all changes wait for that \
+                 region (`flotilla dr configure --sync`)"
+            )
+        }));
+    }
+    warnings
 }

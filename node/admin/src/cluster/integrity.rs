@@ -14,7 +14,7 @@ use flotilla_service::Permit;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, NodeView};
+use super::{NodeView, Reports};
 
 /// Access to this node's scrub and repair jobs. Neither method blocks.
 pub trait Integrity: Send + Sync {
@@ -87,13 +87,13 @@ impl Protocol for GetIntegrityReport {
     type Response = IntegrityReport;
 }
 
-impl Serve<GetIntegrityReport> for Cluster {
+impl Serve<GetIntegrityReport> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, scrub: bool, _: ByteStream) -> Result<Answer<IntegrityReport>, Fault> {
         Ok(Answer::head(self.own_integrity(scrub)))
     }
 }
 
-impl Cluster {
+impl Reports {
     /// Registers the source of this node's integrity reports. Later calls are ignored.
     pub fn set_integrity_source(&self, integrity: Arc<dyn Integrity>) {
         let _ = self.integrity.set(integrity);
@@ -109,7 +109,7 @@ impl Cluster {
     pub(super) async fn collect_integrity_reports(&self, scrub: bool) -> Vec<NodeIntegrity> {
         let ask = async |node: NodeView| {
             let id = node.record.id;
-            let report = if id == self.node.node {
+            let report = if id == self.node {
                 Ok(self.own_integrity(scrub))
             } else if node.suspect {
                 Err("it is unreachable".to_owned())
@@ -124,7 +124,7 @@ impl Cluster {
             };
             NodeIntegrity { id, name: node.record.name, report }
         };
-        join_all(self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone()).map(ask)).await
+        join_all(self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone()).map(ask)).await
     }
 
     fn own_integrity(&self, scrub: bool) -> IntegrityReport {

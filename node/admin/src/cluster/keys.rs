@@ -17,7 +17,7 @@ use flotilla_storage::{ExportedKeys, Keyring, KeyringError};
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::timeout};
 
-use super::Cluster;
+use super::Rotation;
 use crate::authorities::PURPOSE;
 
 /// Timeout of a keyring request, which has to write and sync a file.
@@ -61,7 +61,7 @@ pub enum KeyChange {
     DropBefore { id: u32 },
 }
 
-impl Serve<ChangeKeys> for Cluster {
+impl Serve<ChangeKeys> for Rotation {
     async fn serve(self: Arc<Self>, from: Peer, change: KeyChange, _: ByteStream) -> Result<Answer<()>, Fault> {
         tracing::info!(from = %from.node, change = change.name(), "changing the keyring at another node's request");
         self.change_own_keys(change).await.map_err(|error| Fault::failed(&error))?;
@@ -69,7 +69,7 @@ impl Serve<ChangeKeys> for Cluster {
     }
 }
 
-impl Serve<GetKeys> for Cluster {
+impl Serve<GetKeys> for Rotation {
     async fn serve(self: Arc<Self>, from: Peer, (): (), _: ByteStream) -> Result<Answer<ExportedKeys>, Fault> {
         let keys = self.authorities.keys_for(from.node).map_err(|refusal| Fault::failed(&refusal))?;
         tracing::info!(from = %from.node, "sending the cluster keys to another node");
@@ -77,7 +77,7 @@ impl Serve<GetKeys> for Cluster {
     }
 }
 
-impl Cluster {
+impl Rotation {
     /// Sends a keyring change to `nodes` in parallel. Returns the nodes that applied it.
     pub(super) async fn change_keys(&self, nodes: &[NodeId], change: &KeyChange) -> Vec<NodeId> {
         let mut calls = JoinSet::new();
@@ -110,10 +110,10 @@ impl Cluster {
     /// The task syncs at once if the replicated state shows that this node lacks a new key. It also syncs periodically,
     /// because the removal of an old key is not visible in that state.
     pub(super) fn spawn_key_sync(self: &Arc<Self>) {
-        let (cluster, drain) = (self.clone(), self.host.tasks.drain());
+        let (rotation, drain) = (self.clone(), self.host.tasks.drain());
         self.host.tasks.spawn("keys", async move {
             tokio::select! {
-                () = cluster.run_key_sync() => {}
+                () = rotation.run_key_sync() => {}
                 () = drain.begun() => {}
             }
         });
@@ -158,7 +158,7 @@ impl Cluster {
             return true;
         };
         // Nodes that are away catch up by themselves.
-        let mut nodes = self.other_nodes();
+        let mut nodes = self.nodes.others();
         nodes.retain(|node| self.health.load().get(*node).is_none_or(|peer| !peer.suspect));
         let accepted = self.change_keys(&nodes, &KeyChange::Add { id, key }).await;
         accepted.len() == nodes.len()
@@ -166,7 +166,7 @@ impl Cluster {
 
     pub(super) async fn sync_keys_from_peers(&self) {
         let is_routine = !lacks_key(&self.view.load(), &self.authorities.keyring);
-        for node in self.other_nodes() {
+        for node in self.nodes.others() {
             // A routine comparison covers only the nodes that this node pings, which include the voters. Otherwise it
             // would connect every pair of nodes in a large cluster.
             if self.health.load().get(node).map_or(is_routine, |peer| peer.suspect) {

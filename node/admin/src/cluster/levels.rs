@@ -5,7 +5,7 @@ use flotilla_base::NodeId;
 use flotilla_service::{Permit, ServiceError};
 use flotilla_state::Op;
 
-use super::Cluster;
+use super::Nodes;
 
 #[derive(Clone, Debug)]
 pub struct ClusterLevels {
@@ -28,7 +28,7 @@ pub struct SupportedLevel {
     pub suspect: bool,
 }
 
-impl Cluster {
+impl Nodes {
     pub fn levels(&self, _: Permit<'_>) -> ClusterLevels {
         self.known_levels()
     }
@@ -51,7 +51,7 @@ impl Cluster {
     fn known_levels(&self) -> ClusterLevels {
         let level = self.view.load().meta.level;
         let nodes: Vec<SupportedLevel> = self
-            .all_nodes()
+            .all()
             .into_iter()
             .filter(|node| !node.record.state.is_gone())
             .map(|node| SupportedLevel {

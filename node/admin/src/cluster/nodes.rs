@@ -1,16 +1,18 @@
 //! Lists the nodes of the cluster. Also lets an operator drain or remove a node, change its weight, or put it into
 //! maintenance.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use flotilla_base::{NodeId, causes};
-use flotilla_peer::PeerHealth;
+use flotilla_base::NodeId;
+use flotilla_consensus::Consensus;
+use flotilla_peer::{Health, PeerHealth};
 use flotilla_registry::{Member, NodeRecord, NodeState, Refusal};
-use flotilla_service::{Permit, ServiceError};
+use flotilla_runtime::{Host, Published};
+use flotilla_service::{Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Op, View};
 use flotilla_storage::DiskHealth;
 
-use super::{Cluster, ExposedCredentials, KeyRotation, NodeReport, overview::Membership};
+use super::NodeReport;
 
 /// How long a joining node waits for a member with its name to be suspected. A node that has lost its volume may be
 /// back before the others have missed three pings.
@@ -48,23 +50,25 @@ pub enum NodeRole {
     None,
 }
 
-/// The result of removing a node that may be compromised.
-pub struct CompromisedRemoval {
-    pub node: NodeView,
-    pub warnings: Vec<String>,
-    /// The result of the key rotation that follows. The node is removed even if the rotation failed.
-    pub renewed: Result<(KeyRotation, ExposedCredentials), ServiceError>,
+/// The members of the Raft group and their roles.
+pub(super) struct Membership {
+    pub(super) leader: Option<NodeId>,
+    pub(super) voters: BTreeSet<NodeId>,
+    pub(super) learners: BTreeSet<NodeId>,
+    pub(super) is_isolated: bool,
 }
 
-impl Cluster {
-    /// Lists the nodes, ordered by name, each with its own status report.
-    pub async fn list_nodes(&self, _: Permit<'_>, include_gone: bool) -> Vec<NodeView> {
-        let mut nodes = self.all_nodes();
-        nodes.retain(|node| include_gone || !node.record.state.is_gone());
-        self.add_reports(&mut nodes).await;
-        nodes
-    }
+/// The cluster's members: who they are, their weight and maintenance, their departure, and the levels they support.
+pub struct Nodes {
+    pub(crate) node: NodeId,
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) health: Published<Health>,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) proposer: Proposer,
+}
 
+impl Nodes {
     /// Puts a node into maintenance, so that it may be offline for `span`. `None` ends the maintenance.
     ///
     /// # Errors
@@ -116,7 +120,7 @@ impl Cluster {
             found => found?,
         };
         let (node, name) = (found.id(), &found.record.name);
-        if node == self.node.node {
+        if node == self.node {
             return Err(ServiceError::NotNow(format!(
                 "'{name}' cannot remove itself: send the request to another node"
             )));
@@ -136,40 +140,6 @@ impl Cluster {
         }
         self.proposer.propose(permit, Op::SetNodeState { node, state: NodeState::Removed }).await?;
         Ok((self.node_view(node)?, self.departure_warnings(node)))
-    }
-
-    /// Removes a compromised node, and replaces the keys that the node had. The work continues if the client
-    /// disconnects. If the work is interrupted, call this again with the same node name.
-    ///
-    /// # Errors
-    /// As [`Cluster::remove`].
-    pub async fn remove_compromised(
-        self: &Arc<Self>,
-        permit: Permit<'_>,
-        node: &str,
-    ) -> Result<CompromisedRemoval, ServiceError> {
-        let (cluster, permit) = (self.clone(), permit.into_owned());
-        let node = node.to_owned();
-        self.run_detached("removal", async move {
-            let permit = permit.as_permit();
-            let (node, mut warnings) = cluster.remove(permit, &node, true).await?;
-            if cluster.bootstrap_secret_file().is_some() {
-                let text = "the node can join again with the bootstrap secret: unless you have already replaced that \
-                            secret on all other nodes, do so now, and repeat this command";
-                warnings.push(text.to_owned());
-            }
-            let renewed = cluster.rotate_after_compromise(permit).await;
-            if let Err(error) = &renewed {
-                let error = causes(error);
-                tracing::error!(
-                    node = node.record.name,
-                    error,
-                    "failed to rotate the keys after removing a compromised node"
-                );
-            }
-            Ok(CompromisedRemoval { node, warnings, renewed })
-        })
-        .await
     }
 
     /// Removes the member whose name a joining node has, so that a node that has lost its volume can take its place.
@@ -254,12 +224,12 @@ impl Cluster {
     }
 
     fn node_view(&self, id: NodeId) -> Result<NodeView, ServiceError> {
-        let node = self.all_nodes().into_iter().find(|node| node.record.id == id);
+        let node = self.all().into_iter().find(|node| node.record.id == id);
         node.ok_or_else(|| ServiceError::NoNode(id.to_string()))
     }
 
     /// Returns all nodes, ordered by name, without their status reports.
-    pub(super) fn all_nodes(&self) -> Vec<NodeView> {
+    pub(super) fn all(&self) -> Vec<NodeView> {
         let view = self.view.load();
         let health = self.health.load();
         let membership = self.membership();
@@ -269,15 +239,52 @@ impl Cluster {
         nodes
     }
 
-    fn build_node_view(
-        &self,
-        node: &ClusterNode,
-        view: &View,
-        health: &flotilla_peer::Health,
-        membership: &Membership,
-    ) -> NodeView {
+    pub(super) fn membership(&self) -> Membership {
+        let status = self.consensus.status();
+        let of = |is_voter| {
+            let members = status.members.iter().filter(move |member| member.is_voter == is_voter);
+            members.map(|member| member.node).collect()
+        };
+        Membership { leader: status.leader, voters: of(true), learners: of(false), is_isolated: status.is_isolated }
+    }
+
+    /// Returns warnings about the cluster that remains once `node` has left.
+    fn departure_warnings(&self, node: NodeId) -> Vec<String> {
+        let staying: Vec<NodeView> =
+            self.all().into_iter().filter(|view| is_staying(view) && view.record.id != node).collect();
+        match staying.as_slice() {
+            [] => vec!["no other node is active: there is nowhere for its data to go".to_owned()],
+            [one] => vec![format!(
+                "'{}' will be alone: nothing is served while it is down, and there is only one copy of its data",
+                one.record.name
+            )],
+            [_, _] => vec![
+                "two nodes are left: one of them has the only vote, and while it is down nothing can be changed"
+                    .to_owned(),
+            ],
+            _ => Vec::new(),
+        }
+    }
+
+    /// Returns the names of the current members whose certificates were issued by a different authority.
+    pub(super) fn certified_by_others(&self, authority: u64) -> Vec<String> {
+        let nodes = self.all().into_iter();
+        let others = nodes.filter(|node| {
+            let by = node.member.as_ref().map(|member| member.authority);
+            !node.record.state.is_gone() && by.is_some_and(|by| by != authority)
+        });
+        others.map(|node| node.record.name).collect()
+    }
+
+    pub(super) fn others(&self) -> Vec<NodeId> {
+        let view = self.view.load();
+        let own = self.node;
+        view.cluster.present().map(|node| node.id()).filter(|node| *node != own).collect()
+    }
+
+    fn build_node_view(&self, node: &ClusterNode, view: &View, health: &Health, membership: &Membership) -> NodeView {
         let id = node.id();
-        let is_self = id == self.node.node;
+        let is_self = id == self.node;
         let health_seen = health.get(id).filter(|_| !is_self).cloned();
         let applied_lag = if is_self { Some(0) } else { health_seen.as_ref().and_then(|peer| applied_lag(view, peer)) };
         let role = match id {
@@ -300,6 +307,10 @@ impl Cluster {
             member: node.member.clone(),
         }
     }
+}
+
+fn is_staying(node: &NodeView) -> bool {
+    matches!(node.record.state, NodeState::Active | NodeState::Joining)
 }
 
 /// Returns how many log entries `peer` was behind this node, or `None` if it is in another cluster epoch.

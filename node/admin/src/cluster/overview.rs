@@ -1,13 +1,12 @@
 //! Builds the cluster overview: Raft membership, the progress of moving blobs between nodes, and warnings for the
 //! operator.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::time::Duration;
 
 use flotilla_base::NodeId;
-use flotilla_registry::NodeState;
 use flotilla_service::Permit;
 
-use super::{Cluster, NodeIntegrity, NodeView, ReplicaBacklog, integrity, report::name_of};
+use super::{NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity, nodes::Membership, report::name_of};
 
 /// Warn if a certificate expires within this time. Nodes renew their certificates a month before expiry, so the warning
 /// means that renewal has failed.
@@ -44,20 +43,12 @@ pub struct Overview {
     pub warnings: Vec<String>,
 }
 
-/// The members of the Raft group and their roles.
-pub(super) struct Membership {
-    pub(super) leader: Option<NodeId>,
-    pub(super) voters: BTreeSet<NodeId>,
-    pub(super) learners: BTreeSet<NodeId>,
-    pub(super) is_isolated: bool,
-}
-
-impl Cluster {
+impl Reports {
     /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
         let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
         let view = self.view.load();
-        let membership = self.membership();
+        let membership = self.nodes.membership();
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
         // List only the versions of the hash ring for which blobs are still being moved. The move is always finished
@@ -80,33 +71,6 @@ impl Cluster {
         }
     }
 
-    pub(super) fn membership(&self) -> Membership {
-        let status = self.consensus.status();
-        let of = |is_voter| {
-            let members = status.members.iter().filter(move |member| member.is_voter == is_voter);
-            members.map(|member| member.node).collect()
-        };
-        Membership { leader: status.leader, voters: of(true), learners: of(false), is_isolated: status.is_isolated }
-    }
-
-    /// Returns warnings about the cluster that remains once `node` has left.
-    pub(super) fn departure_warnings(&self, node: NodeId) -> Vec<String> {
-        let staying: Vec<NodeView> =
-            self.all_nodes().into_iter().filter(|view| is_staying(view) && view.record.id != node).collect();
-        match staying.as_slice() {
-            [] => vec!["no other node is active: there is nowhere for its data to go".to_owned()],
-            [one] => vec![format!(
-                "'{}' will be alone: nothing is served while it is down, and there is only one copy of its data",
-                one.record.name
-            )],
-            [_, _] => vec![
-                "two nodes are left: one of them has the only vote, and while it is down nothing can be changed"
-                    .to_owned(),
-            ],
-            _ => Vec::new(),
-        }
-    }
-
     fn warnings(&self, nodes: &[NodeView], membership: &Membership) -> Vec<String> {
         let mut warnings = Vec::new();
         if membership.is_isolated {
@@ -118,7 +82,7 @@ impl Cluster {
         }
         warnings.extend(vote_warning(nodes, membership));
         if membership.leader.is_some() {
-            warnings.extend(self.fence_warnings(nodes));
+            warnings.extend(fence::warnings(&self.view.load(), &self.consensus, nodes));
         }
         for node in nodes {
             self.add_node_warnings(node, &mut warnings);
@@ -132,7 +96,7 @@ impl Cluster {
         }
         if view.cluster.trusted().count() > 1 {
             let newest = view.cluster.trusted().map(|authority| authority.id).max().unwrap_or_default();
-            warnings.push(match self.certified_by_others(newest).as_slice() {
+            warnings.push(match self.nodes.certified_by_others(newest).as_slice() {
                 [] => "all nodes have certificates from the new authority: `flotilla ca rotate` retires the old one"
                     .to_owned(),
                 behind => format!("certificates of an old authority are still in use, by {}", behind.join(", ")),
@@ -180,10 +144,6 @@ impl Cluster {
             }
         }
     }
-}
-
-fn is_staying(node: &NodeView) -> bool {
-    matches!(node.record.state, NodeState::Active | NodeState::Joining)
 }
 
 /// Returns a warning if losing one more voter would make changes impossible.

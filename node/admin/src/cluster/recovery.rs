@@ -9,14 +9,18 @@ use std::{
 
 use bytes::Bytes;
 use flotilla_base::{ByteLen, NodeId, Timestamp, causes, store::StoreError};
-use flotilla_consensus::{PromotionConsent, PromotionError};
+use flotilla_consensus::{Consensus, PromotionConsent, PromotionError};
 use flotilla_oci::{Digest, Name};
+use flotilla_peer::Health;
 use flotilla_registry::document::Recovery;
-use flotilla_service::{Permit, ServiceError};
+use flotilla_runtime::{Host, Published};
+use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
+use flotilla_transfer::Transfer;
 use tokio::time::sleep;
 
-use super::{Cluster, NodeIntegrity, NodeView, nodes::look_up};
+use super::{NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
+use crate::Authorities;
 
 /// Number of records read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
@@ -132,7 +136,20 @@ struct Survey {
     is_complete: bool,
 }
 
-impl Cluster {
+/// The disaster recovery status and settings, and the promotion of this node.
+pub struct DisasterRecovery {
+    pub(crate) node: NodeIdentity,
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) health: Published<Health>,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) authorities: Authorities,
+    pub(crate) proposer: Proposer,
+    pub(crate) reports: Arc<Reports>,
+}
+
+impl DisasterRecovery {
     /// Returns the disaster recovery status. Asks the other nodes which blobs they have, which takes seconds if there
     /// are many.
     ///
@@ -146,7 +163,8 @@ impl Cluster {
         // Take the snapshot of the state before asking the other nodes for their progress. In the opposite order,
         // entries committed in between would make those nodes appear behind.
         let view = self.view.load();
-        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
+        let (nodes, integrity) =
+            tokio::join!(self.reports.list_nodes(permit, false), self.reports.collect_integrity_reports(false));
         let survey = self.survey_durable_blobs(&view, &nodes).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
@@ -268,12 +286,12 @@ impl Cluster {
         permit: Permit<'_>,
         options: PromotionOptions,
     ) -> Result<PromotionOutcome, ServiceError> {
-        let (cluster, permit) = (self.clone(), permit.into_owned());
-        self.run_detached("promotion", async move {
-            let promoted = cluster.run_promotion(&options).await?;
+        let (recovery, permit) = (self.clone(), permit.into_owned());
+        run_detached(&self.host, "promotion", async move {
+            let promoted = recovery.run_promotion(&options).await?;
             let (epoch, last) = (promoted.promotion.epoch.0, promoted.promotion.last.0);
             let permit = permit.as_permit();
-            cluster.proposer.audit_promotion(permit, &promoted.promotion);
+            recovery.proposer.audit_promotion(permit, &promoted.promotion);
             let caller = permit.caller();
             tracing::warn!(principal = %caller.principal, epoch, last, "forced promotion: this node continues without the lost nodes");
             Ok(promoted)

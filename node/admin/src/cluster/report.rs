@@ -1,15 +1,64 @@
-//! The status report that a node sends to the node that builds the cluster overview.
+//! A node's status, and the report that it sends to the node that builds the cluster overview.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use flotilla_base::{LogIndex, NodeId, Timestamp, causes};
+use flotilla_consensus::{Consensus, ConsensusStatus};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, PeerHealth, Peers, Ping, PingRequest, Protocol, Serve};
-use flotilla_runtime::{ByteStream, Clock};
-use flotilla_storage::{BlobUsage, DiskHealth};
+use flotilla_runtime::{ByteStream, Clock, Host, Published};
+use flotilla_service::{NodeIdentity, Permit, ServiceError};
+use flotilla_state::View;
+use flotilla_storage::{BlobStore, BlobUsage, DiskHealth};
+use flotilla_transfer::{Origins, Transfer};
+use flotilla_upstream::Upstreams;
 use serde::{Deserialize, Serialize};
 use tokio::{task::JoinSet, time::Instant};
 
-use super::{Cluster, NodeView, ReplicaBacklog, nodes::applied_lag};
+use super::{
+    BacklogSource, ConversionSource, Integrity, LocalNode, NodeView, Nodes, ReplicaBacklog, UpstreamHealth,
+    nodes::applied_lag,
+};
+
+/// Reports this node's status to the other nodes, and collects theirs for an operator.
+pub struct Reports {
+    pub(crate) node: NodeId,
+    pub(crate) started_at: Timestamp,
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) peers: Peers,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) transfer: Arc<Transfer>,
+    pub(crate) origins: Arc<Origins>,
+    pub(crate) upstreams: Upstreams,
+    pub(crate) blobs: BlobStore,
+    pub(crate) local: Arc<LocalNode>,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) work: OnceLock<BacklogSource>,
+    pub(crate) integrity: OnceLock<Arc<dyn Integrity>>,
+    pub(crate) conversion: OnceLock<ConversionSource>,
+}
+
+#[derive(Clone, Debug)]
+pub struct NodeStatus {
+    pub node: NodeIdentity,
+    pub started_at: Timestamp,
+    pub raft: ConsensusStatus,
+    pub storage: BlobUsage,
+    pub counts: Counts,
+    /// The upstreams of all cache rules, ordered by host.
+    pub upstreams: Vec<UpstreamHealth>,
+    pub fills_in_flight: u64,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Counts {
+    pub rules: u64,
+    pub templates: u64,
+    pub repositories: u64,
+}
 
 /// Peer request for a node's status report.
 pub struct GetNodeReport;
@@ -39,7 +88,7 @@ impl Protocol for GetDiskHealth {
     type Response = DiskHealth;
 }
 
-impl Serve<GetDiskHealth> for Cluster {
+impl Serve<GetDiskHealth> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<DiskHealth>, Fault> {
         Ok(Answer::head(self.blobs.disk_health()))
     }
@@ -63,20 +112,49 @@ pub struct NodeReport {
     pub work: Option<ReplicaBacklog>,
 }
 
-impl Serve<GetNodeReport> for Cluster {
+impl Serve<GetNodeReport> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<NodeReport>, Fault> {
         Ok(Answer::head(self.report()))
     }
 }
 
-impl Cluster {
-    pub(super) fn report(&self) -> NodeReport {
+impl Reports {
+    /// Returns this node's status.
+    ///
+    /// # Errors
+    /// Fails if the state cannot be read.
+    pub fn status(&self, _: Permit<'_>) -> Result<NodeStatus, ServiceError> {
+        let view = self.view.load();
+        Ok(NodeStatus {
+            node: self.local.node().clone(),
+            started_at: self.started_at,
+            raft: self.consensus.status(),
+            storage: self.blobs.usage(),
+            counts: Counts {
+                rules: view.rules.iter().count() as u64,
+                templates: view.templates.iter().count() as u64,
+                repositories: view.tables().repository_count()?,
+            },
+            upstreams: self.own_upstreams(),
+            fills_in_flight: self.transfer.fills_in_flight(),
+        })
+    }
+
+    /// Lists the nodes, ordered by name, each with its own status report.
+    pub async fn list_nodes(&self, _: Permit<'_>, include_gone: bool) -> Vec<NodeView> {
+        let mut nodes = self.nodes.all();
+        nodes.retain(|node| include_gone || !node.record.state.is_gone());
+        self.add_reports(&mut nodes).await;
+        nodes
+    }
+
+    fn report(&self) -> NodeReport {
         let BlobUsage { used, max, free, blobs, quarantined, .. } = self.blobs.usage();
         NodeReport {
-            version: self.node.version.to_owned(),
+            version: self.local.node().version.to_owned(),
             started_at: self.started_at,
             now: self.host.clock.now(),
-            ready: self.ready().is_ok(),
+            ready: self.local.ready().is_ok(),
             applied: self.view.load().applied,
             used_bytes: used.0,
             max_bytes: max.0,
@@ -93,11 +171,11 @@ impl Cluster {
     ///
     /// In a large cluster, the failure detector does not ping every node. The others are pinged here, so that a listing
     /// shows the same details through any node.
-    pub(super) async fn add_reports(&self, nodes: &mut [NodeView]) {
+    async fn add_reports(&self, nodes: &mut [NodeView]) {
         let mut calls = JoinSet::new();
         for node in nodes.iter_mut().filter(|node| !node.record.state.is_gone()) {
             let id = node.record.id;
-            if id == self.node.node {
+            if id == self.node {
                 node.report = Some(Ok(self.report()));
                 node.disk = self.blobs.disk_health();
             } else if node.suspect {

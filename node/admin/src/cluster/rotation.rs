@@ -10,7 +10,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{NodeId, Secret};
+use flotilla_base::{NodeId, Secret, causes};
+use flotilla_peer::{Health, Peers};
 use flotilla_registry::{
     Refusal,
     access::AccessKey,
@@ -19,12 +20,13 @@ use flotilla_registry::{
     kms::KmsKey,
     secret,
 };
-use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, ServiceError};
-use flotilla_state::Op;
-use tokio::sync::oneshot;
+use flotilla_runtime::{Host, Published};
+use flotilla_service::{ACCESS_KEY_PURPOSE, Permit, Proposer, ServiceError};
+use flotilla_state::{Op, View};
+use tokio::sync::Semaphore;
 
-use super::{Cluster, keys::KeyChange, report::name_of};
-use crate::sha256::sha256;
+use super::{Joining, NodeView, Nodes, keys::KeyChange, report::name_of, run_detached};
+use crate::{Authorities, sha256::sha256};
 
 /// Maximum attempts to re-encrypt a value that is being changed concurrently.
 const MAX_ATTEMPTS: usize = 4;
@@ -68,7 +70,29 @@ pub struct ExposedCredentials {
     pub join_requests: Vec<String>,
 }
 
-impl Cluster {
+/// The result of removing a node that may be compromised.
+pub struct CompromisedRemoval {
+    pub node: NodeView,
+    pub warnings: Vec<String>,
+    /// The result of the key rotation that follows. The node is removed even if the rotation failed.
+    pub renewed: Result<(KeyRotation, ExposedCredentials), ServiceError>,
+}
+
+/// Replaces the cluster's key and certificate authority, and keeps the nodes' keyrings in sync.
+pub struct Rotation {
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) peers: Peers,
+    pub(crate) health: Published<Health>,
+    pub(crate) authorities: Authorities,
+    pub(crate) proposer: Proposer,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) joining: Arc<Joining>,
+    /// Allows only one rotation of the cluster key at a time.
+    pub(crate) rotating: Semaphore,
+}
+
+impl Rotation {
     /// Advances the rotation of the certificate authority by one step:
     /// - If there is only one authority, creates a new one.
     /// - If some nodes still need an older authority, only reports those nodes.
@@ -101,21 +125,43 @@ impl Cluster {
     /// # Errors
     /// Fails if the keyring cannot be written or the state cannot be read.
     pub async fn rotate_key(self: &Arc<Self>, permit: Permit<'_>) -> Result<KeyRotation, ServiceError> {
-        let (cluster, permit) = (self.clone(), permit.into_owned());
-        self.run_detached("key rotation", async move { cluster.replace_key(permit.as_permit(), false).await }).await
+        let (rotation, permit) = (self.clone(), permit.into_owned());
+        run_detached(&self.host, "key rotation", async move { rotation.replace_key(permit.as_permit(), false).await })
+            .await
     }
 
-    /// Runs `work` in a task of its own, so that it completes even if the client disconnects.
-    pub(super) async fn run_detached<T: Send + 'static>(
-        &self,
-        name: &'static str,
-        work: impl Future<Output = Result<T, ServiceError>> + Send + 'static,
-    ) -> Result<T, ServiceError> {
-        let (done, outcome) = oneshot::channel();
-        self.host.tasks.spawn(name, async move {
-            let _requester_gone = done.send(work.await);
-        });
-        outcome.await.unwrap_or_else(|_| Err(ServiceError::NotNow("this node is shutting down: try again".to_owned())))
+    /// Removes a compromised node, and replaces the keys that the node had. The work continues if the client
+    /// disconnects. If the work is interrupted, call this again with the same node name.
+    ///
+    /// # Errors
+    /// As [`Nodes::remove`].
+    pub async fn remove_compromised(
+        self: &Arc<Self>,
+        permit: Permit<'_>,
+        node: &str,
+    ) -> Result<CompromisedRemoval, ServiceError> {
+        let (rotation, permit) = (self.clone(), permit.into_owned());
+        let node = node.to_owned();
+        run_detached(&self.host, "removal", async move {
+            let permit = permit.as_permit();
+            let (node, mut warnings) = rotation.nodes.remove(permit, &node, true).await?;
+            if rotation.joining.bootstrap_secret_file().is_some() {
+                let text = "the node can join again with the bootstrap secret: unless you have already replaced that \
+                            secret on all other nodes, do so now, and repeat this command";
+                warnings.push(text.to_owned());
+            }
+            let renewed = rotation.rotate_after_compromise(permit).await;
+            if let Err(error) = &renewed {
+                let error = causes(error);
+                tracing::error!(
+                    node = node.record.name,
+                    error,
+                    "failed to rotate the keys after removing a compromised node"
+                );
+            }
+            Ok(CompromisedRemoval { node, warnings, renewed })
+        })
+        .await
     }
 
     /// Invalidates the cluster's own keys and join tokens after a compromised node was removed. Also lists the exposed
@@ -164,7 +210,7 @@ impl Cluster {
         let (id, key) = self.authorities.keyring.generate_key();
         let key_bytes: [u8; 32] = key.expose().try_into().map_err(|_| ServiceError::Unexpected("a key's length"))?;
         self.change_own_keys(KeyChange::Add { id, key: key_bytes }).await?;
-        let others = self.other_nodes();
+        let others = self.nodes.others();
         let accepted = self.change_keys(&others, &KeyChange::Add { id, key: key_bytes }).await;
         let accepted = self.change_keys(&accepted, &KeyChange::EncryptWith { id }).await;
         self.change_own_keys(KeyChange::EncryptWith { id }).await?;
@@ -180,7 +226,7 @@ impl Cluster {
         if has_authority {
             self.authorities.create().await?;
         }
-        let nodes = self.all_nodes();
+        let nodes = self.nodes.all();
         let mut updated = accepted;
         // Drop the old key only if all nodes have switched to the new one. A node that has not switched still encrypts
         // with the old key, and the others could not decrypt its values. After a compromise, drop the old key
@@ -342,26 +388,10 @@ impl Cluster {
     /// Unreachable nodes are always included. The state may list a new certificate for such a node, but that does not
     /// prove that the node has saved it.
     fn not_renewed(&self, authority: u64) -> Vec<String> {
-        let mut names = self.certified_by_others(authority);
-        let nodes = self.all_nodes().into_iter().filter(|node| node.suspect && !names.contains(&node.record.name));
+        let mut names = self.nodes.certified_by_others(authority);
+        let nodes = self.nodes.all().into_iter().filter(|node| node.suspect && !names.contains(&node.record.name));
         let silent: Vec<String> = nodes.map(|node| node.record.name).collect();
         names.extend(silent);
         names
-    }
-
-    /// Returns the names of the current members whose certificates were issued by a different authority.
-    pub(super) fn certified_by_others(&self, authority: u64) -> Vec<String> {
-        let nodes = self.all_nodes().into_iter();
-        let others = nodes.filter(|node| {
-            let by = node.member.as_ref().map(|member| member.authority);
-            !node.record.state.is_gone() && by.is_some_and(|by| by != authority)
-        });
-        others.map(|node| node.record.name).collect()
-    }
-
-    pub(super) fn other_nodes(&self) -> Vec<NodeId> {
-        let view = self.view.load();
-        let own = self.node.node;
-        view.cluster.present().map(|node| node.id()).filter(|node| *node != own).collect()
     }
 }

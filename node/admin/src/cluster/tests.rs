@@ -13,14 +13,15 @@ use flotilla_registry::{
     access::{Action, PrincipalArn},
 };
 use flotilla_service::{
-    ACCESS_KEY_PURPOSE, Caller, Permit, Proposer, ServiceError,
+    ACCESS_KEY_PURPOSE, Caller, Permit, ServiceError,
     test_machine::{ACCOUNT, NetworkedMachine, record, unchecked_permit},
 };
 use flotilla_state::Op;
 use flotilla_storage::{ExportedKeys, Keyring};
+use prometheus_client::registry::Registry;
 
-use super::{Cluster, CopyProgress, GetKeys, JoinTokenOptions, KeyChange, NodeRole, PromotionOptions, ReplicaBacklog};
-use crate::Authorities;
+use super::{CopyProgress, GetKeys, JoinTokenOptions, KeyChange, NodeRole, PromotionOptions, ReplicaBacklog};
+use crate::Admin;
 
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
@@ -28,7 +29,7 @@ const TWO: NodeId = NodeId(2);
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
-    cluster: Arc<Cluster>,
+    admin: Admin,
     consensus: Arc<Consensus>,
     keyring: Arc<Keyring>,
     machine: NetworkedMachine,
@@ -38,10 +39,9 @@ impl Node {
     async fn new(hub: &MemoryNetwork, id: NodeId, keys: Option<&ExportedKeys>) -> Self {
         let machine = NetworkedMachine::start(hub, id, keys).await;
         let parts = &machine.parts;
-        let authorities = Authorities::new(&parts.host, &parts.consensus, &parts.keyring);
-        let cluster = Arc::new(Cluster::new(parts, authorities, Proposer::new(parts).with_audit(&machine.audit)));
-        parts.peers.serve(Arc::new(cluster.mount(Router::new(parts.view.clone()))));
-        Self { cluster, consensus: parts.consensus.clone(), keyring: parts.keyring.clone(), machine }
+        let admin = Admin::new(parts, &machine.audit, &mut Registry::default());
+        parts.peers.serve(Arc::new(admin.mount(Router::new(parts.view.clone()))));
+        Self { admin, consensus: parts.consensus.clone(), keyring: parts.keyring.clone(), machine }
     }
 
     async fn propose(&self, op: Op) {
@@ -57,7 +57,7 @@ impl Node {
     async fn advance_past(&self, other: &Self) {
         let applied = |node: &Self| node.consensus.view().load().applied.0;
         while applied(self) < applied(other) + 40 {
-            self.propose(Op::SetMaintenance { node: self.cluster.node.node, until: None }).await;
+            self.propose(Op::SetMaintenance { node: self.machine.parts.node.node, until: None }).await;
         }
     }
 }
@@ -84,7 +84,7 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
-    let overview = one.cluster.overview(permit(&caller)).await;
+    let overview = one.admin.reports.overview(permit(&caller)).await;
     let reports: Vec<_> = overview.nodes.iter().map(|node| node.report.clone().unwrap().unwrap()).collect();
     assert_eq!(reports.len(), 2);
     assert!(reports.iter().all(|report| report.ready && report.version == "0"), "{reports:?}");
@@ -100,24 +100,24 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
         ..CopyProgress::default()
     };
     for (node, blobs, seconds) in [(&one, 2, 30), (&two, 3, 20)] {
-        node.cluster.set_backlog_source(Arc::new(move || ReplicaBacklog {
+        node.admin.reports.set_backlog_source(Arc::new(move || ReplicaBacklog {
             repair: moving(blobs, seconds),
             ..ReplicaBacklog::default()
         }));
     }
-    let overview = one.cluster.overview(permit(&caller)).await;
+    let overview = one.admin.reports.overview(permit(&caller)).await;
     assert_eq!(overview.work.unwrap().repair, moving(5, 30), "all that is left, and as long as the slowest");
 
     hub.cut(ONE, TWO);
-    let overview = one.cluster.overview(permit(&caller)).await;
+    let overview = one.admin.reports.overview(permit(&caller)).await;
     assert!(overview.nodes[1].report.clone().unwrap().is_err(), "asked, and unreachable");
     one.machine.hears_not(TWO);
-    let overview = one.cluster.overview(permit(&caller)).await;
+    let overview = one.admin.reports.overview(permit(&caller)).await;
     assert_eq!(overview.nodes[1].report, Some(Err("it is unreachable".into())));
     assert!(overview.warnings.contains(&"node 'n2' is unreachable".to_owned()), "{:?}", overview.warnings);
     // A node in maintenance is expected to be silent and causes no warning.
-    one.cluster.set_maintenance(permit(&caller), "n2", Some(Duration::from_secs(60))).await.unwrap();
-    let overview = one.cluster.overview(permit(&caller)).await;
+    one.admin.nodes.set_maintenance(permit(&caller), "n2", Some(Duration::from_secs(60))).await.unwrap();
+    let overview = one.admin.reports.overview(permit(&caller)).await;
     assert!(!overview.warnings.contains(&"node 'n2' is unreachable".to_owned()), "{:?}", overview.warnings);
 }
 
@@ -130,17 +130,17 @@ async fn a_reachable_node_must_be_drained_before_removal() {
         Err(ServiceError::NotNow(text)) => text,
         other => panic!("{other:?}"),
     };
-    let text = refused(one.cluster.remove(permit(&caller), "n2", false).await);
+    let text = refused(one.admin.nodes.remove(permit(&caller), "n2", false).await);
     assert!(text.contains("drain it first"), "{text}");
-    let (draining, warnings) = one.cluster.drain(permit(&caller), "n2").await.unwrap();
+    let (draining, warnings) = one.admin.nodes.drain(permit(&caller), "n2").await.unwrap();
     assert_eq!((draining.record.state, draining.drained), (NodeState::Draining, false));
     assert!(warnings[0].contains("'n1' will be alone"), "{warnings:?}");
-    let text = refused(one.cluster.remove(permit(&caller), "n2", false).await);
+    let text = refused(one.admin.nodes.remove(permit(&caller), "n2", false).await);
     assert!(text.contains("not drained yet"), "{text}");
     one.propose(Op::Placed { node: ONE, epoch: one.consensus.view().load().meta.ring_epoch }).await;
-    let nodes = one.cluster.list_nodes(permit(&caller), false).await;
+    let nodes = one.admin.reports.list_nodes(permit(&caller), false).await;
     assert!(nodes[1].drained, "{:?}", nodes[1]);
-    let (removed, _) = one.cluster.remove(permit(&caller), "n2", false).await.unwrap();
+    let (removed, _) = one.admin.nodes.remove(permit(&caller), "n2", false).await.unwrap();
     assert_eq!(removed.record.state, NodeState::Removed);
 }
 
@@ -148,11 +148,11 @@ async fn a_reachable_node_must_be_drained_before_removal() {
 async fn the_only_voter_cannot_be_removed() {
     let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
-    let node = one.cluster.all_nodes().into_iter().find(|node| node.record.id == ONE).unwrap();
-    let refused = one.cluster.check_majority_without(&node);
+    let node = one.admin.nodes.all().into_iter().find(|node| node.record.id == ONE).unwrap();
+    let refused = one.admin.nodes.check_majority_without(&node);
     assert!(matches!(&refused, Err(ServiceError::NotNow(text)) if text.contains("0 of 1 votes")), "{refused:?}");
-    let node = one.cluster.all_nodes().into_iter().find(|node| node.record.id == TWO).unwrap();
-    assert!(one.cluster.check_majority_without(&node).is_ok(), "it has none");
+    let node = one.admin.nodes.all().into_iter().find(|node| node.record.id == TWO).unwrap();
+    assert!(one.admin.nodes.check_majority_without(&node).is_ok(), "it has none");
 }
 
 #[tokio::test]
@@ -164,12 +164,12 @@ async fn promotion_is_refused_while_there_is_a_majority() {
         [(vec![], "no promotion is needed"), (vec!["n2".to_owned()], "'n1' is not among the selected nodes")]
     {
         let options = PromotionOptions { nodes, by_force: true, ..PromotionOptions::default() };
-        match one.cluster.promote(permit(&caller), options).await {
+        match one.admin.recovery.promote(permit(&caller), options).await {
             Err(ServiceError::NotNow(text)) => assert!(text.contains(expected), "{text}"),
             other => panic!("{other:?}"),
         }
     }
-    let aborted = one.cluster.abort_promotion(permit(&caller)).await;
+    let aborted = one.admin.recovery.abort_promotion(permit(&caller)).await;
     assert!(matches!(aborted, Err(ServiceError::NotNow(_))), "{aborted:?}");
 }
 
@@ -182,7 +182,7 @@ async fn unreachable_and_compromised_nodes_are_removed_without_a_drain() {
         if !compromised {
             one.machine.hears_not(TWO);
         }
-        let (removed, _) = one.cluster.remove(permit(&caller), "n2", compromised).await.unwrap();
+        let (removed, _) = one.admin.nodes.remove(permit(&caller), "n2", compromised).await.unwrap();
         assert_eq!(removed.record.state, NodeState::Removed);
     }
 }
@@ -192,10 +192,10 @@ async fn key_rotation_installs_the_new_key_and_drops_the_old_one_on_all_nodes() 
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.create_first().await.unwrap();
+    one.admin.authorities.create_first().await.unwrap();
     two.advance_past(&one).await;
     let before = one.keyring.encrypt("token", b"forged");
-    let rotation = one.cluster.rotate_key(permit(&caller)).await.unwrap();
+    let rotation = one.admin.rotation.rotate_key(permit(&caller)).await.unwrap();
     assert_eq!((rotation.reencrypted, rotation.nodes_without.len()), (1, 0));
     for node in [&one, &two] {
         assert_eq!(node.keyring.active_key_id(), rotation.key_id);
@@ -214,13 +214,13 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.create_first().await.unwrap();
+    one.admin.authorities.create_first().await.unwrap();
     hub.cut(ONE, TWO);
-    let rotation = one.cluster.rotate_key(permit(&caller)).await.unwrap();
+    let rotation = one.admin.rotation.rotate_key(permit(&caller)).await.unwrap();
     assert_eq!(rotation.nodes_without, ["n2"]);
     let former = rotation.key_id;
     assert!(one.keyring.has(1) && !two.keyring.has(former), "what it seals still opens");
-    let (rotation, exposed) = one.cluster.rotate_after_compromise(permit(&caller)).await.unwrap();
+    let (rotation, exposed) = one.admin.rotation.rotate_after_compromise(permit(&caller)).await.unwrap();
     assert_eq!(exposed.access_keys, ["AKIA0000000000000000"]);
     assert!(!one.keyring.has(1) && !one.keyring.has(former));
     hub.heal();
@@ -240,13 +240,13 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
 async fn a_node_that_missed_the_end_of_a_rotation_catches_up() {
     let hub = MemoryNetwork::default();
     let (one, two) = two(&hub).await;
-    one.cluster.authorities.create_first().await.unwrap();
+    one.admin.authorities.create_first().await.unwrap();
     let (id, key) = one.keyring.generate_key();
     for node in [&one, &two] {
         node.keyring.add(id, &key).unwrap();
     }
     one.keyring.activate(id).unwrap();
-    one.cluster.authorities.create().await.unwrap();
+    one.admin.authorities.create().await.unwrap();
     one.keyring.drop_before(id).unwrap();
     let newest = one.consensus.view().load().cluster.trusted().max_by_key(|authority| authority.id).cloned().unwrap();
     two.propose(Op::PutAuthority(Box::new(newest))).await;
@@ -265,11 +265,11 @@ async fn a_removed_node_gets_no_key_and_a_lagging_node_accepts_none() {
     one.advance_past(&two).await;
     let (id, key) = one.keyring.generate_key();
     let change = KeyChange::Add { id, key: key.expose().try_into().unwrap() };
-    assert_eq!(one.cluster.change_keys(&[TWO], &change).await, [], "it may not know yet because of whom");
+    assert_eq!(one.admin.rotation.change_keys(&[TWO], &change).await, [], "it may not know yet because of whom");
     assert!(!two.keyring.has(id));
-    assert!(one.cluster.peers.call::<GetKeys>(TWO, &()).await.is_ok());
+    assert!(one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.is_ok());
     two.propose(Op::SetNodeState { node: ONE, state: NodeState::Removed }).await;
-    assert!(one.cluster.peers.call::<GetKeys>(TWO, &()).await.is_err());
+    assert!(one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.is_err());
 }
 
 #[tokio::test]
@@ -277,27 +277,27 @@ async fn removing_a_compromised_node_survives_cancellation_revokes_join_tokens_a
     let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.create_first().await.unwrap();
+    one.admin.authorities.create_first().await.unwrap();
     let expires_in = Duration::from_secs(1800);
     let options = || JoinTokenOptions { name: None, network: None, expires_in, uses: 1, approve: false };
-    one.cluster.create_join_token(permit(&caller), options()).await.unwrap();
-    let holders = Arc::strong_count(&one.cluster);
+    one.admin.joining.create_join_token(permit(&caller), options()).await.unwrap();
+    let holders = Arc::strong_count(&one.admin.rotation);
     tokio::select! {
         biased;
-        _ = one.cluster.remove_compromised(permit(&caller), "n2") => panic!("it takes longer than one look"),
+        _ = one.admin.rotation.remove_compromised(permit(&caller), "n2") => panic!("it takes longer than one look"),
         () = std::future::ready(()) => {}
     }
     let renewed = async {
-        // The removal revokes join tokens once more after dropping the key. Its task holds a reference to the cluster
+        // The removal revokes join tokens once more after dropping the key. Its task holds a reference to `Rotation`
         // until then.
-        while one.keyring.has(1) || Arc::strong_count(&one.cluster) > holders {
+        while one.keyring.has(1) || Arc::strong_count(&one.admin.rotation) > holders {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, renewed).await.expect("the stolen key opens nothing");
-    assert_eq!(one.cluster.join_tokens(permit(&caller)).unwrap().len(), 0);
-    let later = one.cluster.create_join_token(permit(&caller), options()).await.unwrap();
-    let again = one.cluster.remove_compromised(permit(&caller), "n2").await.unwrap();
+    assert_eq!(one.admin.joining.join_tokens(permit(&caller)).unwrap().len(), 0);
+    let later = one.admin.joining.create_join_token(permit(&caller), options()).await.unwrap();
+    let again = one.admin.rotation.remove_compromised(permit(&caller), "n2").await.unwrap();
     assert_eq!(again.node.record.state, NodeState::Removed);
     assert_eq!(again.renewed.unwrap().1.join_tokens, [later.token.id]);
 }
@@ -307,11 +307,11 @@ async fn an_old_authority_is_not_retired_while_a_node_is_unreachable() {
     let hub = MemoryNetwork::default();
     let (one, _two) = two(&hub).await;
     let caller = operator();
-    one.cluster.authorities.create_first().await.unwrap();
-    one.cluster.rotate_authority(permit(&caller)).await.unwrap();
+    one.admin.authorities.create_first().await.unwrap();
+    one.admin.rotation.rotate_authority(permit(&caller)).await.unwrap();
     one.machine.hears_not(TWO);
-    let rotation = one.cluster.rotate_authority(permit(&caller)).await.unwrap();
+    let rotation = one.admin.rotation.rotate_authority(permit(&caller)).await.unwrap();
     assert_eq!((rotation.retired, rotation.nodes_to_renew), (0, vec!["n2".to_owned()]));
     one.machine.hears_all();
-    assert_eq!(one.cluster.rotate_authority(permit(&caller)).await.unwrap().retired, 1);
+    assert_eq!(one.admin.rotation.rotate_authority(permit(&caller)).await.unwrap().retired, 1);
 }

@@ -3,17 +3,19 @@
 
 use std::{
     path::{Path, PathBuf},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use flotilla_base::{Secret, Timestamp};
 use flotilla_registry::Refusal;
-use flotilla_service::{Permit, ServiceError};
-use flotilla_state::{ClusterNode, JoinRequest, JoinToken, Op};
+use flotilla_runtime::{Host, Published};
+use flotilla_service::{Permit, Proposer, ServiceError};
+use flotilla_state::{ClusterNode, JoinRequest, JoinToken, Op, View};
 use ipnet::IpNet;
 
-use super::Cluster;
-use crate::{enrol, sha256::sha256};
+use super::Nodes;
+use crate::{Authorities, enrol, sha256::sha256};
 
 pub(crate) const SECRET_BYTES: usize = 16;
 
@@ -38,7 +40,17 @@ pub struct NewJoinToken {
     pub peer_addresses: Vec<String>,
 }
 
-impl Cluster {
+/// The operator's side of joining: tokens, approvals and the bootstrap secret. [`crate::Enrolment`] answers the nodes.
+pub struct Joining {
+    pub(crate) host: Host,
+    pub(crate) view: Published<View>,
+    pub(crate) authorities: Authorities,
+    pub(crate) proposer: Proposer,
+    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) bootstrap_secret_file: OnceLock<PathBuf>,
+}
+
+impl Joining {
     /// Lets nodes join with the bootstrap secret in `file` instead of a token. Call this once, at startup.
     pub fn set_bootstrap_secret_file(&self, file: PathBuf) {
         let _ = self.bootstrap_secret_file.set(file);
@@ -80,7 +92,7 @@ impl Cluster {
             approve: options.approve,
         };
         self.proposer.propose_without_key(permit, Op::PutJoinToken(Box::new(token.clone()))).await?;
-        let present = self.all_nodes().into_iter().filter(|node| !node.record.state.is_gone() && !node.suspect);
+        let present = self.nodes.all().into_iter().filter(|node| !node.record.state.is_gone() && !node.suspect);
         let addresses =
             present.filter_map(|node| node.member).filter_map(|member| member.peer_addresses.into_iter().next());
         Ok(NewJoinToken { token, secret: Secret::new(secret), authority, peer_addresses: addresses.collect() })
@@ -132,7 +144,7 @@ impl Cluster {
     /// Rejects the pending join request whose fingerprint starts with `fingerprint`.
     ///
     /// # Errors
-    /// Fails like [`Cluster::find_request`].
+    /// Fails like [`Joining::find_request`].
     pub async fn refuse_join(&self, permit: Permit<'_>, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
         let request = self.find_request(fingerprint).await?;
         self.proposer.propose(permit, Op::RefuseJoin { spki: request.spki }).await?;
@@ -144,7 +156,7 @@ impl Cluster {
     ///
     /// # Errors
     /// `Refused(NoJoinRequest)` if no request matches, and `Invalid` if several do.
-    pub(super) async fn find_request(&self, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
+    async fn find_request(&self, fingerprint: &str) -> Result<JoinRequest, ServiceError> {
         let look_up = || -> Result<Option<JoinRequest>, ServiceError> {
             let requests = self.view.load().tables().join_requests()?;
             let mut found = requests.into_iter().filter(|request| hex::encode(request.spki).starts_with(fingerprint));
@@ -167,7 +179,7 @@ impl Cluster {
     ///
     /// `state_time` is the leader's clock as recorded in the Raft log. The local clock is needed too, because
     /// `state_time` may advance only once a minute.
-    pub(super) fn now(&self, state_time: Timestamp) -> Timestamp {
+    fn now(&self, state_time: Timestamp) -> Timestamp {
         self.host.clock.now().max(state_time)
     }
 }

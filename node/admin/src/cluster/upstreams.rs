@@ -8,7 +8,7 @@ use flotilla_service::Permit;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
-use super::{Cluster, NodeView};
+use super::{NodeView, Reports};
 
 /// The health of an upstream as last observed by one node, or by all. Nodes send it to each other, so its fields
 /// cannot change.
@@ -46,21 +46,20 @@ impl Protocol for GetUpstreamReport {
     type Response = Vec<UpstreamHealth>;
 }
 
-impl Serve<GetUpstreamReport> for Cluster {
+impl Serve<GetUpstreamReport> for Reports {
     async fn serve(self: Arc<Self>, _: Peer, (): (), _: ByteStream) -> Result<Answer<Vec<UpstreamHealth>>, Fault> {
         Ok(Answer::head(self.own_upstreams()))
     }
 }
 
-impl Cluster {
+impl Reports {
     /// Returns the worst that any node has observed of each rule's upstream, ordered by host. Nodes that do not answer
     /// are left out.
     pub async fn upstreams(&self, _: Permit<'_>) -> Vec<UpstreamHealth> {
         let mut upstreams = self.own_upstreams();
-        let is_asked =
-            |node: &NodeView| node.record.id != self.node.node && !node.suspect && !node.record.state.is_gone();
+        let is_asked = |node: &NodeView| node.record.id != self.node && !node.suspect && !node.record.state.is_gone();
         let ask = async |node: NodeView| self.peers.call::<GetUpstreamReport>(node.record.id, &()).await;
-        let answers = join_all(self.all_nodes().into_iter().filter(is_asked).map(ask)).await;
+        let answers = join_all(self.nodes.all().into_iter().filter(is_asked).map(ask)).await;
         for reported in answers.into_iter().flatten().flat_map(|answer| answer.head) {
             if let Some(upstream) = upstreams.iter_mut().find(|upstream| upstream.host == reported.host) {
                 upstream.merge(reported);

@@ -49,8 +49,8 @@ impl Enrolment {
     ) -> Result<EnrolAnswer, ServiceError> {
         self.authorities.proposer.check_clock()?;
         self.authorities.proposer.barrier().await?;
-        if let Some(cluster) = &self.cluster {
-            cluster.remove_predecessor(&params.name, &params.region, &spki).await?;
+        if let Some(joining) = &self.joining {
+            joining.nodes.remove_predecessor(&params.name, &params.region, &spki).await?;
         }
         let hash = sha256(&params.secret);
         let id = format!("bootstrap-{}", hex::encode(&spki[..8]));
@@ -77,7 +77,7 @@ impl Enrolment {
     }
 
     async fn bootstrap_secret(&self) -> Option<BootstrapSecret> {
-        let file = self.cluster.as_ref()?.bootstrap_secret_file()?;
+        let file = self.joining.as_ref()?.bootstrap_secret_file()?;
         let read = BootstrapSecret::read(&self.authorities.host, file).await;
         read.inspect_err(|error| tracing::warn!(error = flotilla_base::causes(error), "no bootstrap secret to check"))
             .ok()

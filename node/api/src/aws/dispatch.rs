@@ -127,6 +127,6 @@ impl<'a> Invocation<'a> {
     }
 
     fn service_error(self, error: &ServiceError) -> AwsError {
-        AwsError::from_denied(error, self.caller, &self.app.account_id(), &self.app.admin.cluster.home_region())
+        AwsError::from_denied(error, self.caller, &self.app.account_id(), &self.app.admin.account.home_region())
     }
 }

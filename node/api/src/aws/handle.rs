@@ -102,7 +102,7 @@ impl<'a> Call<'a> {
     /// replies.
     pub(super) fn region(&self) -> String {
         let region = self.permit.caller().region.clone().filter(|region| !region.is_empty());
-        region.unwrap_or_else(|| self.admin().cluster.home_region())
+        region.unwrap_or_else(|| self.admin().account.home_region())
     }
 
     /// Returns this registry's account id, after checking that `requested` does not name another registry.

@@ -171,7 +171,7 @@ async fn join_tokens_require_a_peer_port() {
 /// Creates the cluster's certificate authority and certifies this node, as a node with a peer port does at startup.
 async fn found_authority(world: &World) {
     world.admin.authorities.create_first().await.unwrap();
-    let node = world.admin.cluster.node().node;
+    let node = world.admin.local.node().node;
     let (peer_addresses, http_addresses) = (vec!["n1.example:7000".to_owned()], Vec::new());
     let announce = Op::Announce { node, peer_addresses, http_addresses, max_level: MAX_LEVEL };
     world.consensus.propose(&PrincipalArn::system(), None, announce).await.unwrap();
@@ -190,7 +190,7 @@ async fn peer_certificate_expiry_is_exported_as_a_metric() {
     };
     assert_eq!(shown().await, None, "it has none");
     found_authority(&world).await;
-    let node = world.admin.cluster.node().node;
+    let node = world.admin.local.node().node;
     let ends_at =
         world.consensus.view().load().cluster.get(node).unwrap().member.as_ref().unwrap().certificate_not_after;
     assert_eq!(shown().await, Some(ends_at.0 / 1000));
@@ -320,7 +320,7 @@ async fn rotating_the_cluster_key_revokes_tokens_but_keeps_access_keys_and_secre
     let warnings = world.call::<GetStatus>(&GetStatusInput::default()).await.unwrap().warnings;
     assert_eq!(warnings, ["certificates of an old authority are still in use, by n1"]);
     let key = NodeKey::generate().unwrap();
-    let node = world.admin.cluster.node().node;
+    let node = world.admin.local.node().node;
     let credentials = world.admin.authorities.certify(node, &key.request().unwrap()).await.unwrap();
     assert_eq!(hex::encode(fingerprint(&credentials.authorities[0])), rotated.fingerprint);
     let rotated = world.call::<RotateAuthority>(&RotateAuthorityInput {}).await.unwrap();

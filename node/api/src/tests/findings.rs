@@ -37,7 +37,7 @@ async fn start() -> World {
     for repository in ["team/app", "own/db"] {
         world.push_blob(repository, b"{}").await;
     }
-    let node = world.admin.cluster.node().node;
+    let node = world.admin.local.node().node;
     propose(&world, Op::PutScanner { node, scanner: Some(ScannerRecord::default()) }).await;
     world
 }
@@ -73,7 +73,7 @@ async fn scan(world: &World, repository: &str, image: &Value, result: ScanResult
     let (repository, digest): (Name, _) =
         (repository.parse().unwrap(), image["digest"].as_str().unwrap().parse().unwrap());
     propose(world, Op::StartScan { repository: repository.clone(), digest }).await;
-    let node = world.admin.cluster.node();
+    let node = world.admin.local.node();
     let (home, copies) = (node.region.clone(), vec![(result.report.digest, vec![node.node])]);
     let (result, repositories) = (Some(result), vec![(repository, None)]);
     let finish = FinishScan { digest, attempts: 0, database: None, result, home, copies, repositories };

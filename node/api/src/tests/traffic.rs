@@ -73,7 +73,7 @@ async fn counts_wait_for_the_upgrade_and_an_idle_node_proposes_nothing() {
     world.pull(MANIFEST, &[]).await;
     assert_eq!(requests(&flushed(&world, 300, 1).await), [[0, 0, 0]]);
     clock.fetch_add(300_000, Ordering::Relaxed);
-    let node = world.admin.cluster.node().node;
+    let node = world.admin.local.node().node;
     let announce = Op::Announce { node, peer_addresses: vec![], http_addresses: vec![], max_level: 10 };
     for op in [announce, Op::RaiseClusterVersion { to: 10 }] {
         world.consensus.propose(&PrincipalArn::system(), None, op).await.unwrap();

@@ -17,7 +17,7 @@ impl Handle for GetAccountSetting {
     }
 
     async fn handle(call: Call<'_>, input: GetAccountSettingInput) -> Result<GetAccountSettingOutput, Failure> {
-        let value = call.admin().cluster.setting(call.permit, &input.name);
+        let value = call.admin().account.setting(call.permit, &input.name);
         let value = value.ok_or_else(|| InvalidParameter::new("name", "is not the name of an account setting"))?;
         Ok(GetAccountSettingOutput { name: input.name, value })
     }
@@ -34,7 +34,7 @@ impl Handle for PutAccountSetting {
         if input.name == setting::AES256_ENCRYPTION && input.value == "ENABLED" {
             call.services().keys.prepare(call.permit).await?;
         }
-        call.admin().cluster.put_setting(call.permit, &input.name, &input.value).await?;
+        call.admin().account.put_setting(call.permit, &input.name, &input.value).await?;
         Ok(PutAccountSettingOutput { name: input.name, value: input.value })
     }
 }

@@ -22,7 +22,7 @@ impl Handle for DescribeCache {
     }
 
     async fn handle(call: Call<'_>, input: DescribeCacheInput) -> Result<DescribeCacheOutput, Failure> {
-        let caches = call.admin().cluster.caches(call.permit, input.by_rule).await;
+        let caches = call.admin().caches.usage(call.permit, input.by_rule).await;
         Ok(DescribeCacheOutput { nodes: caches.into_iter().map(node_shape).collect() })
     }
 }
@@ -39,7 +39,7 @@ impl Handle for EvictCache {
         let freed = input.bytes.map(|bytes| EvictionGoal::Freed(ByteLen(bytes)));
         let goal = input.to_percent.map(EvictionGoal::Percent).or(freed);
         let order = EvictCacheRequest { goal, rule, is_dry_run: input.dry_run };
-        let evicted = call.admin().cluster.evict(call.permit, &input.node, order).await?;
+        let evicted = call.admin().caches.evict(call.permit, &input.node, order).await?;
         Ok(EvictCacheOutput {
             edge_copies: amount_shape(evicted.edge_copies),
             replicas: amount_shape(evicted.replicas),

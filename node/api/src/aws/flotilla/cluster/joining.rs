@@ -35,7 +35,7 @@ impl Handle for CreateJoinToken {
             uses: input.uses.unwrap_or(1),
             approve: input.approve,
         };
-        let created = call.admin().cluster.create_join_token(call.permit, options).await?;
+        let created = call.admin().joining.create_join_token(call.permit, options).await?;
         let secret = created
             .secret
             .expose()
@@ -57,7 +57,7 @@ impl Handle for ListJoinTokens {
     }
 
     async fn handle(call: Call<'_>, _: ListJoinTokensInput) -> Result<ListJoinTokensOutput, Failure> {
-        let tokens = call.admin().cluster.join_tokens(call.permit)?.into_iter();
+        let tokens = call.admin().joining.join_tokens(call.permit)?.into_iter();
         Ok(ListJoinTokensOutput { join_tokens: tokens.map(|(token, expired)| token_shape(token, expired)).collect() })
     }
 }
@@ -70,7 +70,7 @@ impl Handle for RevokeJoinToken {
     }
 
     async fn handle(call: Call<'_>, input: RevokeJoinTokenInput) -> Result<RevokeJoinTokenOutput, Failure> {
-        call.admin().cluster.revoke_join_token(call.permit, &input.token_id).await?;
+        call.admin().joining.revoke_join_token(call.permit, &input.token_id).await?;
         Ok(RevokeJoinTokenOutput {})
     }
 }
@@ -83,7 +83,7 @@ impl Handle for ListJoinRequests {
     }
 
     async fn handle(call: Call<'_>, _: ListJoinRequestsInput) -> Result<ListJoinRequestsOutput, Failure> {
-        let requests = call.admin().cluster.join_requests(call.permit)?.into_iter();
+        let requests = call.admin().joining.join_requests(call.permit)?.into_iter();
         Ok(ListJoinRequestsOutput { join_requests: requests.map(request_shape).collect() })
     }
 }
@@ -96,7 +96,7 @@ impl Handle for ApproveJoinRequest {
     }
 
     async fn handle(call: Call<'_>, input: ApproveJoinRequestInput) -> Result<ApproveJoinRequestOutput, Failure> {
-        let node = call.admin().cluster.approve_join(call.permit, &input.fingerprint).await?;
+        let node = call.admin().joining.approve_join(call.permit, &input.fingerprint).await?;
         Ok(ApproveJoinRequestOutput { node_id: node.id().to_string(), node_name: node.record.name })
     }
 }
@@ -109,7 +109,7 @@ impl Handle for RefuseJoinRequest {
     }
 
     async fn handle(call: Call<'_>, input: RefuseJoinRequestInput) -> Result<RefuseJoinRequestOutput, Failure> {
-        let refused = call.admin().cluster.refuse_join(call.permit, &input.fingerprint).await?;
+        let refused = call.admin().joining.refuse_join(call.permit, &input.fingerprint).await?;
         Ok(RefuseJoinRequestOutput { node_name: refused.name })
     }
 }

@@ -28,7 +28,7 @@ impl Handle for ListNodes {
     }
 
     async fn handle(call: Call<'_>, input: ListNodesInput) -> Result<ListNodesOutput, Failure> {
-        let nodes = call.admin().cluster.list_nodes(call.permit, input.include_gone).await;
+        let nodes = call.admin().reports.list_nodes(call.permit, input.include_gone).await;
         Ok(ListNodesOutput { nodes: nodes.into_iter().map(node_shape).collect() })
     }
 }
@@ -42,7 +42,7 @@ impl Handle for SetMaintenance {
 
     async fn handle(call: Call<'_>, input: SetMaintenanceInput) -> Result<SetMaintenanceOutput, Failure> {
         let span = input.for_seconds.map(Duration::from_secs);
-        let node = call.admin().cluster.set_maintenance(call.permit, &input.node, span).await?;
+        let node = call.admin().nodes.set_maintenance(call.permit, &input.node, span).await?;
         Ok(SetMaintenanceOutput { node: node_shape(node) })
     }
 }
@@ -55,7 +55,7 @@ impl Handle for DrainNode {
     }
 
     async fn handle(call: Call<'_>, input: DrainNodeInput) -> Result<DrainNodeOutput, Failure> {
-        let (node, warnings) = call.admin().cluster.drain(call.permit, &input.node).await?;
+        let (node, warnings) = call.admin().nodes.drain(call.permit, &input.node).await?;
         Ok(DrainNodeOutput { node: node_shape(node), warnings })
     }
 }
@@ -68,13 +68,13 @@ impl Handle for RemoveNode {
     }
 
     async fn handle(call: Call<'_>, input: RemoveNodeInput) -> Result<RemoveNodeOutput, Failure> {
-        let cluster = &call.admin().cluster;
+        let admin = call.admin();
         if !input.compromised {
-            let (node, warnings) = cluster.remove(call.permit, &input.node, false).await?;
+            let (node, warnings) = admin.nodes.remove(call.permit, &input.node, false).await?;
             return Ok(RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() });
         }
         let CompromisedRemoval { node, warnings, renewed } =
-            cluster.remove_compromised(call.permit, &input.node).await?;
+            admin.rotation.remove_compromised(call.permit, &input.node).await?;
         let mut output = RemoveNodeOutput { node: node_shape(node), warnings, ..RemoveNodeOutput::default() };
         match renewed {
             Ok((rotation, exposed)) => {
@@ -106,7 +106,7 @@ impl Handle for ReweightNode {
 
     async fn handle(call: Call<'_>, input: ReweightNodeInput) -> Result<ReweightNodeOutput, Failure> {
         let weight = input.weight.ok_or_else(|| InvalidParameter::new("weight", "must not be null"))?;
-        let node = call.admin().cluster.reweight(call.permit, &input.node, weight).await?;
+        let node = call.admin().nodes.reweight(call.permit, &input.node, weight).await?;
         Ok(ReweightNodeOutput { node: node_shape(node) })
     }
 }

@@ -33,10 +33,10 @@ impl Handle for GetRecoveryStatus {
     }
 
     async fn handle(call: Call<'_>, _: GetRecoveryStatusInput) -> Result<GetRecoveryStatusOutput, Failure> {
-        let cluster = &call.admin().cluster;
-        let status = cluster.recovery_status(call.permit).await?;
+        let admin = call.admin();
+        let status = admin.recovery.recovery_status(call.permit).await?;
         Ok(GetRecoveryStatusOutput {
-            node_name: cluster.node().name.clone(),
+            node_name: admin.local.node().name.clone(),
             cluster_epoch: status.cluster_epoch,
             has_leader: status.has_leader,
             leader_heard_seconds_ago: status.leader_heard.as_secs(),
@@ -66,7 +66,7 @@ impl Handle for PromoteNode {
         require_socket(call)?;
         let PromoteNodeInput { nodes, region, force, by_lease } = input;
         let options = PromotionOptions { nodes, region, by_force: force, by_lease };
-        let promoted = call.admin().cluster.promote(call.permit, options).await?;
+        let promoted = call.admin().recovery.promote(call.permit, options).await?;
         Ok(PromoteNodeOutput { promotion: promotion_shape(&promoted.promotion), agreed: promoted.agreed })
     }
 }
@@ -80,7 +80,7 @@ impl Handle for AbortPromotion {
 
     async fn handle(call: Call<'_>, _: AbortPromotionInput) -> Result<AbortPromotionOutput, Failure> {
         require_socket(call)?;
-        let node_name = call.admin().cluster.abort_promotion(call.permit).await?;
+        let node_name = call.admin().recovery.abort_promotion(call.permit).await?;
         Ok(AbortPromotionOutput { node_name })
     }
 }
@@ -98,7 +98,7 @@ impl Handle for PutRecoverySettings {
             RecoveryFence::Lease => Fence::Lease(Duration::from_secs(input.lease_seconds.unwrap_or_default())),
         });
         let options = RecoveryUpdate { fence, sync: input.sync, by_force: input.force };
-        let settings = call.admin().cluster.put_recovery(call.permit, options).await?;
+        let settings = call.admin().recovery.put_recovery(call.permit, options).await?;
         Ok(PutRecoverySettingsOutput { settings: settings_shape(settings) })
     }
 }

@@ -20,7 +20,7 @@ impl Handle for RotateAuthority {
     }
 
     async fn handle(call: Call<'_>, _: RotateAuthorityInput) -> Result<RotateAuthorityOutput, Failure> {
-        let rotation = call.admin().cluster.rotate_authority(call.permit).await?;
+        let rotation = call.admin().rotation.rotate_authority(call.permit).await?;
         Ok(RotateAuthorityOutput {
             fingerprint: hex::encode(rotation.fingerprint),
             nodes_to_renew: rotation.nodes_to_renew,
@@ -37,7 +37,7 @@ impl Handle for RotateClusterKey {
     }
 
     async fn handle(call: Call<'_>, _: RotateClusterKeyInput) -> Result<RotateClusterKeyOutput, Failure> {
-        let rotation = call.admin().cluster.rotate_key(call.permit).await?;
+        let rotation = call.admin().rotation.rotate_key(call.permit).await?;
         Ok(RotateClusterKeyOutput {
             key_id: rotation.key_id.into(),
             resealed: rotation.reencrypted,

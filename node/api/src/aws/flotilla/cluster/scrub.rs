@@ -17,7 +17,7 @@ impl Handle for StartScrub {
     }
 
     async fn handle(call: Call<'_>, _: StartScrubInput) -> Result<StartScrubOutput, Failure> {
-        let nodes = call.admin().cluster.start_scrub(call.permit).await;
+        let nodes = call.admin().reports.start_scrub(call.permit).await;
         Ok(StartScrubOutput { nodes: nodes.into_iter().map(integrity_shape).collect() })
     }
 }

@@ -26,10 +26,10 @@ impl Handle for GetStatus {
     }
 
     async fn handle(call: Call<'_>, input: GetStatusInput) -> Result<GetStatusOutput, Failure> {
-        let cluster = &call.admin().cluster;
-        let status = cluster.status(call.permit)?;
+        let admin = call.admin();
+        let status = admin.reports.status(call.permit)?;
         let (overview, (conversions, silent_nodes)) =
-            tokio::join!(cluster.overview(call.permit), cluster.conversions(call.permit));
+            tokio::join!(admin.reports.overview(call.permit), admin.reports.conversions(call.permit));
         let is_this_node = |node: &&NodeView| node.record.id == status.node.node;
         let role = overview.nodes.iter().find(is_this_node).map(|node| node.role);
         let state = match (status.raft.is_leader, status.raft.leader, role) {
@@ -55,7 +55,7 @@ impl Handle for GetStatus {
             region: status.node.region,
             endpoint: call.context.origin.to_string(),
             uptime_seconds: call.app.host.clock.now().since(status.started_at).as_secs(),
-            ready: cluster.ready().is_ok(),
+            ready: admin.local.ready().is_ok(),
             raft: RaftStatus {
                 leader: status.raft.leader.map(|leader| leader.to_string()),
                 term: status.raft.term,
@@ -113,7 +113,7 @@ impl Handle for DescribeUpstreams {
     }
 
     async fn handle(call: Call<'_>, _: NoInput) -> Result<DescribeUpstreamsOutput, Failure> {
-        let upstreams = call.admin().cluster.upstreams(call.permit).await;
+        let upstreams = call.admin().reports.upstreams(call.permit).await;
         Ok(DescribeUpstreamsOutput { upstreams: upstreams.into_iter().map(upstream_shape).collect() })
     }
 }

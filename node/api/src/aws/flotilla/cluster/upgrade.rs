@@ -20,7 +20,7 @@ impl Handle for GetUpgradeStatus {
     }
 
     async fn handle(call: Call<'_>, _: GetUpgradeStatusInput) -> Result<GetUpgradeStatusOutput, Failure> {
-        let levels = call.admin().cluster.levels(call.permit);
+        let levels = call.admin().nodes.levels(call.permit);
         let node = |level: SupportedLevel| NodeLevel {
             node_id: level.node.to_string(),
             node_name: level.name,
@@ -44,7 +44,7 @@ impl Handle for FinalizeUpgrade {
     }
 
     async fn handle(call: Call<'_>, _: FinalizeUpgradeInput) -> Result<FinalizeUpgradeOutput, Failure> {
-        let (previous, level) = call.admin().cluster.finalize_upgrade(call.permit).await?;
+        let (previous, level) = call.admin().nodes.finalize_upgrade(call.permit).await?;
         Ok(FinalizeUpgradeOutput { previous: previous.into(), level: level.into() })
     }
 }

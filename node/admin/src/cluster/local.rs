@@ -1,0 +1,59 @@
+use std::sync::Arc;
+
+use flotilla_base::Timestamp;
+use flotilla_consensus::{Consensus, ConsensusHealth, ConsensusStatus};
+use flotilla_runtime::Published;
+use flotilla_service::NodeIdentity;
+use flotilla_state::View;
+use flotilla_storage::BlobStore;
+
+/// This node's identity and readiness. It serves logs, metrics and health checks, so it takes no `Permit`.
+pub struct LocalNode {
+    pub(crate) node: NodeIdentity,
+    pub(crate) view: Published<View>,
+    pub(crate) consensus: Arc<Consensus>,
+    pub(crate) blobs: BlobStore,
+}
+
+impl LocalNode {
+    pub fn node(&self) -> &NodeIdentity {
+        &self.node
+    }
+
+    pub fn raft(&self) -> ConsensusStatus {
+        self.consensus.status()
+    }
+
+    /// Checks that this node is ready to serve.
+    ///
+    /// After starting, a node becomes ready when it has caught up with the cluster. If it is cut off from the leader,
+    /// it becomes ready anyway and serves what it has.
+    ///
+    /// It stays ready even if the leader, upstreams or other nodes fail. It stops being ready only if its state machine
+    /// stops, because its state would then silently go stale, or while its blob disk cannot be used.
+    ///
+    /// # Errors
+    /// Returns the reason why the node is not ready.
+    pub fn ready(&self) -> Result<(), &'static str> {
+        if !self.view.load().is_founded() {
+            return Err("no cluster is founded here yet");
+        }
+        if let Some(fault) = self.blobs.disk_health().fault() {
+            return Err(fault);
+        }
+        match self.consensus.status().health {
+            ConsensusHealth::Healthy if self.consensus.is_ready() => Ok(()),
+            ConsensusHealth::Healthy => Err("catching up with the cluster"),
+            ConsensusHealth::Stopped(_) => Err("the state machine has stopped; see the log"),
+        }
+    }
+
+    /// Returns when this node's peer certificate expires, or `None` if it has none.
+    pub fn certificate_ends_at(&self) -> Option<Timestamp> {
+        let view = self.view.load();
+        let member = view.cluster.get(self.node.node)?.member.as_ref()?;
+        // `authority` is the id of the certificate's issuer. 0 means that there is no certificate, because the node
+        // created its cluster without a port for other nodes.
+        (member.authority > 0).then_some(member.certificate_not_after)
+    }
+}
