@@ -69,6 +69,7 @@ pub use warming::*;
 
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
 
@@ -76,34 +77,55 @@ operation!(
     /// Revalidates cached tags against the upstream immediately, regardless of their age.
     Flotilla::RefreshImage(RefreshImageInput) -> RefreshImageOutput, check = check_refresh
 );
+operation!(
+    /// Shows which repository, cache rule and creation template a pull of a name would use.
+    Flotilla::CheckImageReference(CheckImageReferenceInput) -> CheckImageReferenceOutput, check = check_reference
+);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RefreshImageInput {
-    pub repository_name: String,
-    /// The tag to refresh. If absent, all cached tags of the repository are refreshed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag: Option<String>,
-}
+shapes! {
+    RefreshImageInput {
+        repository_name: String,
+        + /// The tag to refresh. If absent, all cached tags of the repository are refreshed.
+        image_tag: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RefreshImageOutput {
-    pub refreshed: Vec<RefreshedImage>,
-}
+    RefreshImageOutput {
+        refreshed: Vec<RefreshedImage>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RefreshedImage {
-    pub image_tag: String,
-    /// The digest that the tag points to after the refresh.
-    pub image_digest: String,
-    /// The digest before the refresh; present only if the tag moved.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub previous_digest: Option<String>,
-    pub outcome: RefreshOutcome,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub message: Option<String>,
+    RefreshedImage {
+        image_tag: String,
+        /// The digest that the tag points to after the refresh.
+        image_digest: String,
+        + /// The digest before the refresh; present only if the tag moved.
+        previous_digest: String,
+        outcome: RefreshOutcome,
+        + message: String,
+    }
+
+    CheckImageReferenceInput {
+        /// The image name as a client would pull it. Any tag and digest are ignored. If the name starts with the host
+        /// of another registry, that host is the default for `ns`.
+        name: String,
+        + /// The registry that the image comes from, if the client uses this cluster as a mirror. containerd sends the
+        /// same value as `?ns=`.
+        ns: String,
+    }
+
+    CheckImageReferenceOutput {
+        repository_name: String,
+        + /// The prefix of the cache rule that covers the name.
+        ecr_repository_prefix: String,
+        + upstream_host: String,
+        + upstream_name: String,
+        /// Whether the rule's filters prevent the name from being fetched upstream.
+        filtered: bool,
+        + /// The prefix of the template from which a new repository would be created.
+        template_prefix: String,
+        repository_exists: bool,
+        /// Human-readable hints.
+        notes: Vec<String>,
+    }
 }
 
 /// The result of revalidating one tag against the upstream.
@@ -117,44 +139,6 @@ pub enum RefreshOutcome {
     Frozen,
     MissingUpstream,
     UpstreamFailed,
-}
-
-operation!(
-    /// Shows which repository, cache rule and creation template a pull of a name would use.
-    Flotilla::CheckImageReference(CheckImageReferenceInput) -> CheckImageReferenceOutput, check = check_reference
-);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CheckImageReferenceInput {
-    /// The image name as a client would pull it. Any tag and digest are ignored. If the name starts with the host of
-    /// another registry, that host is the default for `ns`.
-    pub name: String,
-    /// The registry that the image comes from, if the client uses this cluster as a mirror. containerd sends the same
-    /// value as `?ns=`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ns: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CheckImageReferenceOutput {
-    pub repository_name: String,
-    /// The prefix of the cache rule that covers the name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ecr_repository_prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_host: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_name: Option<String>,
-    /// Whether the rule's filters prevent the name from being fetched upstream.
-    pub filtered: bool,
-    /// The prefix of the template from which a new repository would be created.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub template_prefix: Option<String>,
-    pub repository_exists: bool,
-    /// Human-readable hints.
-    pub notes: Vec<String>,
 }
 
 fn check_refresh(input: &RefreshImageInput) -> Checked {

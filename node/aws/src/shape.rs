@@ -1,10 +1,13 @@
 /// Declares API shapes: structs with camel-case members, where a missing member deserializes as its default. A member
-/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`. Begin with
-/// `case = "PascalCase";` for a service whose members are capitalized.
+/// marked with `+` is optional. It becomes an `Option` that is omitted when it is `None`. Members keep the order in
+/// which they are declared. Begin with `case = "PascalCase";` for a service whose members are capitalized.
 macro_rules! shapes {
     (case = $case:literal; $($(#[$doc:meta])* $name:ident {
         $($(#[$about:meta])* $member:ident: $type:ty,)*
-        $(+ $(#[$of_option:meta])* $option:ident: $optional:ty,)*
+        $(
+            + $(#[$of_option:meta])* $option:ident: $optional:ty,
+            $($(#[$of_later:meta])* $later:ident: $later_type:ty,)*
+        )*
     })*) => { $(
         $(#[$doc])*
         #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
@@ -15,6 +18,7 @@ macro_rules! shapes {
                 $(#[$of_option])*
                 #[serde(skip_serializing_if = "Option::is_none")]
                 pub $option: Option<$optional>,
+                $($(#[$of_later])* pub $later: $later_type,)*
             )*
         }
     )* };

@@ -1,12 +1,11 @@
 //! The STS operations, which identify the caller and issue temporary credentials. They use the Query protocol (see
 //! [`crate::query`]).
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
     query::Time,
     secretsmanager::Sensitive,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -30,115 +29,89 @@ operation!(
     check = |input| validate::required("AccessKeyId", &input.access_key_id)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GetCallerIdentityInput {}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetCallerIdentityOutput {
-    /// ARN of the principal.
-    pub arn: String,
-    pub user_id: String,
-    pub account: String,
+    GetCallerIdentityInput {}
+
+    GetCallerIdentityOutput {
+        /// ARN of the principal.
+        arn: String,
+        user_id: String,
+        account: String,
+    }
+
+    AssumeRoleInput {
+        role_arn: String,
+        role_session_name: String,
+        + /// A session policy document, which further restricts the role's permissions.
+        policy: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        policy_arns: Vec<PolicyDescriptor>,
+        + duration_seconds: i64,
+        + external_id: String,
+    }
+
+    AssumeRoleOutput {
+        credentials: Credentials,
+        assumed_role_user: AssumedRoleUser,
+    }
+
+    Credentials {
+        /// The temporary access key id, which starts with `ASIA`.
+        access_key_id: String,
+        secret_access_key: Sensitive,
+        session_token: Sensitive,
+        expiration: Time,
+    }
+
+    AssumedRoleUser {
+        /// The role's id and the session's name, separated by a colon.
+        assumed_role_id: String,
+        arn: String,
+    }
+
+    AssumeRoleWithWebIdentityInput {
+        role_arn: String,
+        role_session_name: String,
+        /// A JWT from one of the configured issuers.
+        web_identity_token: Sensitive,
+        + policy: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        policy_arns: Vec<PolicyDescriptor>,
+        + duration_seconds: i64,
+    }
+
+    AssumeRoleWithWebIdentityOutput {
+        credentials: Credentials,
+        subject_from_web_identity_token: String,
+        assumed_role_user: AssumedRoleUser,
+        /// The issuer of the identity token.
+        provider: String,
+        audience: String,
+    }
+
+    GetSessionTokenInput {
+        + duration_seconds: i64,
+    }
+
+    GetSessionTokenOutput {
+        credentials: Credentials,
+    }
+
+    GetAccessKeyInfoInput {
+        access_key_id: String,
+    }
+
+    GetAccessKeyInfoOutput {
+        account: String,
+    }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AssumeRoleInput {
-    pub role_arn: String,
-    pub role_session_name: String,
-    /// A session policy document, which further restricts the role's permissions.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policy_arns: Vec<PolicyDescriptor>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub duration_seconds: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub external_id: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct PolicyDescriptor {
-    pub arn: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AssumeRoleOutput {
-    pub credentials: Credentials,
-    pub assumed_role_user: AssumedRoleUser,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Credentials {
-    /// The temporary access key id, which starts with `ASIA`.
-    pub access_key_id: String,
-    pub secret_access_key: Sensitive,
-    pub session_token: Sensitive,
-    pub expiration: Time,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AssumedRoleUser {
-    /// The role's id and the session's name, separated by a colon.
-    pub assumed_role_id: String,
-    pub arn: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AssumeRoleWithWebIdentityInput {
-    pub role_arn: String,
-    pub role_session_name: String,
-    /// A JWT from one of the configured issuers.
-    pub web_identity_token: Sensitive,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub policy_arns: Vec<PolicyDescriptor>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub duration_seconds: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AssumeRoleWithWebIdentityOutput {
-    pub credentials: Credentials,
-    pub subject_from_web_identity_token: String,
-    pub assumed_role_user: AssumedRoleUser,
-    /// The issuer of the identity token.
-    pub provider: String,
-    pub audience: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetSessionTokenInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub duration_seconds: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetSessionTokenOutput {
-    pub credentials: Credentials,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetAccessKeyInfoInput {
-    pub access_key_id: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetAccessKeyInfoOutput {
-    pub account: String,
+shapes! {
+    PolicyDescriptor {
+        arn: String,
+    }
 }
 
 fn check_assume(input: &AssumeRoleInput) -> Checked {

@@ -1,7 +1,6 @@
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
 
@@ -25,34 +24,27 @@ pub mod setting {
 operation!(
     Ecr::GetAccountSetting(GetAccountSettingInput) -> GetAccountSettingOutput, check = |input| check_name(&input.name)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetAccountSettingInput {
-    pub name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetAccountSettingOutput {
-    pub name: String,
-    pub value: String,
-}
-
 operation!(Ecr::PutAccountSetting(PutAccountSettingInput) -> PutAccountSettingOutput, check = check_put);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutAccountSettingInput {
-    pub name: String,
-    pub value: String,
-}
+shapes! {
+    GetAccountSettingInput {
+        name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutAccountSettingOutput {
-    pub name: String,
-    pub value: String,
+    GetAccountSettingOutput {
+        name: String,
+        value: String,
+    }
+
+    PutAccountSettingInput {
+        name: String,
+        value: String,
+    }
+
+    PutAccountSettingOutput {
+        name: String,
+        value: String,
+    }
 }
 
 fn check_name(name: &str) -> Checked {

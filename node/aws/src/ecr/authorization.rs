@@ -4,23 +4,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
 
 operation!(Ecr::GetAuthorizationToken(GetAuthorizationTokenInput) -> GetAuthorizationTokenOutput, check = check);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetAuthorizationTokenInput {
-    /// Deprecated by AWS but still supported. The response has one token per registry id.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_ids: Option<Vec<String>>,
-}
+shapes! {
+    GetAuthorizationTokenInput {
+        + /// Deprecated by AWS but still supported. The response has one token per registry id.
+        registry_ids: Vec<String>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetAuthorizationTokenOutput {
-    pub authorization_data: Vec<AuthorizationData>,
+    GetAuthorizationTokenOutput {
+        authorization_data: Vec<AuthorizationData>,
+    }
 }
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]

@@ -1,197 +1,138 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::check_registry;
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PullThroughCacheRule {
-    pub ecr_repository_prefix: String,
-    pub upstream_registry_url: String,
-    pub created_at: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub updated_at: Option<f64>,
-    pub registry_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_registry: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. If a default were filled in, tools such as Terraform would see a difference
-    /// from their configuration, and replace the rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-}
 
 operation!(
     Ecr::CreatePullThroughCacheRule(CreatePullThroughCacheRuleInput) -> CreatePullThroughCacheRuleOutput,
     check = check_create
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreatePullThroughCacheRuleInput {
-    pub ecr_repository_prefix: String,
-    pub upstream_registry_url: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    /// The kind of upstream registry. If absent, it is inferred from the URL.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_registry: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreatePullThroughCacheRuleOutput {
-    pub ecr_repository_prefix: String,
-    pub upstream_registry_url: String,
-    pub created_at: f64,
-    pub registry_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_registry: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Present only if the client set it. If the reply contained a default value, tools such as Terraform would see a
-    /// difference from their configuration, and would recreate the rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-}
-
 operation!(
     Ecr::DescribePullThroughCacheRules(DescribePullThroughCacheRulesInput) -> DescribePullThroughCacheRulesOutput,
     check = check_describe
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribePullThroughCacheRulesInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    /// The prefixes of the rules to describe. If absent, all rules are described.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ecr_repository_prefixes: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribePullThroughCacheRulesOutput {
-    pub pull_through_cache_rules: Vec<PullThroughCacheRule>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
 operation!(
     Ecr::UpdatePullThroughCacheRule(UpdatePullThroughCacheRuleInput) -> UpdatePullThroughCacheRuleOutput,
     check = check_update
 );
-
-/// Input for updating a rule's ARNs. If neither ARN is given, the call succeeds and changes nothing.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdatePullThroughCacheRuleInput {
-    pub ecr_repository_prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdatePullThroughCacheRuleOutput {
-    pub ecr_repository_prefix: String,
-    pub registry_id: String,
-    pub updated_at: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as Terraform
-    /// would see a difference from their configuration and recreate the rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-}
-
 operation!(
     Ecr::DeletePullThroughCacheRule(DeletePullThroughCacheRuleInput) -> DeletePullThroughCacheRuleOutput,
     check = |input| check_named(input.registry_id.as_ref(), &input.ecr_repository_prefix)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeletePullThroughCacheRuleInput {
-    pub ecr_repository_prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeletePullThroughCacheRuleOutput {
-    pub ecr_repository_prefix: String,
-    pub upstream_registry_url: String,
-    pub created_at: f64,
-    pub registry_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Returned only if the client set it. If a default were returned, tools such as Terraform would see a difference
-    /// from their configuration, and would replace the rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-}
-
 operation!(
     /// Contacts the rule's upstream. If that fails, the call still succeeds, with `is_valid` set to false.
     Ecr::ValidatePullThroughCacheRule(ValidatePullThroughCacheRuleInput) -> ValidatePullThroughCacheRuleOutput,
     check = |input| check_named(input.registry_id.as_ref(), &input.ecr_repository_prefix)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ValidatePullThroughCacheRuleInput {
-    pub ecr_repository_prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-}
+shapes! {
+    PullThroughCacheRule {
+        ecr_repository_prefix: String,
+        upstream_registry_url: String,
+        created_at: f64,
+        + updated_at: f64,
+        registry_id: String,
+        + upstream_registry: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + /// Present only if the client set it. If a default were filled in, tools such as Terraform would see a
+        /// difference from their configuration, and replace the rule.
+        upstream_repository_prefix: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ValidatePullThroughCacheRuleOutput {
-    pub ecr_repository_prefix: String,
-    pub registry_id: String,
-    pub upstream_registry_url: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub credential_arn: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as Terraform
-    /// would see a difference from their configuration and recreate the rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_repository_prefix: Option<String>,
-    pub is_valid: bool,
-    /// The reason why the rule is not valid.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<String>,
+    CreatePullThroughCacheRuleInput {
+        ecr_repository_prefix: String,
+        upstream_registry_url: String,
+        + registry_id: String,
+        + /// The kind of upstream registry. If absent, it is inferred from the URL.
+        upstream_registry: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + upstream_repository_prefix: String,
+    }
+
+    CreatePullThroughCacheRuleOutput {
+        ecr_repository_prefix: String,
+        upstream_registry_url: String,
+        created_at: f64,
+        registry_id: String,
+        + upstream_registry: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + /// Present only if the client set it. If the reply contained a default value, tools such as Terraform would
+        /// see a difference from their configuration, and would recreate the rule.
+        upstream_repository_prefix: String,
+    }
+
+    DescribePullThroughCacheRulesInput {
+        + registry_id: String,
+        + /// The prefixes of the rules to describe. If absent, all rules are described.
+        ecr_repository_prefixes: Vec<String>,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    DescribePullThroughCacheRulesOutput {
+        pull_through_cache_rules: Vec<PullThroughCacheRule>,
+        + next_token: String,
+    }
+
+    /// Input for updating a rule's ARNs. If neither ARN is given, the call succeeds and changes nothing.
+    UpdatePullThroughCacheRuleInput {
+        ecr_repository_prefix: String,
+        + registry_id: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+    }
+
+    UpdatePullThroughCacheRuleOutput {
+        ecr_repository_prefix: String,
+        registry_id: String,
+        updated_at: f64,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as
+        /// Terraform would see a difference from their configuration and recreate the rule.
+        upstream_repository_prefix: String,
+    }
+
+    DeletePullThroughCacheRuleInput {
+        ecr_repository_prefix: String,
+        + registry_id: String,
+    }
+
+    DeletePullThroughCacheRuleOutput {
+        ecr_repository_prefix: String,
+        upstream_registry_url: String,
+        created_at: f64,
+        registry_id: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + /// Returned only if the client set it. If a default were returned, tools such as Terraform would see a
+        /// difference from their configuration, and would replace the rule.
+        upstream_repository_prefix: String,
+    }
+
+    ValidatePullThroughCacheRuleInput {
+        ecr_repository_prefix: String,
+        + registry_id: String,
+    }
+
+    ValidatePullThroughCacheRuleOutput {
+        ecr_repository_prefix: String,
+        registry_id: String,
+        upstream_registry_url: String,
+        + credential_arn: String,
+        + custom_role_arn: String,
+        + /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as
+        /// Terraform would see a difference from their configuration and recreate the rule.
+        upstream_repository_prefix: String,
+        is_valid: bool,
+        + /// The reason why the rule is not valid.
+        failure: String,
+    }
 }
 
 fn check_named(registry_id: Option<&String>, prefix: &str) -> Checked {

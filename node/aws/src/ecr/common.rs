@@ -1,5 +1,3 @@
-use serde::{Deserialize, Serialize};
-
 use super::replication::ImageInput;
 use crate::{
     shape::shapes,
@@ -8,59 +6,52 @@ use crate::{
 
 shapes! {
     NoInput {}
+
+    #[derive(Eq, Hash)]
+    ImageIdentifier {
+        + image_digest: String,
+        + image_tag: String,
+    }
+
+    #[derive(Eq)]
+    EncryptionConfiguration {
+        /// `AES256`, `KMS` or `KMS_DSSE`. An empty value means `AES256`.
+        encryption_type: String,
+        + kms_key: String,
+    }
+
+    #[derive(Eq)]
+    ImageScanningConfiguration {
+        scan_on_push: bool,
+    }
+
+    #[derive(Eq)]
+    ImageTagMutabilityExclusionFilter {
+        /// Always `WILDCARD`.
+        filter_type: String,
+        /// A pattern that must match the entire tag. `*` matches any run of characters.
+        filter: String,
+    }
+
+    /// A filter that selects the images of a listing.
+    #[derive(Eq)]
+    ImagesFilter {
+        + /// `TAGGED`, `UNTAGGED` or `ANY`.
+        tag_status: String,
+        + /// `ACTIVE` (the default), `ARCHIVED`, `ACTIVATING` or `ANY`.
+        image_status: String,
+    }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageIdentifier {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_digest: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag: Option<String>,
-}
+shapes! {
+    case = "PascalCase";
 
-/// A resource tag. This is the only ECR shape whose member names start with a capital letter.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Tag {
-    pub key: String,
-    pub value: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct EncryptionConfiguration {
-    /// `AES256`, `KMS` or `KMS_DSSE`. An empty value means `AES256`.
-    pub encryption_type: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageScanningConfiguration {
-    pub scan_on_push: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageTagMutabilityExclusionFilter {
-    /// Always `WILDCARD`.
-    pub filter_type: String,
-    /// A pattern that must match the entire tag. `*` matches any run of characters.
-    pub filter: String,
-}
-
-/// A filter that selects the images of a listing.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImagesFilter {
-    /// `TAGGED`, `UNTAGGED` or `ANY`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tag_status: Option<String>,
-    /// `ACTIVE` (the default), `ARCHIVED`, `ACTIVATING` or `ANY`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_status: Option<String>,
+    /// A resource tag. This is the only ECR shape whose member names start with a capital letter.
+    #[derive(Eq)]
+    Tag {
+        key: String,
+        value: String,
+    }
 }
 
 pub(super) fn check_registry(registry_id: Option<&String>) -> Checked {

@@ -1,169 +1,11 @@
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use super::common::{ImageIdentifier, ImagesFilter, check_image_ids, check_images_filter, check_repository};
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
-
-operation!(
-    /// Lists the images of a repository with one entry per tag. An untagged image has one entry without a tag.
-    Ecr::ListImages(ListImagesInput) -> ListImagesOutput, check = check_list
-);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListImagesInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filter: Option<ImagesFilter>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListImagesOutput {
-    pub image_ids: Vec<ImageIdentifier>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
-operation!(
-    /// Describes the images of a repository with one entry per digest.
-    Ecr::DescribeImages(DescribeImagesInput) -> DescribeImagesOutput, check = check_describe
-);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeImagesInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_ids: Option<Vec<ImageIdentifier>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filter: Option<ImagesFilter>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeImagesOutput {
-    pub image_details: Vec<ImageDetail>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageDetail {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub image_digest: String,
-    /// The image's tags; absent if it has none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tags: Option<Vec<String>>,
-    /// The size of the compressed layers and the configuration. For an index, this is the size of its largest image.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_size_in_bytes: Option<u64>,
-    pub image_pushed_at: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scan_status: Option<ImageScanStatus>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scan_findings_summary: Option<ImageScanFindingsSummary>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_manifest_media_type: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_media_type: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_recorded_pull_time: Option<f64>,
-    /// The digest of the image that this one refers to; present only for referrers.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub subject_manifest_digest: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_status: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_archived_at: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_activated_at: Option<f64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageScanStatus {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub status: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageScanFindingsSummary {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scan_completed_at: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub vulnerability_source_updated_at: Option<f64>,
-    /// The number of findings per severity. Severities without findings are omitted.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub finding_severity_counts: Option<BTreeMap<String, u64>>,
-}
-
-operation!(
-    /// Returns image manifests. In a repository that a cache rule covers, this counts as a pull. An error for a single
-    /// image is reported in `failures`.
-    Ecr::BatchGetImage(BatchGetImageInput) -> BatchGetImageOutput, check = check_get
-);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchGetImageInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub image_ids: Vec<ImageIdentifier>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub accepted_media_types: Option<Vec<String>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchGetImageOutput {
-    pub images: Vec<Image>,
-    pub failures: Vec<ImageFailure>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Image {
-    pub registry_id: String,
-    pub repository_name: String,
-    /// The image's digest, with the tag that the request named.
-    pub image_id: ImageIdentifier,
-    /// The manifest, byte for byte as it is stored.
-    pub image_manifest: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_manifest_media_type: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageFailure {
-    pub image_id: ImageIdentifier,
-    /// One of the codes in [`failure`].
-    pub failure_code: String,
-    pub failure_reason: String,
-}
 
 /// The values of `failure_code`, and AWS's `failure_reason` texts where they are known.
 pub mod failure {
@@ -186,25 +28,125 @@ pub mod failure {
 }
 
 operation!(
+    /// Lists the images of a repository with one entry per tag. An untagged image has one entry without a tag.
+    Ecr::ListImages(ListImagesInput) -> ListImagesOutput, check = check_list
+);
+operation!(
+    /// Describes the images of a repository with one entry per digest.
+    Ecr::DescribeImages(DescribeImagesInput) -> DescribeImagesOutput, check = check_describe
+);
+operation!(
+    /// Returns image manifests. In a repository that a cache rule covers, this counts as a pull. An error for a single
+    /// image is reported in `failures`.
+    Ecr::BatchGetImage(BatchGetImageInput) -> BatchGetImageOutput, check = check_get
+);
+operation!(
     /// Deletes images. Deleting by tag removes that tag, and the image too if it was its last tag. Deleting by digest
     /// removes the image with all its tags.
     Ecr::BatchDeleteImage(BatchDeleteImageInput) -> BatchDeleteImageOutput, check = check_delete
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchDeleteImageInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub image_ids: Vec<ImageIdentifier>,
-}
+shapes! {
+    ListImagesInput {
+        repository_name: String,
+        + registry_id: String,
+        + next_token: String,
+        + max_results: i64,
+        + filter: ImagesFilter,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchDeleteImageOutput {
-    pub image_ids: Vec<ImageIdentifier>,
-    pub failures: Vec<ImageFailure>,
+    ListImagesOutput {
+        image_ids: Vec<ImageIdentifier>,
+        + next_token: String,
+    }
+
+    DescribeImagesInput {
+        repository_name: String,
+        + registry_id: String,
+        + image_ids: Vec<ImageIdentifier>,
+        + next_token: String,
+        + max_results: i64,
+        + filter: ImagesFilter,
+    }
+
+    DescribeImagesOutput {
+        image_details: Vec<ImageDetail>,
+        + next_token: String,
+    }
+
+    ImageDetail {
+        registry_id: String,
+        repository_name: String,
+        image_digest: String,
+        + /// The image's tags; absent if it has none.
+        image_tags: Vec<String>,
+        + /// The size of the compressed layers and the configuration. For an index, this is the size of its largest
+        /// image.
+        image_size_in_bytes: u64,
+        image_pushed_at: f64,
+        + image_scan_status: ImageScanStatus,
+        + image_scan_findings_summary: ImageScanFindingsSummary,
+        + image_manifest_media_type: String,
+        + artifact_media_type: String,
+        + last_recorded_pull_time: f64,
+        + /// The digest of the image that this one refers to; present only for referrers.
+        subject_manifest_digest: String,
+        + image_status: String,
+        + last_archived_at: f64,
+        + last_activated_at: f64,
+    }
+
+    ImageScanStatus {
+        + status: String,
+        + description: String,
+    }
+
+    ImageScanFindingsSummary {
+        + image_scan_completed_at: f64,
+        + vulnerability_source_updated_at: f64,
+        + /// The number of findings per severity. Severities without findings are omitted.
+        finding_severity_counts: BTreeMap<String, u64>,
+    }
+
+    BatchGetImageInput {
+        repository_name: String,
+        + registry_id: String,
+        image_ids: Vec<ImageIdentifier>,
+        + accepted_media_types: Vec<String>,
+    }
+
+    BatchGetImageOutput {
+        images: Vec<Image>,
+        failures: Vec<ImageFailure>,
+    }
+
+    Image {
+        registry_id: String,
+        repository_name: String,
+        /// The image's digest, with the tag that the request named.
+        image_id: ImageIdentifier,
+        /// The manifest, byte for byte as it is stored.
+        image_manifest: String,
+        + image_manifest_media_type: String,
+    }
+
+    ImageFailure {
+        image_id: ImageIdentifier,
+        /// One of the codes in [`failure`].
+        failure_code: String,
+        failure_reason: String,
+    }
+
+    BatchDeleteImageInput {
+        repository_name: String,
+        + registry_id: String,
+        image_ids: Vec<ImageIdentifier>,
+    }
+
+    BatchDeleteImageOutput {
+        image_ids: Vec<ImageIdentifier>,
+        failures: Vec<ImageFailure>,
+    }
 }
 
 fn check_list(input: &ListImagesInput) -> Checked {

@@ -2,80 +2,18 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use super::{Image, common::check_repository};
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
 operation!(Ecr::InitiateLayerUpload(InitiateLayerUploadInput) -> InitiateLayerUploadOutput, check = |input| {
     check_repository(input.registry_id.as_ref(), &input.repository_name)
 });
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct InitiateLayerUploadInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct InitiateLayerUploadOutput {
-    pub upload_id: String,
-    /// The size in bytes of the parts that the client should upload.
-    pub part_size: u64,
-}
-
 operation!(Ecr::UploadLayerPart(UploadLayerPartInput) -> UploadLayerPartOutput, check = check_part);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UploadLayerPartInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub upload_id: String,
-    pub part_first_byte: i64,
-    /// The offset of the part's last byte, inclusive.
-    pub part_last_byte: i64,
-    /// The part's content in Base64.
-    pub layer_part_blob: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UploadLayerPartOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub upload_id: String,
-    pub last_byte_received: u64,
-}
-
 operation!(Ecr::CompleteLayerUpload(CompleteLayerUploadInput) -> CompleteLayerUploadOutput, check = check_complete);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CompleteLayerUploadInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub upload_id: String,
-    pub layer_digests: Vec<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CompleteLayerUploadOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub upload_id: String,
-    pub layer_digest: String,
-}
-
 operation!(
     /// Checks which layers the repository has. A layer that only other repositories have is reported as unavailable.
     Ecr::BatchCheckLayerAvailability(BatchCheckLayerAvailabilityInput) -> BatchCheckLayerAvailabilityOutput,
@@ -85,143 +23,142 @@ operation!(
         input.layer_digests.iter().try_for_each(|digest| validate::length("layerDigests", digest, 0, 1000))
     }
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchCheckLayerAvailabilityInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub layer_digests: Vec<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct BatchCheckLayerAvailabilityOutput {
-    pub layers: Vec<Layer>,
-    pub failures: Vec<LayerFailure>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Layer {
-    pub layer_digest: String,
-    /// `AVAILABLE`, `UNAVAILABLE` or `ARCHIVED`.
-    pub layer_availability: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub layer_size: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub media_type: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct LayerFailure {
-    pub layer_digest: String,
-    pub failure_code: String,
-    pub failure_reason: String,
-}
-
 operation!(Ecr::GetDownloadUrlForLayer(GetDownloadUrlForLayerInput) -> GetDownloadUrlForLayerOutput, check = |input| {
     check_repository(input.registry_id.as_ref(), &input.repository_name)?;
     validate::required("layerDigest", &input.layer_digest)
 });
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetDownloadUrlForLayerInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub layer_digest: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetDownloadUrlForLayerOutput {
-    /// A short-lived URL that needs no credentials.
-    pub download_url: String,
-    pub layer_digest: String,
-}
-
 operation!(Ecr::PutImage(PutImageInput) -> PutImageOutput, check = check_put);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub image_manifest: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_manifest_media_type: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_digest: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageOutput {
-    pub image: Image,
-}
-
 operation!(
     /// Lists the referrers of an image, like the referrers endpoint of the OCI distribution API.
     Ecr::ListImageReferrers(ListImageReferrersInput) -> ListImageReferrersOutput, check = check_referrers
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListImageReferrersInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    pub subject_id: SubjectIdentifier,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filter: Option<ListImageReferrersFilter>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
+shapes! {
+    InitiateLayerUploadInput {
+        + registry_id: String,
+        repository_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SubjectIdentifier {
-    pub image_digest: String,
-}
+    InitiateLayerUploadOutput {
+        upload_id: String,
+        /// The size in bytes of the parts that the client should upload.
+        part_size: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListImageReferrersFilter {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_types: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_status: Option<String>,
-}
+    UploadLayerPartInput {
+        + registry_id: String,
+        repository_name: String,
+        upload_id: String,
+        part_first_byte: i64,
+        /// The offset of the part's last byte, inclusive.
+        part_last_byte: i64,
+        /// The part's content in Base64.
+        layer_part_blob: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListImageReferrersOutput {
-    pub referrers: Vec<ImageReferrer>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
+    UploadLayerPartOutput {
+        registry_id: String,
+        repository_name: String,
+        upload_id: String,
+        last_byte_received: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ImageReferrer {
-    pub digest: String,
-    pub media_type: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_type: Option<String>,
-    pub size: u64,
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub annotations: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub artifact_status: Option<String>,
+    CompleteLayerUploadInput {
+        + registry_id: String,
+        repository_name: String,
+        upload_id: String,
+        layer_digests: Vec<String>,
+    }
+
+    CompleteLayerUploadOutput {
+        registry_id: String,
+        repository_name: String,
+        upload_id: String,
+        layer_digest: String,
+    }
+
+    BatchCheckLayerAvailabilityInput {
+        + registry_id: String,
+        repository_name: String,
+        layer_digests: Vec<String>,
+    }
+
+    BatchCheckLayerAvailabilityOutput {
+        layers: Vec<Layer>,
+        failures: Vec<LayerFailure>,
+    }
+
+    Layer {
+        layer_digest: String,
+        /// `AVAILABLE`, `UNAVAILABLE` or `ARCHIVED`.
+        layer_availability: String,
+        + layer_size: u64,
+        + media_type: String,
+    }
+
+    LayerFailure {
+        layer_digest: String,
+        failure_code: String,
+        failure_reason: String,
+    }
+
+    GetDownloadUrlForLayerInput {
+        + registry_id: String,
+        repository_name: String,
+        layer_digest: String,
+    }
+
+    GetDownloadUrlForLayerOutput {
+        /// A short-lived URL that needs no credentials.
+        download_url: String,
+        layer_digest: String,
+    }
+
+    PutImageInput {
+        + registry_id: String,
+        repository_name: String,
+        image_manifest: String,
+        + image_manifest_media_type: String,
+        + image_tag: String,
+        + image_digest: String,
+    }
+
+    PutImageOutput {
+        image: Image,
+    }
+
+    ListImageReferrersInput {
+        + registry_id: String,
+        repository_name: String,
+        subject_id: SubjectIdentifier,
+        + filter: ListImageReferrersFilter,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    SubjectIdentifier {
+        image_digest: String,
+    }
+
+    ListImageReferrersFilter {
+        + artifact_types: Vec<String>,
+        + artifact_status: String,
+    }
+
+    ListImageReferrersOutput {
+        referrers: Vec<ImageReferrer>,
+        + next_token: String,
+    }
+
+    ImageReferrer {
+        digest: String,
+        media_type: String,
+        + artifact_type: String,
+        size: u64,
+        #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+        annotations: BTreeMap<String, String>,
+        + artifact_status: String,
+    }
 }
 
 /// Maximum size of one uploaded part of a layer.

@@ -1,9 +1,8 @@
 //! Policies of repositories and of the registry.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -19,114 +18,82 @@ operation!(
         check_text(input.policy_text.as_deref())
     }
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SetRepositoryPolicyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-    /// The policy document. Required.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy_text: Option<String>,
-    pub force: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SetRepositoryPolicyOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub policy_text: String,
-}
-
 operation!(
     Ecr::GetRepositoryPolicy(GetRepositoryPolicyInput) -> GetRepositoryPolicyOutput,
     check = |input| check_repository(&input.registry_id, &input.repository_name)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetRepositoryPolicyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetRepositoryPolicyOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub policy_text: String,
-}
-
 operation!(
     Ecr::DeleteRepositoryPolicy(DeleteRepositoryPolicyInput) -> DeleteRepositoryPolicyOutput,
     check = |input| check_repository(&input.registry_id, &input.repository_name)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryPolicyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub repository_name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryPolicyOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    /// The policy that was deleted.
-    pub policy_text: String,
-}
-
 operation!(
     Ecr::PutRegistryPolicy(PutRegistryPolicyInput) -> PutRegistryPolicyOutput,
     check = |input| check_text(input.policy_text.as_deref())
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutRegistryPolicyInput {
-    /// The policy document. Required.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy_text: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutRegistryPolicyOutput {
-    pub registry_id: String,
-    pub policy_text: String,
-}
-
 operation!(Ecr::GetRegistryPolicy(GetRegistryPolicyInput) -> GetRegistryPolicyOutput);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GetRegistryPolicyInput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetRegistryPolicyOutput {
-    pub registry_id: String,
-    pub policy_text: String,
-}
-
 operation!(Ecr::DeleteRegistryPolicy(DeleteRegistryPolicyInput) -> DeleteRegistryPolicyOutput);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeleteRegistryPolicyInput {}
+shapes! {
+    SetRepositoryPolicyInput {
+        + registry_id: String,
+        repository_name: String,
+        + /// The policy document. Required.
+        policy_text: String,
+        force: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRegistryPolicyOutput {
-    pub registry_id: String,
-    pub policy_text: String,
+    SetRepositoryPolicyOutput {
+        registry_id: String,
+        repository_name: String,
+        policy_text: String,
+    }
+
+    GetRepositoryPolicyInput {
+        + registry_id: String,
+        repository_name: String,
+    }
+
+    GetRepositoryPolicyOutput {
+        registry_id: String,
+        repository_name: String,
+        policy_text: String,
+    }
+
+    DeleteRepositoryPolicyInput {
+        + registry_id: String,
+        repository_name: String,
+    }
+
+    DeleteRepositoryPolicyOutput {
+        registry_id: String,
+        repository_name: String,
+        /// The policy that was deleted.
+        policy_text: String,
+    }
+
+    PutRegistryPolicyInput {
+        + /// The policy document. Required.
+        policy_text: String,
+    }
+
+    PutRegistryPolicyOutput {
+        registry_id: String,
+        policy_text: String,
+    }
+
+    GetRegistryPolicyInput {}
+
+    GetRegistryPolicyOutput {
+        registry_id: String,
+        policy_text: String,
+    }
+
+    DeleteRegistryPolicyInput {}
+
+    DeleteRegistryPolicyOutput {
+        registry_id: String,
+        policy_text: String,
+    }
 }
 
 fn check_repository(registry_id: &Option<String>, name: &str) -> Checked {

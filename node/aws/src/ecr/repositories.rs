@@ -1,150 +1,107 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::{
     EncryptionConfiguration, ImageScanningConfiguration, ImageTagMutabilityExclusionFilter, Tag, check_encryption,
     check_mutability, check_registry, check_repository,
 };
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Repository {
-    pub repository_arn: String,
-    pub registry_id: String,
-    pub repository_name: String,
-    /// The repository's address as `host[:port]/name`, without a scheme.
-    pub repository_uri: String,
-    pub created_at: f64,
-    pub image_tag_mutability: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    pub image_scanning_configuration: ImageScanningConfiguration,
-    pub encryption_configuration: EncryptionConfiguration,
-}
-
 operation!(Ecr::CreateRepository(CreateRepositoryInput) -> CreateRepositoryOutput, check = check_create);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRepositoryInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tags: Option<Vec<Tag>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub encryption_configuration: Option<EncryptionConfiguration>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRepositoryOutput {
-    pub repository: Repository,
-}
-
 operation!(
     /// Describes repositories. The entire call fails if one of the given names is unknown.
     Ecr::DescribeRepositories(DescribeRepositoriesInput) -> DescribeRepositoriesOutput, check = check_describe
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeRepositoriesInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository_names: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeRepositoriesOutput {
-    pub repositories: Vec<Repository>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
 operation!(
     Ecr::DeleteRepository(DeleteRepositoryInput) -> DeleteRepositoryOutput,
     check = |input| check_repository(input.registry_id.as_ref(), &input.repository_name)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    /// Whether to delete the repository even if it contains images.
-    pub force: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryOutput {
-    pub repository: Repository,
-}
-
 operation!(
     Ecr::PutImageTagMutability(PutImageTagMutabilityInput) -> PutImageTagMutabilityOutput, check = check_put_mutability
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageTagMutabilityInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    pub image_tag_mutability: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageTagMutabilityOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub image_tag_mutability: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-}
-
 operation!(
     Ecr::PutImageScanningConfiguration(PutImageScanningConfigurationInput) -> PutImageScanningConfigurationOutput,
     check = check_put_scanning
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageScanningConfigurationInput {
-    pub repository_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub registry_id: Option<String>,
-    /// The new scanning configuration. Required.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
-}
+shapes! {
+    Repository {
+        repository_arn: String,
+        registry_id: String,
+        repository_name: String,
+        /// The repository's address as `host[:port]/name`, without a scheme.
+        repository_uri: String,
+        created_at: f64,
+        image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        image_scanning_configuration: ImageScanningConfiguration,
+        encryption_configuration: EncryptionConfiguration,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutImageScanningConfigurationOutput {
-    pub registry_id: String,
-    pub repository_name: String,
-    pub image_scanning_configuration: ImageScanningConfiguration,
+    CreateRepositoryInput {
+        repository_name: String,
+        + registry_id: String,
+        + tags: Vec<Tag>,
+        + image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        + image_scanning_configuration: ImageScanningConfiguration,
+        + encryption_configuration: EncryptionConfiguration,
+    }
+
+    CreateRepositoryOutput {
+        repository: Repository,
+    }
+
+    DescribeRepositoriesInput {
+        + registry_id: String,
+        + repository_names: Vec<String>,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    DescribeRepositoriesOutput {
+        repositories: Vec<Repository>,
+        + next_token: String,
+    }
+
+    DeleteRepositoryInput {
+        repository_name: String,
+        + registry_id: String,
+        /// Whether to delete the repository even if it contains images.
+        force: bool,
+    }
+
+    DeleteRepositoryOutput {
+        repository: Repository,
+    }
+
+    PutImageTagMutabilityInput {
+        repository_name: String,
+        + registry_id: String,
+        image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+    }
+
+    PutImageTagMutabilityOutput {
+        registry_id: String,
+        repository_name: String,
+        image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+    }
+
+    PutImageScanningConfigurationInput {
+        repository_name: String,
+        + registry_id: String,
+        + /// The new scanning configuration. Required.
+        image_scanning_configuration: ImageScanningConfiguration,
+    }
+
+    PutImageScanningConfigurationOutput {
+        registry_id: String,
+        repository_name: String,
+        image_scanning_configuration: ImageScanningConfiguration,
+    }
 }
 
 fn check_create(input: &CreateRepositoryInput) -> Checked {

@@ -1,63 +1,48 @@
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
-
 use super::common::Tag;
 use crate::{
     ErrorCode,
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
 operation!(Ecr::TagResource(TagResourceInput) -> TagResourceOutput, check = check_tag);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct TagResourceInput {
-    /// The ARN of a repository.
-    pub resource_arn: String,
-    /// The tags to add or overwrite. Required.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tags: Option<Vec<Tag>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct TagResourceOutput {}
-
 operation!(
     /// Removes tags from a repository. Keys that the repository does not have are ignored.
     Ecr::UntagResource(UntagResourceInput) -> UntagResourceOutput, check = check_untag
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UntagResourceInput {
-    pub resource_arn: String,
-    /// The keys of the tags to remove. Required.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tag_keys: Option<Vec<String>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct UntagResourceOutput {}
-
 operation!(
     Ecr::ListTagsForResource(ListTagsForResourceInput) -> ListTagsForResourceOutput,
     check = |input| check_arn(&input.resource_arn)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListTagsForResourceInput {
-    pub resource_arn: String,
-}
+shapes! {
+    TagResourceInput {
+        /// The ARN of a repository.
+        resource_arn: String,
+        + /// The tags to add or overwrite. Required.
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListTagsForResourceOutput {
-    pub tags: Vec<Tag>,
+    TagResourceOutput {}
+
+    UntagResourceInput {
+        resource_arn: String,
+        + /// The keys of the tags to remove. Required.
+        tag_keys: Vec<String>,
+    }
+
+    UntagResourceOutput {}
+
+    ListTagsForResourceInput {
+        resource_arn: String,
+    }
+
+    ListTagsForResourceOutput {
+        tags: Vec<Tag>,
+    }
 }
 
 fn check_arn(arn: &str) -> Checked {

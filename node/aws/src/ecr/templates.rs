@@ -1,84 +1,18 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::{
     EncryptionConfiguration, ImageScanningConfiguration, ImageTagMutabilityExclusionFilter, Tag, check_encryption,
     check_mutability,
 };
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RepositoryCreationTemplate {
-    pub prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub encryption_configuration: Option<EncryptionConfiguration>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource_tags: Option<Vec<Tag>>,
-    pub image_tag_mutability: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository_policy: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lifecycle_policy: Option<String>,
-    /// The scenarios in which the template applies: any of `PULL_THROUGH_CACHE`, `REPLICATION` and `CREATE_ON_PUSH`,
-    /// and the Flotilla extension `CREATE_REPOSITORY`.
-    pub applied_for: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Flotilla's addition: whether the created repositories scan their images on push.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
-    pub created_at: f64,
-    pub updated_at: f64,
-}
 
 operation!(
     Ecr::CreateRepositoryCreationTemplate(CreateRepositoryCreationTemplateInput)
         -> CreateRepositoryCreationTemplateOutput,
     check = check_create
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRepositoryCreationTemplateInput {
-    pub prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub encryption_configuration: Option<EncryptionConfiguration>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource_tags: Option<Vec<Tag>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository_policy: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lifecycle_policy: Option<String>,
-    /// The scenarios in which the template applies. Required; with an empty list, the template never applies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub applied_for: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Flotilla's addition: whether the created repositories scan their images on push.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRepositoryCreationTemplateOutput {
-    pub registry_id: String,
-    pub repository_creation_template: RepositoryCreationTemplate,
-}
-
 operation!(
     /// Describes creation templates. Unknown prefixes are omitted from the response, because AWS defines no error for
     /// them.
@@ -86,27 +20,6 @@ operation!(
         -> DescribeRepositoryCreationTemplatesOutput,
     check = check_describe
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeRepositoryCreationTemplatesInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub prefixes: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeRepositoryCreationTemplatesOutput {
-    pub registry_id: String,
-    pub repository_creation_templates: Vec<RepositoryCreationTemplate>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
 operation!(
     /// Updates a creation template. Absent members are left unchanged. An empty string clears the description, the
     /// repository policy or the lifecycle policy.
@@ -114,60 +27,95 @@ operation!(
         -> UpdateRepositoryCreationTemplateOutput,
     check = check_update
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdateRepositoryCreationTemplateInput {
-    pub prefix: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub encryption_configuration: Option<EncryptionConfiguration>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource_tags: Option<Vec<Tag>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_tag_mutability_exclusion_filters: Option<Vec<ImageTagMutabilityExclusionFilter>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository_policy: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lifecycle_policy: Option<String>,
-    /// If present, replaces the list of cases in which the template applies, such as `PULL_THROUGH_CACHE`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub applied_for: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub custom_role_arn: Option<String>,
-    /// Flotilla's addition: whether the created repositories scan their images on push.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub image_scanning_configuration: Option<ImageScanningConfiguration>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdateRepositoryCreationTemplateOutput {
-    pub registry_id: String,
-    pub repository_creation_template: RepositoryCreationTemplate,
-}
-
 operation!(
     Ecr::DeleteRepositoryCreationTemplate(DeleteRepositoryCreationTemplateInput)
         -> DeleteRepositoryCreationTemplateOutput,
     check = |input| validate::template_prefix("prefix", &input.prefix)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryCreationTemplateInput {
-    pub prefix: String,
-}
+shapes! {
+    RepositoryCreationTemplate {
+        prefix: String,
+        + description: String,
+        + encryption_configuration: EncryptionConfiguration,
+        + resource_tags: Vec<Tag>,
+        image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        + repository_policy: String,
+        + lifecycle_policy: String,
+        /// The scenarios in which the template applies: any of `PULL_THROUGH_CACHE`, `REPLICATION` and
+        /// `CREATE_ON_PUSH`, and the Flotilla extension `CREATE_REPOSITORY`.
+        applied_for: Vec<String>,
+        + custom_role_arn: String,
+        + /// Flotilla's addition: whether the created repositories scan their images on push.
+        image_scanning_configuration: ImageScanningConfiguration,
+        created_at: f64,
+        updated_at: f64,
+    }
 
-/// The output of a deletion, which contains the deleted template.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRepositoryCreationTemplateOutput {
-    pub registry_id: String,
-    pub repository_creation_template: RepositoryCreationTemplate,
+    CreateRepositoryCreationTemplateInput {
+        prefix: String,
+        + description: String,
+        + encryption_configuration: EncryptionConfiguration,
+        + resource_tags: Vec<Tag>,
+        + image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        + repository_policy: String,
+        + lifecycle_policy: String,
+        + /// The scenarios in which the template applies. Required; with an empty list, the template never applies.
+        applied_for: Vec<String>,
+        + custom_role_arn: String,
+        + /// Flotilla's addition: whether the created repositories scan their images on push.
+        image_scanning_configuration: ImageScanningConfiguration,
+    }
+
+    CreateRepositoryCreationTemplateOutput {
+        registry_id: String,
+        repository_creation_template: RepositoryCreationTemplate,
+    }
+
+    DescribeRepositoryCreationTemplatesInput {
+        + prefixes: Vec<String>,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    DescribeRepositoryCreationTemplatesOutput {
+        registry_id: String,
+        repository_creation_templates: Vec<RepositoryCreationTemplate>,
+        + next_token: String,
+    }
+
+    UpdateRepositoryCreationTemplateInput {
+        prefix: String,
+        + description: String,
+        + encryption_configuration: EncryptionConfiguration,
+        + resource_tags: Vec<Tag>,
+        + image_tag_mutability: String,
+        + image_tag_mutability_exclusion_filters: Vec<ImageTagMutabilityExclusionFilter>,
+        + repository_policy: String,
+        + lifecycle_policy: String,
+        + /// If present, replaces the list of cases in which the template applies, such as `PULL_THROUGH_CACHE`.
+        applied_for: Vec<String>,
+        + custom_role_arn: String,
+        + /// Flotilla's addition: whether the created repositories scan their images on push.
+        image_scanning_configuration: ImageScanningConfiguration,
+    }
+
+    UpdateRepositoryCreationTemplateOutput {
+        registry_id: String,
+        repository_creation_template: RepositoryCreationTemplate,
+    }
+
+    DeleteRepositoryCreationTemplateInput {
+        prefix: String,
+    }
+
+    /// The output of a deletion, which contains the deleted template.
+    DeleteRepositoryCreationTemplateOutput {
+        registry_id: String,
+        repository_creation_template: RepositoryCreationTemplate,
+    }
 }
 
 fn check_create(input: &CreateRepositoryCreationTemplateInput) -> Checked {

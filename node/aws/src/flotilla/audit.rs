@@ -1,9 +1,8 @@
 //! The operation that lists the audit log of changes and denied requests.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -14,68 +13,47 @@ operation!(
     Flotilla::ListAuditRecords(ListAuditRecordsInput) -> ListAuditRecordsOutput, check = check_list
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListAuditRecordsInput {
-    /// Only records whose principal contains this text. `action` and `resource` also match substrings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub principal: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub action: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource: Option<String>,
-    /// Only records from this time on, in seconds since the Unix epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub since: Option<f64>,
-    /// Only records before this time, in seconds since the Unix epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub until: Option<f64>,
-    /// Whether to list only denied requests and failed authentications.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub denied_only: Option<bool>,
-    /// The name or id of the only node to query.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
+shapes! {
+    ListAuditRecordsInput {
+        + /// Only records whose principal contains this text. `action` and `resource` also match substrings.
+        principal: String,
+        + action: String,
+        + resource: String,
+        + /// Only records from this time on, in seconds since the Unix epoch.
+        since: f64,
+        + /// Only records before this time, in seconds since the Unix epoch.
+        until: f64,
+        + /// Whether to list only denied requests and failed authentications.
+        denied_only: bool,
+        + /// The name or id of the only node to query.
+        node: String,
+        + next_token: String,
+        + max_results: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListAuditRecordsOutput {
-    pub audit_records: Vec<AuditRecord>,
-    /// The names of the nodes that did not answer. Their records are missing.
-    pub nodes_not_heard: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
+    ListAuditRecordsOutput {
+        audit_records: Vec<AuditRecord>,
+        /// The names of the nodes that did not answer. Their records are missing.
+        nodes_not_heard: Vec<String>,
+        + next_token: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct AuditRecord {
-    pub time: f64,
-    pub node_name: String,
-    /// The record's sequence number on its node. Numbers have no gaps.
-    pub number: u64,
-    /// One of `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY` and `LOST`.
-    pub outcome: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub principal: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub access_key_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub action: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source_ip: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<String>,
-    /// If present, this record is a summary of this many events, which were not recorded individually.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub count: Option<u64>,
+    AuditRecord {
+        time: f64,
+        node_name: String,
+        /// The record's sequence number on its node. Numbers have no gaps.
+        number: u64,
+        /// One of `DONE`, `UNKNOWN`, `DENIED`, `WRONG_KEY` and `LOST`.
+        outcome: String,
+        + principal: String,
+        + access_key_id: String,
+        + action: String,
+        + resource: String,
+        + source_ip: String,
+        + request_id: String,
+        + /// If present, this record is a summary of this many events, which were not recorded individually.
+        count: u64,
+    }
 }
 
 fn check_list(input: &ListAuditRecordsInput) -> Checked {

@@ -9,6 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use crate::{
     operation::operation,
     secretsmanager::Sensitive,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -60,67 +61,56 @@ impl fmt::Debug for Base64 {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateBackupInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub passphrase: Option<Sensitive>,
-}
+shapes! {
+    CreateBackupInput {
+        + passphrase: Sensitive,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateBackupOutput {
-    /// The id for `ReadBackup`. It is valid only on the node that created the backup.
-    pub backup_id: String,
-    pub size_in_bytes: u64,
-    /// The index of the last log entry that the snapshot includes.
-    pub log_index: u64,
-    /// The time of the snapshot, in seconds since the Unix epoch.
-    pub taken_at: f64,
-    pub cluster_id: String,
-    pub account_id: String,
-    /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no passphrase.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub keys: Option<Base64>,
-    /// Whether the node could not catch up with a leader, so that the snapshot may lack acknowledged changes.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub lacks_majority: bool,
-}
+    CreateBackupOutput {
+        /// The id for `ReadBackup`. It is valid only on the node that created the backup.
+        backup_id: String,
+        size_in_bytes: u64,
+        /// The index of the last log entry that the snapshot includes.
+        log_index: u64,
+        /// The time of the snapshot, in seconds since the Unix epoch.
+        taken_at: f64,
+        cluster_id: String,
+        account_id: String,
+        + /// The cluster's keys, encrypted with the passphrase from the request. Absent if the request had no
+        /// passphrase.
+        keys: Base64,
+        /// Whether the node could not catch up with a leader, so that the snapshot may lack acknowledged changes.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        lacks_majority: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReadBackupInput {
-    pub backup_id: String,
-    pub first_byte: u64,
-}
+    ReadBackupInput {
+        backup_id: String,
+        first_byte: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReadBackupOutput {
-    /// The requested bytes; empty once the end is reached.
-    pub part: Base64,
-}
+    ReadBackupOutput {
+        /// The requested bytes; empty once the end is reached.
+        part: Base64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReadBackupBlobInput {
-    pub layer_digest: String,
-    pub first_byte: u64,
-    /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
-    /// otherwise.
-    pub encrypts: bool,
-}
+    ReadBackupBlobInput {
+        layer_digest: String,
+        first_byte: u64,
+        /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
+        /// otherwise.
+        encrypts: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReadBackupBlobOutput {
-    pub status: BackupBlobStatus,
-    /// Set with the status `Absent` if copies of the blob exist, but none could be read.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub unreadable: bool,
-    /// The size of the entire blob.
-    pub size_in_bytes: u64,
-    pub part: Base64,
+    ReadBackupBlobOutput {
+        status: BackupBlobStatus,
+        /// Set with the status `Absent` if copies of the blob exist, but none could be read.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        unreadable: bool,
+        /// The size of the entire blob.
+        size_in_bytes: u64,
+        part: Base64,
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

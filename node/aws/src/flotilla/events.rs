@@ -1,11 +1,11 @@
 //! Operations that list image events and manage the webhooks that receive them.
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use crate::{
     operation::operation,
     secretsmanager::Sensitive,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -47,114 +47,86 @@ operation!(
     Flotilla::ListEvents(ListEventsInput) -> ListEventsOutput, check = check_list
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutEventRuleInput {
-    pub rule_name: String,
-    pub url: String,
-    /// The event types to send. An empty list matches all events, as it does for `repository_prefixes` and
-    /// `severities`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub detail_types: Vec<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub repository_prefixes: Vec<String>,
-    /// The severities of scan findings to send.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub severities: Vec<String>,
-    /// The secret with which deliveries are signed. If absent, an existing rule keeps its secret and a new rule gets a
-    /// generated one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub signing_secret: Option<Sensitive>,
-    /// Whether events are sent; true by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub enabled: Option<bool>,
-}
+shapes! {
+    PutEventRuleInput {
+        rule_name: String,
+        url: String,
+        /// The event types to send. An empty list matches all events, as it does for `repository_prefixes` and
+        /// `severities`.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        detail_types: Vec<String>,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        repository_prefixes: Vec<String>,
+        /// The severities of scan findings to send.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        severities: Vec<String>,
+        + /// The secret with which deliveries are signed. If absent, an existing rule keeps its secret and a new rule
+        /// gets a generated one.
+        signing_secret: Sensitive,
+        + /// Whether events are sent; true by default.
+        enabled: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutEventRuleOutput {
-    pub event_rule: EventRule,
-    /// The signing secret, present only if the node generated it. It is never returned again.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub signing_secret: Option<Sensitive>,
-}
+    PutEventRuleOutput {
+        event_rule: EventRule,
+        + /// The signing secret, present only if the node generated it. It is never returned again.
+        signing_secret: Sensitive,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct EventRule {
-    pub rule_name: String,
-    pub url: String,
-    pub detail_types: Vec<String>,
-    pub repository_prefixes: Vec<String>,
-    pub severities: Vec<String>,
-    pub enabled: bool,
-    pub created_at: f64,
-    /// The number of events that still have to be processed for this rule. It includes events that may turn out not to
-    /// match its filters.
-    pub waiting: u64,
-}
+    EventRule {
+        rule_name: String,
+        url: String,
+        detail_types: Vec<String>,
+        repository_prefixes: Vec<String>,
+        severities: Vec<String>,
+        enabled: bool,
+        created_at: f64,
+        /// The number of events that still have to be processed for this rule. It includes events that may turn out not
+        /// to match its filters.
+        waiting: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteEventRuleInput {
-    pub rule_name: String,
-}
+    DeleteEventRuleInput {
+        rule_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeleteEventRuleOutput {}
+    DeleteEventRuleOutput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListEventRulesInput {}
+    ListEventRulesInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListEventRulesOutput {
-    pub event_rules: Vec<EventRule>,
-}
+    ListEventRulesOutput {
+        event_rules: Vec<EventRule>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct TestEventRuleInput {
-    pub rule_name: String,
-}
+    TestEventRuleInput {
+        rule_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct TestEventRuleOutput {
-    /// Whether the webhook accepted the test event.
-    pub delivered: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failure: Option<String>,
-}
+    TestEventRuleOutput {
+        /// Whether the webhook accepted the test event.
+        delivered: bool,
+        + failure: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListEventsInput {
-    /// The number of the first event to return. If absent, the latest events are returned.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub from_number: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
+    ListEventsInput {
+        + /// The number of the first event to return. If absent, the latest events are returned.
+        from_number: u64,
+        + max_results: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListEventsOutput {
-    pub events: Vec<NumberedEvent>,
-    /// Pass this as `from_number` to continue the listing. An event with this number may not exist yet.
-    pub next_number: u64,
-    /// The number of requested events that have already been discarded.
-    pub missed: u64,
-}
+    ListEventsOutput {
+        events: Vec<NumberedEvent>,
+        /// Pass this as `from_number` to continue the listing. An event with this number may not exist yet.
+        next_number: u64,
+        /// The number of requested events that have already been discarded.
+        missed: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct NumberedEvent {
-    pub number: u64,
-    /// The event as a webhook receives it, in EventBridge's format.
-    pub event: Value,
+    NumberedEvent {
+        number: u64,
+        /// The event as a webhook receives it, in EventBridge's format.
+        event: Value,
+    }
 }
 
 fn check_put(input: &PutEventRuleInput) -> Checked {

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -13,65 +14,53 @@ operation!(
     Flotilla::ExplainImage(ExplainImageInput) -> ExplainImageOutput, check = check_explain
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExplainImageInput {
-    /// The image reference as a client would pull it, with or without this node's host. Without a tag or digest,
-    /// `latest` is assumed.
-    pub image: String,
-    /// The principal that pulls: an ARN, a robot's name, `root` or `anonymous`. Defaults to the caller.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub principal: Option<String>,
-    /// The client's IP address, on which anonymous access depends. Defaults to the node's own machine.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source_ip: Option<String>,
-    /// The host of the registry that the client really wants, such as `docker.io`. It is set when the client uses this
-    /// registry as a mirror. containerd sends it as `?ns=`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub namespace: Option<String>,
-    /// Whether the client connects to the port or host name on which this registry acts as a Docker registry mirror.
-    pub mirror: bool,
-    /// Whether to also send a HEAD request for the manifest to the upstream, with the rule's credential.
-    pub live: bool,
-}
+shapes! {
+    ExplainImageInput {
+        /// The image reference as a client would pull it, with or without this node's host. Without a tag or digest,
+        /// `latest` is assumed.
+        image: String,
+        + /// The principal that pulls: an ARN, a robot's name, `root` or `anonymous`. Defaults to the caller.
+        principal: String,
+        + /// The client's IP address, on which anonymous access depends. Defaults to the node's own machine.
+        source_ip: String,
+        + /// The host of the registry that the client really wants, such as `docker.io`. It is set when the client uses
+        /// this registry as a mirror. containerd sends it as `?ns=`.
+        namespace: String,
+        /// Whether the client connects to the port or host name on which this registry acts as a Docker registry
+        /// mirror.
+        mirror: bool,
+        /// Whether to also send a HEAD request for the manifest to the upstream, with the rule's credential.
+        live: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExplainImageOutput {
-    /// The repository that the name maps to, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub repository_name: Option<String>,
-    /// The tag or digest.
-    pub reference: String,
-    /// The steps in the order of a pull. Steps that depend on a failed step are skipped.
-    pub steps: Vec<ExplainedStep>,
-    /// The blobs and child manifests that the stored manifest refers to.
-    pub blobs: Vec<ExplainedBlob>,
-    /// Whether the stored image could be pulled without its upstream; absent when no manifest is stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub complete: Option<bool>,
-    /// The first step that fails.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub failed_step: Option<PullStep>,
-}
+    ExplainImageOutput {
+        + /// The repository that the name maps to, if any.
+        repository_name: String,
+        /// The tag or digest.
+        reference: String,
+        /// The steps in the order of a pull. Steps that depend on a failed step are skipped.
+        steps: Vec<ExplainedStep>,
+        /// The blobs and child manifests that the stored manifest refers to.
+        blobs: Vec<ExplainedBlob>,
+        + /// Whether the stored image could be pulled without its upstream; absent when no manifest is stored.
+        complete: bool,
+        + /// The first step that fails.
+        failed_step: PullStep,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExplainedStep {
-    pub step: PullStep,
-    pub outcome: StepOutcome,
-    pub text: String,
-    /// A suggested fix.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
-}
+    ExplainedStep {
+        step: PullStep,
+        outcome: StepOutcome,
+        text: String,
+        + /// A suggested fix.
+        hint: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExplainedBlob {
-    pub digest: String,
-    pub size_bytes: u64,
-    pub state: BlobState,
+    ExplainedBlob {
+        digest: String,
+        size_bytes: u64,
+        state: BlobState,
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

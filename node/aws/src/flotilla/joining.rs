@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::nodes::check_node_name;
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -45,23 +46,84 @@ operation!(
     check = |input| check_fingerprint(&input.fingerprint)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateJoinTokenInput {
-    /// If set, the token admits only a node with this name.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node_name: Option<String>,
-    /// If set, the token is accepted only from this network, such as `10.0.0.0/8`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub network: Option<String>,
-    /// The token's lifetime: half an hour by default, and at most a week.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expires_in_seconds: Option<u64>,
-    /// The number of nodes that can join with the token; one by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub uses: Option<u32>,
-    /// Whether a node with this token must wait until an operator calls `ApproveJoinRequest`.
-    pub approve: bool,
+shapes! {
+    CreateJoinTokenInput {
+        + /// If set, the token admits only a node with this name.
+        node_name: String,
+        + /// If set, the token is accepted only from this network, such as `10.0.0.0/8`.
+        network: String,
+        + /// The token's lifetime: half an hour by default, and at most a week.
+        expires_in_seconds: u64,
+        + /// The number of nodes that can join with the token; one by default.
+        uses: u32,
+        /// Whether a node with this token must wait until an operator calls `ApproveJoinRequest`.
+        approve: bool,
+    }
+
+    JoinToken {
+        /// The token's id, which is not secret.
+        token_id: String,
+        + node_name: String,
+        + network: String,
+        approve: bool,
+        uses_left: u32,
+        /// The creation time, in seconds since the Unix epoch.
+        created_at: f64,
+        expires_at: f64,
+        expired: bool,
+    }
+
+    ListJoinTokensInput {}
+
+    ListJoinTokensOutput {
+        join_tokens: Vec<JoinToken>,
+    }
+
+    RevokeJoinTokenInput {
+        token_id: String,
+    }
+
+    RevokeJoinTokenOutput {}
+
+    ListJoinRequestsInput {}
+
+    ListJoinRequestsOutput {
+        join_requests: Vec<JoinRequest>,
+    }
+
+    /// A node that is waiting for an operator's approval.
+    JoinRequest {
+        /// The SHA-256 of the node's public key in hex. The waiting node prints the same value.
+        fingerprint: String,
+        node_name: String,
+        region: String,
+        zone: String,
+        peer_addresses: Vec<String>,
+        http_addresses: Vec<String>,
+        /// The address from which the request came.
+        source: String,
+        /// The time of the request, in seconds since the Unix epoch.
+        requested_at: f64,
+    }
+
+    ApproveJoinRequestInput {
+        /// The request's fingerprint, or a unique prefix of at least eight digits.
+        fingerprint: String,
+    }
+
+    ApproveJoinRequestOutput {
+        node_id: String,
+        node_name: String,
+    }
+
+    RefuseJoinRequestInput {
+        /// The request's fingerprint, or a unique prefix of at least eight digits.
+        fingerprint: String,
+    }
+
+    RefuseJoinRequestOutput {
+        node_name: String,
+    }
 }
 
 /// A new join token. `Debug` omits `token`, so that it is not logged by accident.
@@ -83,97 +145,6 @@ impl fmt::Debug for CreateJoinTokenOutput {
             .field("peer_addresses", peer_addresses)
             .finish_non_exhaustive()
     }
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct JoinToken {
-    /// The token's id, which is not secret.
-    pub token_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub node_name: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub network: Option<String>,
-    pub approve: bool,
-    pub uses_left: u32,
-    /// The creation time, in seconds since the Unix epoch.
-    pub created_at: f64,
-    pub expires_at: f64,
-    pub expired: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListJoinTokensInput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListJoinTokensOutput {
-    pub join_tokens: Vec<JoinToken>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RevokeJoinTokenInput {
-    pub token_id: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RevokeJoinTokenOutput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListJoinRequestsInput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListJoinRequestsOutput {
-    pub join_requests: Vec<JoinRequest>,
-}
-
-/// A node that is waiting for an operator's approval.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct JoinRequest {
-    /// The SHA-256 of the node's public key in hex. The waiting node prints the same value.
-    pub fingerprint: String,
-    pub node_name: String,
-    pub region: String,
-    pub zone: String,
-    pub peer_addresses: Vec<String>,
-    pub http_addresses: Vec<String>,
-    /// The address from which the request came.
-    pub source: String,
-    /// The time of the request, in seconds since the Unix epoch.
-    pub requested_at: f64,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ApproveJoinRequestInput {
-    /// The request's fingerprint, or a unique prefix of at least eight digits.
-    pub fingerprint: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ApproveJoinRequestOutput {
-    pub node_id: String,
-    pub node_name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RefuseJoinRequestInput {
-    /// The request's fingerprint, or a unique prefix of at least eight digits.
-    pub fingerprint: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RefuseJoinRequestOutput {
-    pub node_name: String,
 }
 
 fn check_create(input: &CreateJoinTokenInput) -> Checked {

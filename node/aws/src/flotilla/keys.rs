@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -43,16 +44,94 @@ operation!(
     check = |input| access_key_id(&input.access_key_id)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRobotInput {
-    pub robot_name: String,
-    /// Globs of the repositories that the robot may pull from, where `*` matches any text. An empty list allows all.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub repositories: Vec<String>,
-    /// When the robot expires, in seconds since the Unix epoch.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expires_at: Option<f64>,
+shapes! {
+    CreateRobotInput {
+        robot_name: String,
+        /// Globs of the repositories that the robot may pull from, where `*` matches any text. An empty list allows
+        /// all.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        repositories: Vec<String>,
+        + /// When the robot expires, in seconds since the Unix epoch.
+        expires_at: f64,
+    }
+
+    CreateRobotOutput {
+        robot: Robot,
+        access_key: NewAccessKey,
+    }
+
+    Robot {
+        robot_name: String,
+        principal_arn: String,
+        repositories: Vec<String>,
+        + expires_at: f64,
+        expired: bool,
+        created_at: f64,
+    }
+
+    ListRobotsInput {
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    ListRobotsOutput {
+        robots: Vec<Robot>,
+        + next_token: String,
+    }
+
+    DeleteRobotInput {
+        robot_name: String,
+    }
+
+    DeleteRobotOutput {}
+
+    CreateAccessKeyInput {
+        + /// The robot that gets the key. If absent, the key is for root.
+        robot_name: String,
+    }
+
+    CreateAccessKeyOutput {
+        access_key: NewAccessKey,
+    }
+
+    ListAccessKeysInput {
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    ListAccessKeysOutput {
+        access_keys: Vec<AccessKey>,
+        + next_token: String,
+    }
+
+    AccessKey {
+        access_key_id: String,
+        principal_arn: String,
+        + /// The robot that owns the key, if it is a robot's.
+        robot_name: String,
+        + /// The user that owns the key, if it is a user's. If this and `robot_name` are both absent, the key belongs
+        /// to root.
+        user_name: String,
+        enabled: bool,
+        created_at: f64,
+        + /// When the key was last used, to the minute; absent if no use was recorded.
+        last_used_at: f64,
+    }
+
+    UpdateAccessKeyInput {
+        access_key_id: String,
+        + enabled: bool,
+    }
+
+    UpdateAccessKeyOutput {
+        access_key: AccessKey,
+    }
+
+    DeleteAccessKeyInput {
+        access_key_id: String,
+    }
+
+    DeleteAccessKeyOutput {}
 }
 
 /// A new access key with its secret. `Debug` omits the secret, so that it is not logged by accident.
@@ -73,126 +152,6 @@ impl std::fmt::Debug for NewAccessKey {
             .finish_non_exhaustive()
     }
 }
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateRobotOutput {
-    pub robot: Robot,
-    pub access_key: NewAccessKey,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Robot {
-    pub robot_name: String,
-    pub principal_arn: String,
-    pub repositories: Vec<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub expires_at: Option<f64>,
-    pub expired: bool,
-    pub created_at: f64,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListRobotsInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListRobotsOutput {
-    pub robots: Vec<Robot>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteRobotInput {
-    pub robot_name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeleteRobotOutput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateAccessKeyInput {
-    /// The robot that gets the key. If absent, the key is for root.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub robot_name: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateAccessKeyOutput {
-    pub access_key: NewAccessKey,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListAccessKeysInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListAccessKeysOutput {
-    pub access_keys: Vec<AccessKey>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct AccessKey {
-    pub access_key_id: String,
-    pub principal_arn: String,
-    /// The robot that owns the key, if it is a robot's.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub robot_name: Option<String>,
-    /// The user that owns the key, if it is a user's. If this and `robot_name` are both absent, the key belongs to
-    /// root.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-    pub enabled: bool,
-    pub created_at: f64,
-    /// When the key was last used, to the minute; absent if no use was recorded.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_used_at: Option<f64>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdateAccessKeyInput {
-    pub access_key_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub enabled: Option<bool>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct UpdateAccessKeyOutput {
-    pub access_key: AccessKey,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteAccessKeyInput {
-    pub access_key_id: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeleteAccessKeyOutput {}
 
 fn check_create_robot(input: &CreateRobotInput) -> Checked {
     robot_name(&input.robot_name)?;

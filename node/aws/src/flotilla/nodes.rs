@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::StorageStatus;
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -62,149 +63,119 @@ pub enum NodeRole {
     None,
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ClusterNode {
-    pub node_id: String,
-    pub node_name: String,
-    pub region: String,
-    pub zone: String,
-    pub state: NodeState,
-    pub role: NodeRole,
-    /// The `host:port` addresses at which other nodes reach this node.
-    pub peer_addresses: Vec<String>,
-    /// The URLs at which clients reach this node.
-    pub http_addresses: Vec<String>,
-    /// The highest version (level) of the replicated state's format that the node's binary supports.
-    pub speaks: u64,
-    /// The fraction of its region's blobs that the hash ring assigns to the node, from 0 to 1.
-    pub ring_share: f64,
-    pub weight: u32,
-    /// The newest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to it.
-    pub placed_epoch: u64,
-    /// When the node joined. This and the following times are in seconds since the Unix epoch.
-    pub joined_at: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub certificate_expires_at: Option<f64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub maintenance_until: Option<f64>,
-    /// Whether other nodes have taken over the node's blobs and it no longer votes, so that it can be removed without
-    /// any repair.
-    pub drained: bool,
-    /// Whether the node has stopped responding to the answering node.
-    pub suspect: bool,
-    /// The round-trip time from the answering node.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub rtt_milliseconds: Option<f64>,
-    /// The number of log entries by which this node is behind the answering node, as of its last ping.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub applied_lag: Option<u64>,
-    /// How far this node's clock is ahead of the answering node's, as of its last ping; negative if it is behind.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub clock_offset_milliseconds: Option<f64>,
-    /// Whether the node's disk is full, so that it cannot store more blobs.
-    pub disk_full: bool,
-    /// Whether the node is shutting down.
-    pub stopping: bool,
-    /// The status that the node reported when it was queried for this call.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub report: Option<NodeReport>,
-    /// The reason why `report` is absent.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub report_failure: Option<String>,
-}
+shapes! {
+    ClusterNode {
+        node_id: String,
+        node_name: String,
+        region: String,
+        zone: String,
+        state: NodeState,
+        role: NodeRole,
+        /// The `host:port` addresses at which other nodes reach this node.
+        peer_addresses: Vec<String>,
+        /// The URLs at which clients reach this node.
+        http_addresses: Vec<String>,
+        /// The highest version (level) of the replicated state's format that the node's binary supports.
+        speaks: u64,
+        /// The fraction of its region's blobs that the hash ring assigns to the node, from 0 to 1.
+        ring_share: f64,
+        weight: u32,
+        /// The newest version (epoch) of the hash ring for which the node has fetched all blobs that are assigned to
+        /// it.
+        placed_epoch: u64,
+        /// When the node joined. This and the following times are in seconds since the Unix epoch.
+        joined_at: f64,
+        + certificate_expires_at: f64,
+        + maintenance_until: f64,
+        /// Whether other nodes have taken over the node's blobs and it no longer votes, so that it can be removed
+        /// without any repair.
+        drained: bool,
+        /// Whether the node has stopped responding to the answering node.
+        suspect: bool,
+        + /// The round-trip time from the answering node.
+        rtt_milliseconds: f64,
+        + /// The number of log entries by which this node is behind the answering node, as of its last ping.
+        applied_lag: u64,
+        + /// How far this node's clock is ahead of the answering node's, as of its last ping; negative if it is behind.
+        clock_offset_milliseconds: f64,
+        /// Whether the node's disk is full, so that it cannot store more blobs.
+        disk_full: bool,
+        /// Whether the node is shutting down.
+        stopping: bool,
+        + /// The status that the node reported when it was queried for this call.
+        report: NodeReport,
+        + /// The reason why `report` is absent.
+        report_failure: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct NodeReport {
-    pub version: String,
-    pub uptime_seconds: u64,
-    pub ready: bool,
-    pub last_applied: u64,
-    pub storage: StorageStatus,
-    pub fills_in_flight: u64,
-}
+    NodeReport {
+        version: String,
+        uptime_seconds: u64,
+        ready: bool,
+        last_applied: u64,
+        storage: StorageStatus,
+        fills_in_flight: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListNodesInput {
-    /// Whether to include removed and lost nodes.
-    pub include_gone: bool,
-}
+    ListNodesInput {
+        /// Whether to include removed and lost nodes.
+        include_gone: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListNodesOutput {
-    /// The nodes, sorted by name.
-    pub nodes: Vec<ClusterNode>,
-}
+    ListNodesOutput {
+        /// The nodes, sorted by name.
+        nodes: Vec<ClusterNode>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SetMaintenanceInput {
-    pub node: String,
-    /// The length of the maintenance period from now, at most a day. If absent, the maintenance ends immediately.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub for_seconds: Option<u64>,
-}
+    SetMaintenanceInput {
+        node: String,
+        + /// The length of the maintenance period from now, at most a day. If absent, the maintenance ends immediately.
+        for_seconds: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SetMaintenanceOutput {
-    pub node: ClusterNode,
-}
+    SetMaintenanceOutput {
+        node: ClusterNode,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DrainNodeInput {
-    pub node: String,
-}
+    DrainNodeInput {
+        node: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DrainNodeOutput {
-    pub node: ClusterNode,
-    /// Warnings for the operator, one sentence each.
-    pub warnings: Vec<String>,
-}
+    DrainNodeOutput {
+        node: ClusterNode,
+        /// Warnings for the operator, one sentence each.
+        warnings: Vec<String>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RemoveNodeInput {
-    pub node: String,
-    /// Whether an attacker may have the node's data. If so:
-    /// - The cluster replaces its keys and its certificate authority.
-    /// - User tokens are revoked.
-    /// - The output lists the upstream secrets that the operator must replace.
-    pub compromised: bool,
-}
+    RemoveNodeInput {
+        node: String,
+        /// Whether an attacker may have the node's data. If so:
+        /// - The cluster replaces its keys and its certificate authority.
+        /// - User tokens are revoked.
+        /// - The output lists the upstream secrets that the operator must replace.
+        compromised: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RemoveNodeOutput {
-    pub node: ClusterNode,
-    pub warnings: Vec<String>,
-    /// The names of the upstream credentials that the removed node could decrypt. The operator must replace them at the
-    /// upstream registries. Only set if the node was removed as `compromised`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub secrets_to_replace: Vec<String>,
-    /// The ids of the access keys whose secrets the node could decrypt. Only set with `compromised`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub access_keys_to_replace: Vec<String>,
-}
+    RemoveNodeOutput {
+        node: ClusterNode,
+        warnings: Vec<String>,
+        /// The names of the upstream credentials that the removed node could decrypt. The operator must replace them at
+        /// the upstream registries. Only set if the node was removed as `compromised`.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        secrets_to_replace: Vec<String>,
+        /// The ids of the access keys whose secrets the node could decrypt. Only set with `compromised`.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        access_keys_to_replace: Vec<String>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReweightNodeInput {
-    pub node: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub weight: Option<u32>,
-}
+    ReweightNodeInput {
+        node: String,
+        + weight: u32,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ReweightNodeOutput {
-    pub node: ClusterNode,
+    ReweightNodeOutput {
+        node: ClusterNode,
+    }
 }
 
 pub(super) fn check_node_name(member: &str, name: &str) -> Checked {

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::nodes::check_node_name;
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{Checked, InvalidParameter},
 };
 
@@ -33,60 +34,139 @@ operation!(
     Flotilla::PutRecoverySettings(PutRecoverySettingsInput) -> PutRecoverySettingsOutput, check = check_settings
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct GetRecoveryStatusInput {}
+shapes! {
+    GetRecoveryStatusInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetRecoveryStatusOutput {
-    pub node_name: String,
-    /// The cluster's epoch, which increases each time a node takes over the cluster with `PromoteNode`.
-    pub cluster_epoch: u64,
-    /// Whether there is a leader with a majority, in which case `PromoteNode` is not needed.
-    pub has_leader: bool,
-    /// The time since the answering node last heard from a leader.
-    pub leader_heard_seconds_ago: u64,
-    /// Log index that the answering node has applied.
-    pub last_applied: u64,
-    /// How many changes the answering node is behind the unreachable nodes. This is based on their last reports, so the
-    /// true number may be higher.
-    pub missing_changes: u64,
-    /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
-    /// checked.
-    pub blobs: u64,
-    /// The number of checked blobs that no reachable node has.
-    pub missing_blobs: u64,
-    /// Some of the repositories that contain the missing blobs.
-    pub missing_in: Vec<String>,
-    /// Whether the check covered all blobs that must be kept permanently.
-    pub complete: bool,
-    /// One entry per region, sorted by name.
-    pub regions: Vec<RegionRecovery>,
-    /// The node that is trying to take over the cluster with `PromoteNode`. Present only if the answering node has
-    /// promised to support that attempt. While the promise stands, the answering node takes no part in Raft.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub promised_to: Option<String>,
-    /// The most recent takeover of the cluster by `PromoteNode`; absent if there was none.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub promotion: Option<PromotionRecord>,
-    pub settings: RecoverySettings,
-    /// The seconds until the answering node stops acknowledging changes, unless it hears from the disaster recovery
-    /// regions first. 0 means that it has stopped. Present only if `settings.fence` is `LEASE`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease_left_seconds: Option<u64>,
-}
+    GetRecoveryStatusOutput {
+        node_name: String,
+        /// The cluster's epoch, which increases each time a node takes over the cluster with `PromoteNode`.
+        cluster_epoch: u64,
+        /// Whether there is a leader with a majority, in which case `PromoteNode` is not needed.
+        has_leader: bool,
+        /// The time since the answering node last heard from a leader.
+        leader_heard_seconds_ago: u64,
+        /// Log index that the answering node has applied.
+        last_applied: u64,
+        /// How many changes the answering node is behind the unreachable nodes. This is based on their last reports, so
+        /// the true number may be higher.
+        missing_changes: u64,
+        /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
+        /// checked.
+        blobs: u64,
+        /// The number of checked blobs that no reachable node has.
+        missing_blobs: u64,
+        /// Some of the repositories that contain the missing blobs.
+        missing_in: Vec<String>,
+        /// Whether the check covered all blobs that must be kept permanently.
+        complete: bool,
+        /// One entry per region, sorted by name.
+        regions: Vec<RegionRecovery>,
+        + /// The node that is trying to take over the cluster with `PromoteNode`. Present only if the answering node
+        /// has promised to support that attempt. While the promise stands, the answering node takes no part in Raft.
+        promised_to: String,
+        + /// The most recent takeover of the cluster by `PromoteNode`; absent if there was none.
+        promotion: PromotionRecord,
+        settings: RecoverySettings,
+        + /// The seconds until the answering node stops acknowledging changes, unless it hears from the disaster
+        /// recovery regions first. 0 means that it has stopped. Present only if `settings.fence` is `LEASE`.
+        lease_left_seconds: u64,
+    }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RecoverySettings {
-    pub fence: RecoveryFence,
-    /// How long a node may acknowledge changes without hearing from the disaster recovery regions; present if `fence`
-    /// is `LEASE`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease_seconds: Option<u64>,
-    /// Whether a change is acknowledged only once every disaster recovery region has both the change and its blobs.
-    pub sync: bool,
+    #[derive(Copy, Eq)]
+    RecoverySettings {
+        fence: RecoveryFence,
+        + /// How long a node may acknowledge changes without hearing from the disaster recovery regions; present if
+        /// `fence` is `LEASE`.
+        lease_seconds: u64,
+        /// Whether a change is acknowledged only once every disaster recovery region has both the change and its blobs.
+        sync: bool,
+    }
+
+    PutRecoverySettingsInput {
+        + fence: RecoveryFence,
+        + /// How many seconds (10 to 600) a node may keep acknowledging changes after it loses contact with the
+        /// disaster recovery regions. Required if `fence` is `LEASE`, and forbidden otherwise.
+        lease_seconds: u64,
+        + sync: bool,
+        /// Whether to apply the settings even if too few disaster recovery nodes answer. A node that misses the change
+        /// keeps the old settings. So this is safe only if such nodes are off, or will never take over the cluster.
+        force: bool,
+    }
+
+    PutRecoverySettingsOutput {
+        settings: RecoverySettings,
+    }
+
+    /// How up to date one region's data is. This shows what would survive if all other regions were lost.
+    RegionRecovery {
+        region: String,
+        /// Whether this is a disaster recovery region.
+        dr: bool,
+        nodes: u64,
+        /// The number of the region's nodes that answered.
+        answering: u64,
+        + /// The number of changes that the region does not have safely yet. A change is safe once two of the region's
+        /// nodes have it, or its only node. Absent if too few nodes answered.
+        changes_behind: u64,
+        /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
+        blobs_behind: u64,
+        /// The total size of the blobs counted in `blobs_behind`.
+        bytes_behind: u64,
+        + /// When the oldest image in this region's replication queue began to wait, in seconds since the Unix epoch;
+        /// absent if the queue is empty.
+        oldest_at: f64,
+        + /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own
+        /// region.
+        last_heard_at: f64,
+        + /// How recently the region's blobs are known to have been intact, in seconds since the Unix epoch. Every blob
+        /// on its reachable nodes was verified or written after this time. Absent if one of those nodes has never
+        /// finished verifying its blobs.
+        verified_at: f64,
+        /// Whether the region has everything that was acknowledged, so that losing all other regions would lose
+        /// nothing.
+        safe: bool,
+    }
+
+    PromotionRecord {
+        cluster_epoch: u64,
+        node_id: String,
+        /// The index of the last log entry that survived the promotion. Any later entries that the lost nodes had are
+        /// discarded.
+        last_index: u64,
+        /// The time of the promotion, in seconds since the Unix epoch.
+        promoted_at: f64,
+    }
+
+    PromoteNodeInput {
+        /// The names or ids of the nodes that survived the disaster, including the node that receives this call. More
+        /// than half of them must agree to the promotion.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        nodes: Vec<String>,
+        + /// The region whose nodes have survived, as an alternative to listing them in `nodes`. If neither is given,
+        /// the region of the node that receives this call is used.
+        region: String,
+        /// Whether to promote this node even if too few other nodes support it, or if some already support another
+        /// node. This is dangerous: if two nodes are promoted, the cluster splits in two.
+        force: bool,
+        /// Whether to wait until the lost nodes have stopped accepting changes by themselves. They stop when their
+        /// time-limited permission (lease) expires, which may take more than a minute. Without this, an operator must
+        /// confirm that the lost nodes are switched off.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        by_lease: bool,
+    }
+
+    PromoteNodeOutput {
+        promotion: PromotionRecord,
+        /// Names of the nodes that agreed.
+        agreed: Vec<String>,
+    }
+
+    AbortPromotionInput {}
+
+    AbortPromotionOutput {
+        /// The name of the node that was to be promoted.
+        node_name: String,
+    }
 }
 
 /// How the cluster makes sure that the lost nodes accept no more changes when a surviving node takes over.
@@ -98,114 +178,6 @@ pub enum RecoveryFence {
     Operator,
     /// A node stops acknowledging changes when it has not heard from the disaster recovery regions for `lease_seconds`.
     Lease,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutRecoverySettingsInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fence: Option<RecoveryFence>,
-    /// How many seconds (10 to 600) a node may keep acknowledging changes after it loses contact with the disaster
-    /// recovery regions. Required if `fence` is `LEASE`, and forbidden otherwise.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease_seconds: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sync: Option<bool>,
-    /// Whether to apply the settings even if too few disaster recovery nodes answer. A node that misses the change
-    /// keeps the old settings. So this is safe only if such nodes are off, or will never take over the cluster.
-    pub force: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutRecoverySettingsOutput {
-    pub settings: RecoverySettings,
-}
-
-/// How up to date one region's data is. This shows what would survive if all other regions were lost.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RegionRecovery {
-    pub region: String,
-    /// Whether this is a disaster recovery region.
-    pub dr: bool,
-    pub nodes: u64,
-    /// The number of the region's nodes that answered.
-    pub answering: u64,
-    /// The number of changes that the region does not have safely yet. A change is safe once two of the region's nodes
-    /// have it, or its only node. Absent if too few nodes answered.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub changes_behind: Option<u64>,
-    /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
-    pub blobs_behind: u64,
-    /// The total size of the blobs counted in `blobs_behind`.
-    pub bytes_behind: u64,
-    /// When the oldest image in this region's replication queue began to wait, in seconds since the Unix epoch; absent
-    /// if the queue is empty.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub oldest_at: Option<f64>,
-    /// When the answering node last heard from this region, in seconds since the Unix epoch; absent for its own region.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_heard_at: Option<f64>,
-    /// How recently the region's blobs are known to have been intact, in seconds since the Unix epoch. Every blob on
-    /// its reachable nodes was verified or written after this time. Absent if one of those nodes has never finished
-    /// verifying its blobs.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub verified_at: Option<f64>,
-    /// Whether the region has everything that was acknowledged, so that losing all other regions would lose nothing.
-    pub safe: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PromotionRecord {
-    pub cluster_epoch: u64,
-    pub node_id: String,
-    /// The index of the last log entry that survived the promotion. Any later entries that the lost nodes had are
-    /// discarded.
-    pub last_index: u64,
-    /// The time of the promotion, in seconds since the Unix epoch.
-    pub promoted_at: f64,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PromoteNodeInput {
-    /// The names or ids of the nodes that survived the disaster, including the node that receives this call. More than
-    /// half of them must agree to the promotion.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub nodes: Vec<String>,
-    /// The region whose nodes have survived, as an alternative to listing them in `nodes`. If neither is given, the
-    /// region of the node that receives this call is used.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub region: Option<String>,
-    /// Whether to promote this node even if too few other nodes support it, or if some already support another node.
-    /// This is dangerous: if two nodes are promoted, the cluster splits in two.
-    pub force: bool,
-    /// Whether to wait until the lost nodes have stopped accepting changes by themselves. They stop when their
-    /// time-limited permission (lease) expires, which may take more than a minute. Without this, an operator must
-    /// confirm that the lost nodes are switched off.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub by_lease: bool,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PromoteNodeOutput {
-    pub promotion: PromotionRecord,
-    /// Names of the nodes that agreed.
-    pub agreed: Vec<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct AbortPromotionInput {}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct AbortPromotionOutput {
-    /// The name of the node that was to be promoted.
-    pub node_name: String,
 }
 
 fn check_promotion(input: &PromoteNodeInput) -> Checked {

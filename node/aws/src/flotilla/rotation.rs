@@ -1,8 +1,6 @@
 //! Operations that rotate the cluster's own keys while it runs, and that export the certificate authority for clients.
 
-use serde::{Deserialize, Serialize};
-
-use crate::operation::operation;
+use crate::{operation::operation, shape::shapes};
 
 operation!(
     /// Starts issuing node certificates from a new certificate authority. The old authority stays trusted for now. Call
@@ -20,43 +18,33 @@ operation!(
     Flotilla::ExportHttpAuthority(ExportHttpAuthorityInput) -> ExportHttpAuthorityOutput
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RotateAuthorityInput {}
+shapes! {
+    RotateAuthorityInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RotateAuthorityOutput {
-    /// The SHA-256 of the new authority's certificate. Each join token contains such a fingerprint. Tokens that were
-    /// created before this call still contain the old one.
-    pub fingerprint: String,
-    /// The names of the nodes whose certificates were issued by an older authority.
-    pub nodes_to_renew: Vec<String>,
-    /// How many authorities were retired by this call.
-    pub retired: u64,
-}
+    RotateAuthorityOutput {
+        /// The SHA-256 of the new authority's certificate. Each join token contains such a fingerprint. Tokens that
+        /// were created before this call still contain the old one.
+        fingerprint: String,
+        /// The names of the nodes whose certificates were issued by an older authority.
+        nodes_to_renew: Vec<String>,
+        /// How many authorities were retired by this call.
+        retired: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RotateClusterKeyInput {}
+    RotateClusterKeyInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct RotateClusterKeyOutput {
-    pub key_id: u64,
-    /// The number of values that were re-encrypted with the new key.
-    pub resealed: u64,
-    /// The names of the nodes that did not receive the key. They fetch it later.
-    pub nodes_without: Vec<String>,
-}
+    RotateClusterKeyOutput {
+        key_id: u64,
+        /// The number of values that were re-encrypted with the new key.
+        resealed: u64,
+        /// The names of the nodes that did not receive the key. They fetch it later.
+        nodes_without: Vec<String>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ExportHttpAuthorityInput {}
+    ExportHttpAuthorityInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ExportHttpAuthorityOutput {
-    /// The authority's certificate in PEM format.
-    pub certificate: String,
+    ExportHttpAuthorityOutput {
+        /// The authority's certificate in PEM format.
+        certificate: String,
+    }
 }

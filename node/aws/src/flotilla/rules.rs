@@ -1,138 +1,109 @@
 //! Operations on the Flotilla-specific options of pull through cache rules, which AWS's API has no members for.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     Operation,
     ecr::{CreatePullThroughCacheRule, CreatePullThroughCacheRuleInput, CreatePullThroughCacheRuleOutput},
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
-
-operation!(
-    /// Sets the Flotilla-specific options of a cache rule. Absent members are left unchanged.
-    Flotilla::PutCacheRuleOptions(PutCacheRuleOptionsInput) -> PutCacheRuleOptionsOutput, check = check_options
-);
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutCacheRuleOptionsInput {
-    pub ecr_repository_prefix: String,
-    #[serde(flatten)]
-    pub options: OptionsToSet,
-}
-
-/// The options to set on a cache rule. An absent option keeps its current value, or its default for a new rule.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct OptionsToSet {
-    /// Age at which a tag is validated against the upstream again, in seconds; at least 1.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub revalidate_after_seconds: Option<u64>,
-    /// Whether clients can use the rule as a registry mirror of its upstream host. They do so by naming that host in
-    /// `?ns=`, or by connecting to the dedicated mirror port.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub mirror: Option<bool>,
-    /// Whether anonymous callers may use the rule even though it has a credential.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub anonymous_allowed: Option<bool>,
-    /// Globs of the upstream names that may be fetched. A glob must match the entire name, and `*` matches any text. An
-    /// empty list allows all names.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub allow: Option<Vec<String>>,
-    /// Globs of the upstream names that are never fetched. They take precedence over `allow`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deny: Option<Vec<String>>,
-    /// Whether images may be pushed to the rule's repositories. Pushed tags are not validated upstream.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub allow_push: Option<bool>,
-    /// Whether the rule serves only cached images and never contacts the upstream.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub offline: Option<bool>,
-    /// The policy for a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub on_upstream_missing: Option<String>,
-    /// Which platforms of a multi-platform image are fetched in advance: `PULLED` for those that clients use, or `ALL`.
-    /// `NONE` turns off all prefetching.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub prefetch: Option<String>,
-    /// Maximum space that the rule's cached blobs may use on each node. Use `PutCacheBudget` to remove the limit.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_bytes: Option<u64>,
-}
-
-/// A cache rule's current options. The upstream host and prefix are included, because tools need them to configure a
-/// mirror.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CacheRuleOptions {
-    pub ecr_repository_prefix: String,
-    /// The upstream's canonical host, such as `registry-1.docker.io` for Docker Hub.
-    pub upstream_host: String,
-    /// The prefix that the rule puts before every repository name when it asks the upstream. It comes from the path of
-    /// the upstream's URL, or from `upstreamRepositoryPrefix`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub upstream_prefix: Option<String>,
-    pub mirror: bool,
-    pub anonymous_allowed: bool,
-    pub allow: Vec<String>,
-    pub deny: Vec<String>,
-    pub allow_push: bool,
-    pub offline: bool,
-    /// The policy for a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers 404.
-    pub on_upstream_missing: String,
-    /// Which platforms of an image are fetched in advance: `PULLED` for those that clients use, or `ALL`. `NONE` turns
-    /// off all prefetching.
-    pub prefetch: String,
-    /// The age at which a tag is revalidated; absent if the node's default applies.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub revalidate_after_seconds: Option<u64>,
-    /// Maximum space that the rule's cached blobs may use on each node; absent if there is no limit.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_bytes: Option<u64>,
-}
 
 /// The rule's options after the change.
 pub type PutCacheRuleOptionsOutput = CacheRuleOptions;
 
 operation!(
+    /// Sets the Flotilla-specific options of a cache rule. Absent members are left unchanged.
+    Flotilla::PutCacheRuleOptions(PutCacheRuleOptionsInput) -> PutCacheRuleOptionsOutput, check = check_options
+);
+operation!(
     /// Creates a cache rule like AWS's `CreatePullThroughCacheRule`, and sets its options in the same step.
     Flotilla::CreateCacheRule(CreateCacheRuleInput) -> CreatePullThroughCacheRuleOutput, check = check_create
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct CreateCacheRuleInput {
-    #[serde(flatten)]
-    pub rule: CreatePullThroughCacheRuleInput,
-    #[serde(flatten)]
-    pub options: OptionsToSet,
-}
-
 operation!(
     /// Returns the Flotilla-specific options of cache rules.
     Flotilla::DescribeCacheRuleOptions(DescribeCacheRuleOptionsInput) -> DescribeCacheRuleOptionsOutput,
     check = check_describe_options
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeCacheRuleOptionsInput {
-    /// The prefixes of the rules to describe. If absent, all rules are described.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub ecr_repository_prefixes: Option<Vec<String>>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-}
+shapes! {
+    PutCacheRuleOptionsInput {
+        ecr_repository_prefix: String,
+        #[serde(flatten)]
+        options: OptionsToSet,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DescribeCacheRuleOptionsOutput {
-    pub cache_rule_options: Vec<CacheRuleOptions>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
+    /// The options to set on a cache rule. An absent option keeps its current value, or its default for a new rule.
+    OptionsToSet {
+        + /// Age at which a tag is validated against the upstream again, in seconds; at least 1.
+        revalidate_after_seconds: u64,
+        + /// Whether clients can use the rule as a registry mirror of its upstream host. They do so by naming that host
+        /// in `?ns=`, or by connecting to the dedicated mirror port.
+        mirror: bool,
+        + /// Whether anonymous callers may use the rule even though it has a credential.
+        anonymous_allowed: bool,
+        + /// Globs of the upstream names that may be fetched. A glob must match the entire name, and `*` matches any
+        /// text. An empty list allows all names.
+        allow: Vec<String>,
+        + /// Globs of the upstream names that are never fetched. They take precedence over `allow`.
+        deny: Vec<String>,
+        + /// Whether images may be pushed to the rule's repositories. Pushed tags are not validated upstream.
+        allow_push: bool,
+        + /// Whether the rule serves only cached images and never contacts the upstream.
+        offline: bool,
+        + /// The policy for a cached tag that the upstream no longer has: `SERVE` or `HIDE`.
+        on_upstream_missing: String,
+        + /// Which platforms of a multi-platform image are fetched in advance: `PULLED` for those that clients use, or
+        /// `ALL`. `NONE` turns off all prefetching.
+        prefetch: String,
+        + /// Maximum space that the rule's cached blobs may use on each node. Use `PutCacheBudget` to remove the limit.
+        max_bytes: u64,
+    }
+
+    /// A cache rule's current options. The upstream host and prefix are included, because tools need them to configure
+    /// a mirror.
+    CacheRuleOptions {
+        ecr_repository_prefix: String,
+        /// The upstream's canonical host, such as `registry-1.docker.io` for Docker Hub.
+        upstream_host: String,
+        + /// The prefix that the rule puts before every repository name when it asks the upstream. It comes from the
+        /// path of the upstream's URL, or from `upstreamRepositoryPrefix`.
+        upstream_prefix: String,
+        mirror: bool,
+        anonymous_allowed: bool,
+        allow: Vec<String>,
+        deny: Vec<String>,
+        allow_push: bool,
+        offline: bool,
+        /// The policy for a cached tag that the upstream no longer has: `SERVE` keeps serving it, and `HIDE` answers
+        /// 404.
+        on_upstream_missing: String,
+        /// Which platforms of an image are fetched in advance: `PULLED` for those that clients use, or `ALL`. `NONE`
+        /// turns off all prefetching.
+        prefetch: String,
+        + /// The age at which a tag is revalidated; absent if the node's default applies.
+        revalidate_after_seconds: u64,
+        + /// Maximum space that the rule's cached blobs may use on each node; absent if there is no limit.
+        max_bytes: u64,
+    }
+
+    CreateCacheRuleInput {
+        #[serde(flatten)]
+        rule: CreatePullThroughCacheRuleInput,
+        #[serde(flatten)]
+        options: OptionsToSet,
+    }
+
+    DescribeCacheRuleOptionsInput {
+        + /// The prefixes of the rules to describe. If absent, all rules are described.
+        ecr_repository_prefixes: Vec<String>,
+        + next_token: String,
+        + max_results: i64,
+    }
+
+    DescribeCacheRuleOptionsOutput {
+        cache_rule_options: Vec<CacheRuleOptions>,
+        + next_token: String,
+    }
 }
 
 /// Maximum number of globs in `allow` and in `deny`. Every pull through the rule may have to check all of them.

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -13,39 +14,32 @@ operation!(
     Flotilla::SimulatePolicy(SimulatePolicyInput) -> SimulatePolicyOutput, check = check_simulate
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SimulatePolicyInput {
-    /// The principal to simulate: an ARN, the name of a user or robot, `root` or `anonymous`. Defaults to the caller.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub principal: Option<String>,
-    /// The action to simulate, such as `ecr:BatchGetImage`.
-    pub action: String,
-    /// The ARN or name of a repository, the ARN of a secret, or `*` (the default).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource: Option<String>,
-    /// The client's IP address. Defaults to the node's own machine.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source_ip: Option<String>,
-}
+shapes! {
+    SimulatePolicyInput {
+        + /// The principal to simulate: an ARN, the name of a user or robot, `root` or `anonymous`. Defaults to the
+        /// caller.
+        principal: String,
+        /// The action to simulate, such as `ecr:BatchGetImage`.
+        action: String,
+        + /// The ARN or name of a repository, the ARN of a secret, or `*` (the default).
+        resource: String,
+        + /// The client's IP address. Defaults to the node's own machine.
+        source_ip: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct SimulatePolicyOutput {
-    pub decision: PolicyDecision,
-    pub principal_arn: String,
-    pub action: String,
-    pub resource: String,
-    /// The policy that contains the deciding statement; absent if no statement decided.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deciding_policy: Option<String>,
-    /// The `Sid` of the deciding statement, or its position, such as `#1`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deciding_statement: Option<String>,
-    /// A human-readable explanation of the decision.
-    pub reason: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub hint: Option<String>,
+    SimulatePolicyOutput {
+        decision: PolicyDecision,
+        principal_arn: String,
+        action: String,
+        resource: String,
+        + /// The policy that contains the deciding statement; absent if no statement decided.
+        deciding_policy: String,
+        + /// The `Sid` of the deciding statement, or its position, such as `#1`.
+        deciding_statement: String,
+        /// A human-readable explanation of the decision.
+        reason: String,
+        + hint: String,
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

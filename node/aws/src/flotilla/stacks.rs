@@ -1,10 +1,9 @@
 //! Operations on stack records. A stack record lists the resources that `flotilla apply` manages, so that its next run
 //! knows them.
 
-use serde::{Deserialize, Serialize};
-
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -27,81 +26,64 @@ operation!(
 );
 operation!(Flotilla::ListStacks(ListStacksInput) -> ListStacksOutput);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetStackInput {
-    pub stack_name: String,
-}
+shapes! {
+    GetStackInput {
+        stack_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct GetStackOutput {
-    /// The record's version, which changes with every update.
-    pub version: u64,
-    pub resources: Vec<StackResource>,
-}
+    GetStackOutput {
+        /// The record's version, which changes with every update.
+        version: u64,
+        resources: Vec<StackResource>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct StackResource {
-    /// The resource's name in the template.
-    pub logical_id: String,
-    /// The CloudFormation type, such as `AWS::ECR::Repository`.
-    pub resource_type: String,
-    /// The resource's name in the cluster.
-    pub physical_id: String,
-    /// Whether the resource is kept when the template drops it.
-    pub retain: bool,
-    /// Whether the resource existed before the stack took it over. An adopted resource is never pruned.
-    pub adopted: bool,
-    /// Whether deleting the resource also deletes its contents.
-    pub force: bool,
-}
+    #[derive(Eq)]
+    StackResource {
+        /// The resource's name in the template.
+        logical_id: String,
+        /// The CloudFormation type, such as `AWS::ECR::Repository`.
+        resource_type: String,
+        /// The resource's name in the cluster.
+        physical_id: String,
+        /// Whether the resource is kept when the template drops it.
+        retain: bool,
+        /// Whether the resource existed before the stack took it over. An adopted resource is never pruned.
+        adopted: bool,
+        /// Whether deleting the resource also deletes its contents.
+        force: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutStackInput {
-    pub stack_name: String,
-    /// The version that `GetStack` returned. The call fails if the stack has changed since.
-    pub version: u64,
-    pub resources: Vec<StackResource>,
-}
+    PutStackInput {
+        stack_name: String,
+        /// The version that `GetStack` returned. The call fails if the stack has changed since.
+        version: u64,
+        resources: Vec<StackResource>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct PutStackOutput {
-    pub version: u64,
-}
+    PutStackOutput {
+        version: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct DeleteStackInput {
-    pub stack_name: String,
-    /// The version of the stack that the caller last read. The call fails if the stack has changed since.
-    pub version: u64,
-}
+    DeleteStackInput {
+        stack_name: String,
+        /// The version of the stack that the caller last read. The call fails if the stack has changed since.
+        version: u64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct DeleteStackOutput {}
+    DeleteStackOutput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ListStacksInput {}
+    ListStacksInput {}
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct ListStacksOutput {
-    /// The stacks, sorted by name.
-    pub stacks: Vec<StackSummary>,
-}
+    ListStacksOutput {
+        /// The stacks, sorted by name.
+        stacks: Vec<StackSummary>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct StackSummary {
-    pub stack_name: String,
-    pub resource_count: u64,
-    pub updated_at: f64,
+    StackSummary {
+        stack_name: String,
+        resource_count: u64,
+        updated_at: f64,
+    }
 }
 
 fn check_name(name: &str) -> Checked {

@@ -1,29 +1,26 @@
-use serde::{Deserialize, Serialize};
-
 use crate::{
     ecr::Tag,
     secretsmanager::check_secret_tags,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
-/// The empty output of operations that return nothing. It is also the item type of lists that are always empty.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Done {}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Tags {
-    pub tags: Vec<Tag>,
-    pub is_truncated: bool,
-}
+    /// The empty output of operations that return nothing. It is also the item type of lists that are always empty.
+    Done {}
 
-/// A managed policy that is attached to a user or a role.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AttachedPolicy {
-    pub policy_name: String,
-    pub policy_arn: String,
+    Tags {
+        tags: Vec<Tag>,
+        is_truncated: bool,
+    }
+
+    /// A managed policy that is attached to a user or a role.
+    AttachedPolicy {
+        policy_name: String,
+        policy_arn: String,
+    }
 }
 
 /// Checks the name of a user, role or policy, which may contain `\w` and `+=,.@-`.

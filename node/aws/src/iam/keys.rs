@@ -1,5 +1,3 @@
-use serde::{Deserialize, Serialize};
-
 use super::{
     common::{Done, check_page},
     user::check_owner,
@@ -8,6 +6,7 @@ use crate::{
     operation::operation,
     query::Time,
     secretsmanager::Sensitive,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -27,96 +26,71 @@ operation!(
 pub const ACTIVE: &str = "Active";
 pub const INACTIVE: &str = "Inactive";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateAccessKeyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateAccessKeyOutput {
-    pub access_key: AccessKey,
-}
+    CreateAccessKeyInput {
+        + user_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AccessKey {
-    pub user_name: String,
-    pub access_key_id: String,
-    /// `Active` or `Inactive`.
-    pub status: String,
-    pub secret_access_key: Sensitive,
-    pub create_date: Time,
-}
+    CreateAccessKeyOutput {
+        access_key: AccessKey,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListAccessKeysInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    AccessKey {
+        user_name: String,
+        access_key_id: String,
+        /// `Active` or `Inactive`.
+        status: String,
+        secret_access_key: Sensitive,
+        create_date: Time,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListAccessKeysOutput {
-    pub access_key_metadata: Vec<AccessKeyMetadata>,
-    pub is_truncated: bool,
-}
+    ListAccessKeysInput {
+        + user_name: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AccessKeyMetadata {
-    pub user_name: String,
-    pub access_key_id: String,
-    pub status: String,
-    pub create_date: Time,
-}
+    ListAccessKeysOutput {
+        access_key_metadata: Vec<AccessKeyMetadata>,
+        is_truncated: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateAccessKeyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-    pub access_key_id: String,
-    pub status: String,
-}
+    AccessKeyMetadata {
+        user_name: String,
+        access_key_id: String,
+        status: String,
+        create_date: Time,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DeleteAccessKeyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-    pub access_key_id: String,
-}
+    UpdateAccessKeyInput {
+        + user_name: String,
+        access_key_id: String,
+        status: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetAccessKeyLastUsedInput {
-    pub access_key_id: String,
-}
+    DeleteAccessKeyInput {
+        + user_name: String,
+        access_key_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetAccessKeyLastUsedOutput {
-    pub user_name: String,
-    pub access_key_last_used: AccessKeyLastUsed,
-}
+    GetAccessKeyLastUsedInput {
+        access_key_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct AccessKeyLastUsed {
-    /// When the key was last used; absent if no use was recorded.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub last_used_date: Option<Time>,
-    /// The service that the key was last used with. This and `region` are `N/A` for an unused key.
-    pub service_name: String,
-    pub region: String,
+    GetAccessKeyLastUsedOutput {
+        user_name: String,
+        access_key_last_used: AccessKeyLastUsed,
+    }
+
+    AccessKeyLastUsed {
+        + /// When the key was last used; absent if no use was recorded.
+        last_used_date: Time,
+        /// The service that the key was last used with. This and `region` are `N/A` for an unused key.
+        service_name: String,
+        region: String,
+    }
 }
 
 fn check_user(name: &Option<String>) -> Checked {

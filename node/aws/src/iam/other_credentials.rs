@@ -2,11 +2,10 @@
 //! certificates and service-specific credentials. Tools list and delete these before they delete a user, so the lists
 //! exist and are always empty.
 
-use serde::{Deserialize, Serialize};
-
 use super::{common::Done, user::check_owner};
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
 
@@ -18,57 +17,45 @@ operation!(Iam::ListSSHPublicKeys(OptionalUser) -> SshPublicKeys, check = check_
 operation!(Iam::ListSigningCertificates(OptionalUser) -> SigningCertificates, check = check_user);
 operation!(Iam::ListServiceSpecificCredentials(OptionalUser) -> ServiceSpecificCredentials, check = check_user);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct OptionalUser {
-    /// The user to query. Defaults to the caller.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListVirtualMfaDevicesInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub assignment_status: Option<String>,
-}
+    OptionalUser {
+        + /// The user to query. Defaults to the caller.
+        user_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct MfaDevices {
-    #[serde(rename = "MFADevices")]
-    pub devices: Vec<Done>,
-    pub is_truncated: bool,
-}
+    ListVirtualMfaDevicesInput {
+        + assignment_status: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct VirtualMfaDevices {
-    #[serde(rename = "VirtualMFADevices")]
-    pub devices: Vec<Done>,
-    pub is_truncated: bool,
-}
+    MfaDevices {
+        #[serde(rename = "MFADevices")]
+        devices: Vec<Done>,
+        is_truncated: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SshPublicKeys {
-    #[serde(rename = "SSHPublicKeys")]
-    pub keys: Vec<Done>,
-    pub is_truncated: bool,
-}
+    VirtualMfaDevices {
+        #[serde(rename = "VirtualMFADevices")]
+        devices: Vec<Done>,
+        is_truncated: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SigningCertificates {
-    pub certificates: Vec<Done>,
-    pub is_truncated: bool,
-}
+    SshPublicKeys {
+        #[serde(rename = "SSHPublicKeys")]
+        keys: Vec<Done>,
+        is_truncated: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ServiceSpecificCredentials {
-    pub service_specific_credentials: Vec<Done>,
-    pub is_truncated: bool,
+    SigningCertificates {
+        certificates: Vec<Done>,
+        is_truncated: bool,
+    }
+
+    ServiceSpecificCredentials {
+        service_specific_credentials: Vec<Done>,
+        is_truncated: bool,
+    }
 }
 
 fn check_user(input: &OptionalUser) -> Checked {

@@ -1,5 +1,3 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::{
     Done, Tags, check_description, check_document, check_name, check_page, check_path, check_policy_arn, check_tags,
 };
@@ -7,6 +5,7 @@ use crate::{
     ecr::Tag,
     operation::operation,
     query::{PolicyText, Time},
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -27,181 +26,130 @@ operation!(Iam::UntagPolicy(UntagPolicyInput) -> Done, check = check_untag);
 operation!(Iam::ListPolicyTags(ListOfPolicyInput) -> Tags, check = check_list_of);
 operation!(Iam::ListEntitiesForPolicy(ListEntitiesForPolicyInput) -> PolicyEntities, check = check_list_entities);
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreatePolicyInput {
-    pub policy_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
-    pub policy_document: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyInput {
-    pub policy_arn: String,
-}
+    CreatePolicyInput {
+        policy_name: String,
+        + path: String,
+        policy_document: String,
+        + description: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyOutput {
-    pub policy: Policy,
-}
+    PolicyInput {
+        policy_arn: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Policy {
-    pub policy_name: String,
-    pub policy_id: String,
-    pub arn: String,
-    pub path: String,
-    /// The id of the version in effect, such as `v1`.
-    pub default_version_id: String,
-    /// The number of users and roles that the policy is attached to.
-    pub attachment_count: u32,
-    pub is_attachable: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    pub create_date: Time,
-    pub update_date: Time,
-    /// The policy's tags; omitted in listings.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+    PolicyOutput {
+        policy: Policy,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListPoliciesInput {
-    /// `All`, `AWS` or `Local`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub scope: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub only_attached: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    Policy {
+        policy_name: String,
+        policy_id: String,
+        arn: String,
+        path: String,
+        /// The id of the version in effect, such as `v1`.
+        default_version_id: String,
+        /// The number of users and roles that the policy is attached to.
+        attachment_count: u32,
+        is_attachable: bool,
+        + description: String,
+        create_date: Time,
+        update_date: Time,
+        /// The policy's tags; omitted in listings.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListPoliciesOutput {
-    pub policies: Vec<Policy>,
-    pub is_truncated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-}
+    ListPoliciesInput {
+        + /// `All`, `AWS` or `Local`.
+        scope: String,
+        + only_attached: bool,
+        + path_prefix: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreatePolicyVersionInput {
-    pub policy_arn: String,
-    pub policy_document: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub set_as_default: Option<bool>,
-}
+    ListPoliciesOutput {
+        policies: Vec<Policy>,
+        is_truncated: bool,
+        + marker: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyVersionInput {
-    pub policy_arn: String,
-    pub version_id: String,
-}
+    CreatePolicyVersionInput {
+        policy_arn: String,
+        policy_document: String,
+        + set_as_default: bool,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyVersionOutput {
-    pub policy_version: PolicyVersion,
-}
+    PolicyVersionInput {
+        policy_arn: String,
+        version_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyVersion {
-    /// The policy document; omitted in listings.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub document: Option<PolicyText>,
-    pub version_id: String,
-    pub is_default_version: bool,
-    pub create_date: Time,
-}
+    PolicyVersionOutput {
+        policy_version: PolicyVersion,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListOfPolicyInput {
-    pub policy_arn: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    PolicyVersion {
+        + /// The policy document; omitted in listings.
+        document: PolicyText,
+        version_id: String,
+        is_default_version: bool,
+        create_date: Time,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListPolicyVersionsOutput {
-    pub versions: Vec<PolicyVersion>,
-    pub is_truncated: bool,
-}
+    ListOfPolicyInput {
+        policy_arn: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListEntitiesForPolicyInput {
-    pub policy_arn: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub entity_filter: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy_usage_filter: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    ListPolicyVersionsOutput {
+        versions: Vec<PolicyVersion>,
+        is_truncated: bool,
+    }
 
-/// The users and roles that a managed policy is attached to.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyEntities {
-    pub policy_groups: Vec<Done>,
-    pub policy_users: Vec<PolicyUser>,
-    pub policy_roles: Vec<PolicyRole>,
-    pub is_truncated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-}
+    ListEntitiesForPolicyInput {
+        policy_arn: String,
+        + entity_filter: String,
+        + path_prefix: String,
+        + policy_usage_filter: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyUser {
-    pub user_name: String,
-    pub user_id: String,
-}
+    /// The users and roles that a managed policy is attached to.
+    PolicyEntities {
+        policy_groups: Vec<Done>,
+        policy_users: Vec<PolicyUser>,
+        policy_roles: Vec<PolicyRole>,
+        is_truncated: bool,
+        + marker: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PolicyRole {
-    pub role_name: String,
-    pub role_id: String,
-}
+    PolicyUser {
+        user_name: String,
+        user_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct TagPolicyInput {
-    pub policy_arn: String,
-    pub tags: Vec<Tag>,
-}
+    PolicyRole {
+        role_name: String,
+        role_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UntagPolicyInput {
-    pub policy_arn: String,
-    pub tag_keys: Vec<String>,
+    TagPolicyInput {
+        policy_arn: String,
+        tags: Vec<Tag>,
+    }
+
+    UntagPolicyInput {
+        policy_arn: String,
+        tag_keys: Vec<String>,
+    }
 }
 
 /// Parses the number from a version id such as `v1`.

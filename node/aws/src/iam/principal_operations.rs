@@ -7,8 +7,6 @@ macro_rules! principal_operations {
         $put:ident $get:ident $delete:ident $list:ident, $attach:ident $detach:ident $attached:ident,
         $tag:ident $untag:ident $tags:ident
     ) => {
-        use serde::{Deserialize, Serialize};
-
         use crate::{
             ecr::Tag,
             iam::common::{
@@ -16,6 +14,7 @@ macro_rules! principal_operations {
             },
             operation::operation,
             query::PolicyText,
+            shape::shapes,
             validate::{self, Checked},
         };
 
@@ -33,80 +32,64 @@ macro_rules! principal_operations {
         operation!(Iam::$untag(TagsToRemove) -> Done, check = check_untagging);
         operation!(Iam::$tags(Listing) -> Tags, check = check_listing);
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct PolicyToPut {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub policy_name: String,
-            pub policy_document: String,
-        }
+        shapes! {
+            case = "PascalCase";
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct PolicyNamed {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub policy_name: String,
-        }
+            PolicyToPut {
+                #[serde(rename = $member)]
+                owner: String,
+                policy_name: String,
+                policy_document: String,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct InlinePolicy {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub policy_name: String,
-            pub policy_document: PolicyText,
-        }
+            PolicyNamed {
+                #[serde(rename = $member)]
+                owner: String,
+                policy_name: String,
+            }
 
-        /// The input of the listing operations. The response is never paginated, because all items always fit in one.
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct Listing {
-            #[serde(rename = $member)]
-            pub owner: String,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            pub marker: Option<String>,
-            #[serde(skip_serializing_if = "Option::is_none")]
-            pub max_items: Option<i64>,
-        }
+            InlinePolicy {
+                #[serde(rename = $member)]
+                owner: String,
+                policy_name: String,
+                policy_document: PolicyText,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct PolicyNames {
-            pub policy_names: Vec<String>,
-            pub is_truncated: bool,
-        }
+            /// The input of the listing operations. The response is never paginated, because all items fit in one.
+            Listing {
+                #[serde(rename = $member)]
+                owner: String,
+                + marker: String,
+                + max_items: i64,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct PolicyAt {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub policy_arn: String,
-        }
+            PolicyNames {
+                policy_names: Vec<String>,
+                is_truncated: bool,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct AttachedPolicies {
-            pub attached_policies: Vec<AttachedPolicy>,
-            pub is_truncated: bool,
-        }
+            PolicyAt {
+                #[serde(rename = $member)]
+                owner: String,
+                policy_arn: String,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct TagsToPut {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub tags: Vec<Tag>,
-        }
+            AttachedPolicies {
+                attached_policies: Vec<AttachedPolicy>,
+                is_truncated: bool,
+            }
 
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(rename_all = "PascalCase", default)]
-        pub struct TagsToRemove {
-            #[serde(rename = $member)]
-            pub owner: String,
-            pub tag_keys: Vec<String>,
+            TagsToPut {
+                #[serde(rename = $member)]
+                owner: String,
+                tags: Vec<Tag>,
+            }
+
+            TagsToRemove {
+                #[serde(rename = $member)]
+                owner: String,
+                tag_keys: Vec<String>,
+            }
         }
 
         pub(in crate::iam) fn check_owner(owner: &str) -> Checked {

@@ -1,5 +1,3 @@
-use serde::{Deserialize, Serialize};
-
 use super::{
     common::{Done, check_boundary, check_description, check_document, check_page, check_path, check_tags},
     role::{Listing, check_owner},
@@ -8,6 +6,7 @@ use crate::{
     ecr::Tag,
     operation::operation,
     query::{PolicyText, Time},
+    shape::shapes,
     validate::{Checked, InvalidParameter},
 };
 
@@ -23,106 +22,78 @@ operation!(
     Iam::ListInstanceProfilesForRole(Listing) -> InstanceProfiles, check = |input| check_owner(&input.owner)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateRoleInput {
-    pub role_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
-    /// The trust policy, which says which principals may assume the role.
-    pub assume_role_policy_document: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    /// The maximum session duration in seconds.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_session_duration: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub permissions_boundary: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RoleInput {
-    pub role_name: String,
-}
+    CreateRoleInput {
+        role_name: String,
+        + path: String,
+        /// The trust policy, which says which principals may assume the role.
+        assume_role_policy_document: String,
+        + description: String,
+        + /// The maximum session duration in seconds.
+        max_session_duration: i64,
+        + permissions_boundary: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RoleOutput {
-    pub role: Role,
-}
+    RoleInput {
+        role_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Role {
-    pub path: String,
-    pub role_name: String,
-    pub role_id: String,
-    pub arn: String,
-    pub create_date: Time,
-    pub assume_role_policy_document: PolicyText,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    pub max_session_duration: i64,
-    /// The role's tags; omitted in listings.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+    RoleOutput {
+        role: Role,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListRolesInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    Role {
+        path: String,
+        role_name: String,
+        role_id: String,
+        arn: String,
+        create_date: Time,
+        assume_role_policy_document: PolicyText,
+        + description: String,
+        max_session_duration: i64,
+        /// The role's tags; omitted in listings.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListRolesOutput {
-    pub roles: Vec<Role>,
-    pub is_truncated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-}
+    ListRolesInput {
+        + path_prefix: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-/// The input of `UpdateRole`. Absent members are left unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateRoleInput {
-    pub role_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_session_duration: Option<i64>,
-}
+    ListRolesOutput {
+        roles: Vec<Role>,
+        is_truncated: bool,
+        + marker: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateRoleDescriptionInput {
-    pub role_name: String,
-    /// The new description. Required; an empty string removes the description.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-}
+    /// The input of `UpdateRole`. Absent members are left unchanged.
+    UpdateRoleInput {
+        role_name: String,
+        + description: String,
+        + max_session_duration: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateAssumeRolePolicyInput {
-    pub role_name: String,
-    pub policy_document: String,
-}
+    UpdateRoleDescriptionInput {
+        role_name: String,
+        + /// The new description. Required; an empty string removes the description.
+        description: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct InstanceProfiles {
-    pub instance_profiles: Vec<Done>,
-    pub is_truncated: bool,
+    UpdateAssumeRolePolicyInput {
+        role_name: String,
+        policy_document: String,
+    }
+
+    InstanceProfiles {
+        instance_profiles: Vec<Done>,
+        is_truncated: bool,
+    }
 }
 
 fn check_create(input: &CreateRoleInput) -> Checked {

@@ -1,10 +1,8 @@
-use serde::{Deserialize, Serialize};
-
 use super::{
     common::{Done, check_boundary, check_page, check_path, check_tags},
     user::{Listing, check_owner},
 };
-use crate::{ecr::Tag, operation::operation, query::Time, validate::Checked};
+use crate::{ecr::Tag, operation::operation, query::Time, shape::shapes, validate::Checked};
 
 operation!(Iam::CreateUser(CreateUserInput) -> UserOutput, check = check_create);
 operation!(
@@ -19,85 +17,62 @@ operation!(
     Iam::ListGroupsForUser(Listing) -> Groups, check = |input| check_owner(&input.owner)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateUserInput {
-    pub user_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub permissions_boundary: Option<String>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetUserInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub user_name: Option<String>,
-}
+    CreateUserInput {
+        user_name: String,
+        + path: String,
+        + permissions_boundary: String,
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UserOutput {
-    pub user: User,
-}
+    GetUserInput {
+        + user_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct User {
-    pub path: String,
-    pub user_name: String,
-    pub user_id: String,
-    pub arn: String,
-    pub create_date: Time,
-    /// The user's tags; omitted in listings.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub tags: Vec<Tag>,
-}
+    UserOutput {
+        user: User,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListUsersInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub path_prefix: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_items: Option<i64>,
-}
+    User {
+        path: String,
+        user_name: String,
+        user_id: String,
+        arn: String,
+        create_date: Time,
+        /// The user's tags; omitted in listings.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        tags: Vec<Tag>,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListUsersOutput {
-    pub users: Vec<User>,
-    pub is_truncated: bool,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub marker: Option<String>,
-}
+    ListUsersInput {
+        + path_prefix: String,
+        + marker: String,
+        + max_items: i64,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateUserInput {
-    pub user_name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub new_path: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub new_user_name: Option<String>,
-}
+    ListUsersOutput {
+        users: Vec<User>,
+        is_truncated: bool,
+        + marker: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DeleteUserInput {
-    pub user_name: String,
-}
+    UpdateUserInput {
+        user_name: String,
+        + new_path: String,
+        + new_user_name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Groups {
-    pub groups: Vec<Done>,
-    pub is_truncated: bool,
+    DeleteUserInput {
+        user_name: String,
+    }
+
+    Groups {
+        groups: Vec<Done>,
+        is_truncated: bool,
+    }
 }
 
 fn check_create(input: &CreateUserInput) -> Checked {

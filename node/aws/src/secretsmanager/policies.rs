@@ -1,8 +1,7 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::check_id;
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked},
 };
 
@@ -23,60 +22,48 @@ operation!(
     check = check_validate
 );
 
-/// The input of operations that take only a secret id.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SecretInput {
-    pub secret_id: String,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PutResourcePolicyInput {
-    pub secret_id: String,
-    pub resource_policy: String,
-}
+    /// The input of operations that take only a secret id.
+    SecretInput {
+        secret_id: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ResourcePolicyOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-}
+    PutResourcePolicyInput {
+        secret_id: String,
+        resource_policy: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetResourcePolicyOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    /// The secret's policy. It must be absent rather than empty if there is none, because infrastructure tools rely on
-    /// that.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub resource_policy: Option<String>,
-}
+    ResourcePolicyOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ValidateResourcePolicyInput {
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_id: Option<String>,
-    pub resource_policy: String,
-}
+    GetResourcePolicyOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        + /// The secret's policy. It must be absent rather than empty if there is none, because infrastructure tools
+        /// rely on that.
+        resource_policy: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ValidateResourcePolicyOutput {
-    pub policy_validation_passed: bool,
-    pub validation_errors: Vec<ValidationError>,
-}
+    ValidateResourcePolicyInput {
+        + secret_id: String,
+        resource_policy: String,
+    }
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ValidationError {
-    pub check_name: String,
-    pub error_message: String,
+    ValidateResourcePolicyOutput {
+        policy_validation_passed: bool,
+        validation_errors: Vec<ValidationError>,
+    }
+
+    ValidationError {
+        check_name: String,
+        error_message: String,
+    }
 }
 
 fn check_text(text: &str) -> Checked {

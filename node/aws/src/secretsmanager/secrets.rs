@@ -1,13 +1,12 @@
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
-
 use super::common::{
     Sensitive, check_described, check_id, check_name, check_page, check_secret_tags, check_token, check_value,
 };
 use crate::{
     ecr::Tag,
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -16,213 +15,153 @@ operation!(
     /// later.
     SecretsManager::CreateSecret(CreateSecretInput) -> CreateSecretOutput, check = check_create
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateSecretInput {
-    pub name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_request_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    /// Stored and returned, but not used: values are encrypted with the cluster's own key.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_string: Option<Sensitive>,
-    /// A binary value in Base64.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_binary: Option<Sensitive>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub tags: Option<Vec<Tag>>,
-    /// Rejected unless empty, because every node already has every secret.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub add_replica_regions: Option<Vec<ReplicaRegion>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ReplicaRegion {
-    pub region: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key_id: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct CreateSecretOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    /// The id of the first version; absent if the secret was created without a value.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_id: Option<String>,
-}
-
 operation!(
     SecretsManager::UpdateSecret(UpdateSecretInput) -> UpdateSecretOutput, check = check_update
 );
-
-/// The input of `UpdateSecret`. Absent members are left unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateSecretInput {
-    pub secret_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_request_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_string: Option<Sensitive>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_binary: Option<Sensitive>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateSecretOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_id: Option<String>,
-}
-
 operation!(
     /// Returns a secret's metadata, without its value.
     SecretsManager::DescribeSecret(DescribeSecretInput) -> DescribeSecretOutput,
     check = |input| check_id(&input.secret_id)
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DescribeSecretInput {
-    pub secret_id: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DescribeSecretOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key_id: Option<String>,
-    pub rotation_enabled: bool,
-    pub last_changed_date: f64,
-    /// When the deletion was requested; present only while the secret is scheduled for deletion.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deleted_date: Option<f64>,
-    pub tags: Vec<Tag>,
-    pub version_ids_to_stages: BTreeMap<String, Vec<String>>,
-    pub created_date: f64,
-}
-
 operation!(
     SecretsManager::ListSecrets(ListSecretsInput) -> ListSecretsOutput, check = check_list
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListSecretsInput {
-    /// Whether to include secrets that are scheduled for deletion.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub include_planned_deletion: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    /// The filters, all of which a secret must match to be listed.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub filters: Option<Vec<Filter>>,
-    /// The order by name: `asc` (the default) or `desc`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub sort_order: Option<String>,
-}
-
-/// A listing filter, which matches if any of its values matches. Values are prefixes, and a leading `!` negates a
-/// value.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct Filter {
-    pub key: String,
-    pub values: Vec<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListSecretsOutput {
-    pub secret_list: Vec<SecretListEntry>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SecretListEntry {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub description: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub kms_key_id: Option<String>,
-    pub rotation_enabled: bool,
-    pub last_changed_date: f64,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub deleted_date: Option<f64>,
-    pub tags: Vec<Tag>,
-    pub secret_versions_to_stages: BTreeMap<String, Vec<String>>,
-    pub created_date: f64,
-}
-
 operation!(
     /// Schedules a secret for deletion, or deletes it immediately.
     SecretsManager::DeleteSecret(DeleteSecretInput) -> DeleteSecretOutput, check = check_delete
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DeleteSecretInput {
-    pub secret_id: String,
-    /// The days until the secret is deleted, from 7 to 30; 30 by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub recovery_window_in_days: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub force_delete_without_recovery: Option<bool>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct DeleteSecretOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    /// When the secret is deleted permanently.
-    pub deletion_date: f64,
-}
-
 operation!(
     SecretsManager::RestoreSecret(RestoreSecretInput) -> RestoreSecretOutput,
     check = |input| check_id(&input.secret_id)
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RestoreSecretInput {
-    pub secret_id: String,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct RestoreSecretOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
+    CreateSecretInput {
+        name: String,
+        + client_request_token: String,
+        + description: String,
+        + /// Stored and returned, but not used: values are encrypted with the cluster's own key.
+        kms_key_id: String,
+        + secret_string: Sensitive,
+        + /// A binary value in Base64.
+        secret_binary: Sensitive,
+        + tags: Vec<Tag>,
+        + /// Rejected unless empty, because every node already has every secret.
+        add_replica_regions: Vec<ReplicaRegion>,
+    }
+
+    ReplicaRegion {
+        region: String,
+        + kms_key_id: String,
+    }
+
+    CreateSecretOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        + /// The id of the first version; absent if the secret was created without a value.
+        version_id: String,
+    }
+
+    /// The input of `UpdateSecret`. Absent members are left unchanged.
+    UpdateSecretInput {
+        secret_id: String,
+        + client_request_token: String,
+        + description: String,
+        + kms_key_id: String,
+        + secret_string: Sensitive,
+        + secret_binary: Sensitive,
+    }
+
+    UpdateSecretOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        + version_id: String,
+    }
+
+    DescribeSecretInput {
+        secret_id: String,
+    }
+
+    DescribeSecretOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        + description: String,
+        + kms_key_id: String,
+        rotation_enabled: bool,
+        last_changed_date: f64,
+        + /// When the deletion was requested; present only while the secret is scheduled for deletion.
+        deleted_date: f64,
+        tags: Vec<Tag>,
+        version_ids_to_stages: BTreeMap<String, Vec<String>>,
+        created_date: f64,
+    }
+
+    ListSecretsInput {
+        + /// Whether to include secrets that are scheduled for deletion.
+        include_planned_deletion: bool,
+        + max_results: i64,
+        + next_token: String,
+        + /// The filters, all of which a secret must match to be listed.
+        filters: Vec<Filter>,
+        + /// The order by name: `asc` (the default) or `desc`.
+        sort_order: String,
+    }
+
+    /// A listing filter, which matches if any of its values matches. Values are prefixes, and a leading `!` negates a
+    /// value.
+    Filter {
+        key: String,
+        values: Vec<String>,
+    }
+
+    ListSecretsOutput {
+        secret_list: Vec<SecretListEntry>,
+        + next_token: String,
+    }
+
+    SecretListEntry {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        + description: String,
+        + kms_key_id: String,
+        rotation_enabled: bool,
+        last_changed_date: f64,
+        + deleted_date: f64,
+        tags: Vec<Tag>,
+        secret_versions_to_stages: BTreeMap<String, Vec<String>>,
+        created_date: f64,
+    }
+
+    DeleteSecretInput {
+        secret_id: String,
+        + /// The days until the secret is deleted, from 7 to 30; 30 by default.
+        recovery_window_in_days: i64,
+        + force_delete_without_recovery: bool,
+    }
+
+    DeleteSecretOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        /// When the secret is deleted permanently.
+        deletion_date: f64,
+    }
+
+    RestoreSecretInput {
+        secret_id: String,
+    }
+
+    RestoreSecretOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+    }
 }
 
 /// The valid keys of a [`Filter`].

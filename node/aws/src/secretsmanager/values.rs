@@ -1,8 +1,7 @@
-use serde::{Deserialize, Serialize};
-
 use super::common::{Sensitive, check_id, check_page, check_stage, check_token, check_value};
 use crate::{
     operation::operation,
+    shape::shapes,
     validate::{self, Checked, InvalidParameter},
 };
 
@@ -11,64 +10,10 @@ operation!(
     /// value when the call returns.
     SecretsManager::PutSecretValue(PutSecretValueInput) -> PutSecretValueOutput, check = check_put
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PutSecretValueInput {
-    pub secret_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub client_request_token: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_string: Option<Sensitive>,
-    /// A binary value in Base64.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_binary: Option<Sensitive>,
-    /// The stages of the new version; `AWSCURRENT` by default.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_stages: Option<Vec<String>>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct PutSecretValueOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    pub version_id: String,
-    pub version_stages: Vec<String>,
-}
-
 operation!(
     /// Returns a secret's value. No other operation reveals it.
     SecretsManager::GetSecretValue(GetSecretValueInput) -> GetSecretValueOutput, check = check_get
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetSecretValueInput {
-    pub secret_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_id: Option<String>,
-    /// The stage to read. If neither this nor `version_id` is given, `AWSCURRENT` is read.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub version_stage: Option<String>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct GetSecretValueOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-    pub version_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_binary: Option<Sensitive>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub secret_string: Option<Sensitive>,
-    pub version_stages: Vec<String>,
-    pub created_date: f64,
-}
-
 operation!(
     SecretsManager::ListSecretVersionIds(ListSecretVersionIdsInput) -> ListSecretVersionIdsOutput,
     check = |input| {
@@ -76,61 +21,84 @@ operation!(
         check_page(input.max_results)
     }
 );
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListSecretVersionIdsInput {
-    pub secret_id: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub max_results: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    /// Whether to include versions that have no stage.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub include_deprecated: Option<bool>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct ListSecretVersionIdsOutput {
-    pub versions: Vec<SecretVersionsListEntry>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub next_token: Option<String>,
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct SecretVersionsListEntry {
-    pub version_id: String,
-    pub version_stages: Vec<String>,
-    pub created_date: f64,
-}
-
 operation!(
     SecretsManager::UpdateSecretVersionStage(UpdateSecretVersionStageInput) -> UpdateSecretVersionStageOutput,
     check = check_stage_move
 );
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateSecretVersionStageInput {
-    pub secret_id: String,
-    pub version_stage: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub remove_from_version_id: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub move_to_version_id: Option<String>,
-}
+shapes! {
+    case = "PascalCase";
 
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default)]
-pub struct UpdateSecretVersionStageOutput {
-    #[serde(rename = "ARN")]
-    pub arn: String,
-    pub name: String,
+    PutSecretValueInput {
+        secret_id: String,
+        + client_request_token: String,
+        + secret_string: Sensitive,
+        + /// A binary value in Base64.
+        secret_binary: Sensitive,
+        + /// The stages of the new version; `AWSCURRENT` by default.
+        version_stages: Vec<String>,
+    }
+
+    PutSecretValueOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        version_id: String,
+        version_stages: Vec<String>,
+    }
+
+    GetSecretValueInput {
+        secret_id: String,
+        + version_id: String,
+        + /// The stage to read. If neither this nor `version_id` is given, `AWSCURRENT` is read.
+        version_stage: String,
+    }
+
+    GetSecretValueOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+        version_id: String,
+        + secret_binary: Sensitive,
+        + secret_string: Sensitive,
+        version_stages: Vec<String>,
+        created_date: f64,
+    }
+
+    ListSecretVersionIdsInput {
+        secret_id: String,
+        + max_results: i64,
+        + next_token: String,
+        + /// Whether to include versions that have no stage.
+        include_deprecated: bool,
+    }
+
+    ListSecretVersionIdsOutput {
+        versions: Vec<SecretVersionsListEntry>,
+        + next_token: String,
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+    }
+
+    SecretVersionsListEntry {
+        version_id: String,
+        version_stages: Vec<String>,
+        created_date: f64,
+    }
+
+    UpdateSecretVersionStageInput {
+        secret_id: String,
+        version_stage: String,
+        + remove_from_version_id: String,
+        + move_to_version_id: String,
+    }
+
+    UpdateSecretVersionStageOutput {
+        #[serde(rename = "ARN")]
+        arn: String,
+        name: String,
+    }
 }
 
 fn check_put(input: &PutSecretValueInput) -> Checked {
