@@ -31,17 +31,6 @@ fn assert_operation<O: Operation>(model: &Model, checked: &mut Vec<&'static str>
     checked.push(O::NAME);
 }
 
-/// Operations of the model that this crate is not required to define.
-const OPTIONAL_OPERATIONS: &[&str] = &[
-    "BatchCheckLayerAvailability",
-    "CompleteLayerUpload",
-    "GetDownloadUrlForLayer",
-    "InitiateLayerUpload",
-    "ListImageReferrers",
-    "PutImage",
-    "UploadLayerPart",
-];
-
 #[test]
 fn operations_have_the_members_of_the_model() {
     let model = model();
@@ -67,8 +56,7 @@ fn operations_have_the_members_of_the_model() {
         InitiateLayerUpload UploadLayerPart CompleteLayerUpload BatchCheckLayerAvailability
         GetDownloadUrlForLayer PutImage ListImageReferrers
     }
-    let is_missing =
-        |name: &&String| !checked.contains(&name.as_str()) && !OPTIONAL_OPERATIONS.contains(&name.as_str());
+    let is_missing = |name: &&String| !checked.contains(&name.as_str());
     assert_eq!(model.operations.keys().filter(is_missing).collect::<Vec<_>>(), Vec::<&String>::new());
 }
 
