@@ -10,7 +10,7 @@ use http::StatusCode;
 
 pub(crate) use self::{
     field::{Choice, Control, Field},
-    step::{Step, flotilla_command, quote},
+    step::{Step, flotilla_command},
 };
 use crate::{
     ApiError,

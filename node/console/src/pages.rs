@@ -22,11 +22,12 @@ pub(crate) mod templates;
 /// The names that nearly every page uses.
 mod prelude {
     pub(super) use flotilla_aws::{ErrorCode, ecr::*, flotilla::*};
+    pub(super) use flotilla_base::shell_quote;
 
     pub(super) use crate::{
         ApiError, Scope,
         context::Context,
-        form::{Choice, Control, Field, Form, Step, filter, flotilla_command, quote},
+        form::{Choice, Control, Field, Form, Step, filter, flotilla_command},
         format::{bytes, count, number, sentence, short_digest, words},
         html::*,
         page::{Link, Outcome, Page, Reply},

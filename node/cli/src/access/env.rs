@@ -6,6 +6,7 @@ use std::{
 };
 
 use clap::Args;
+use flotilla_base::shell_quote;
 use tokio::time::{Instant, sleep};
 
 use crate::{
@@ -114,22 +115,12 @@ fn exports(
         ("FLOTILLA_ENDPOINT", Some(&endpoint)),
     ];
     let exported =
-        variables.into_iter().filter_map(|(name, value)| Some(format!("export {name}={}\n", quoted(value?))));
+        variables.into_iter().filter_map(|(name, value)| Some(format!("export {name}={}\n", shell_quote(value?))));
     let unset = CONFLICTING
         .iter()
         .filter(|name| environment.variables.contains_key(**name))
         .map(|name| format!("unset {name}\n"));
     exported.chain(unset).collect()
-}
-
-/// Quotes a value for a POSIX shell. Values without special characters stay unquoted for readability.
-fn quoted(text: &str) -> String {
-    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_./:@%+,".contains(&b);
-    if !text.is_empty() && text.bytes().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
 }
 
 fn section(
@@ -268,10 +259,12 @@ mod tests {
     #[test]
     fn quoting_survives_a_shell() {
         for text in ["", "plain/path", "a b", "it's", "$HOME `x` \"y\" \\ \n;#", "é", "''"] {
-            let output =
-                std::process::Command::new("sh").args(["-c", &format!("printf %s {}", quoted(text))]).output().unwrap();
+            let output = std::process::Command::new("sh")
+                .args(["-c", &format!("printf %s {}", shell_quote(text))])
+                .output()
+                .unwrap();
             assert_eq!(String::from_utf8(output.stdout).unwrap(), text);
         }
-        assert_eq!(quoted("/plain/path"), "/plain/path");
+        assert_eq!(shell_quote("/plain/path"), "/plain/path");
     }
 }

@@ -1,6 +1,7 @@
 //! One call that a form makes, and the command that makes the same call.
 
 use flotilla_aws::{ErrorCode, Operation, validate::Checked};
+use flotilla_base::shell_quote;
 use serde_json::Value;
 
 use crate::{ApiError, Call, context::Context};
@@ -70,18 +71,18 @@ impl Step {
 }
 
 pub(crate) fn flotilla_command(cx: &Context<'_>, words: &[&str]) -> String {
-    let words: Vec<String> = words.iter().map(|word| quote(word)).collect();
-    format!("flotilla {} --endpoint {}", words.join(" "), quote(&cx.endpoint()))
+    let words: Vec<String> = words.iter().map(|word| shell_quote(word)).collect();
+    format!("flotilla {} --endpoint {}", words.join(" "), shell_quote(&cx.endpoint()))
 }
 
 /// Returns the `aws` command for a call. It names the endpoint, so that it cannot reach AWS by mistake.
 fn aws_command(call: &Call, region: &str, endpoint: &str) -> String {
     let input: Value = serde_json::from_slice(&call.input).unwrap_or_default();
     let options: Option<Vec<String>> = input.as_object().into_iter().flatten().map(option).collect();
-    let options = options.unwrap_or_else(|| vec![format!("--cli-input-json {}", quote(&input.to_string()))]);
+    let options = options.unwrap_or_else(|| vec![format!("--cli-input-json {}", shell_quote(&input.to_string()))]);
     let mut lines = vec![format!("aws {} {}", call.service.signing_name(), kebab_case(call.operation))];
     lines.extend(options.into_iter().filter(|option| !option.is_empty()));
-    lines.extend([format!("--region {}", quote(region)), format!("--endpoint-url {}", quote(endpoint))]);
+    lines.extend([format!("--region {}", shell_quote(region)), format!("--endpoint-url {}", shell_quote(endpoint))]);
     lines.join(" \\\n  ")
 }
 
@@ -91,13 +92,13 @@ fn option((member, value): (&String, &Value)) -> Option<String> {
     let name = kebab_case(member);
     let word = |text: &str| {
         let is_url = text.split_once("://").is_some_and(|(scheme, _)| scheme.chars().all(char::is_alphanumeric));
-        (!text.starts_with('-') && !is_url).then(|| quote(text))
+        (!text.starts_with('-') && !is_url).then(|| shell_quote(text))
     };
     Some(match value {
         Value::Bool(true) => format!("--{name}"),
         Value::Bool(false) | Value::Null => String::new(),
         Value::String(text) => format!("--{name} {}", word(text)?),
-        other => format!("--{name} {}", quote(&other.to_string())),
+        other => format!("--{name} {}", shell_quote(&other.to_string())),
     })
 }
 
@@ -110,12 +111,6 @@ fn kebab_case(name: &str) -> String {
         kebab.push(letter.to_ascii_lowercase());
     }
     kebab
-}
-
-/// Quotes a text so that a POSIX shell passes it on as one unchanged word.
-pub(crate) fn quote(text: &str) -> String {
-    let is_plain = !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@=,+".contains(c));
-    if is_plain { text.to_owned() } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

@@ -105,7 +105,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
         false => Ok(ImageContent::default()),
     };
     let content = content.unwrap_or_else(|error| ImageContent { refusal: Some(error.message), ..Default::default() });
-    let pull = format!("docker pull {}", quote(&format!("{}/{}", cx.request.host, name(&image))));
+    let pull = format!("docker pull {}", shell_quote(&format!("{}/{}", cx.request.host, name(&image))));
     // For a cached image, the API also asks the upstream for that list.
     let artifacts = deferred("Show signatures and SBOMs", &image_url("/artifacts", repository, digest));
     Ok(page

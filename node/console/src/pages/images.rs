@@ -41,7 +41,7 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
     }
     let page = repositories::repository_page(cx, name).live();
     if is_empty {
-        let push = format!("docker push {}", quote(&format!("{}/{name}:latest", cx.request.host)));
+        let push = format!("docker push {}", shell_quote(&format!("{}/{name}:latest", cx.request.host)));
         let body = paragraph("Give an image this repository's name, and push it:") + command(&push);
         return Ok(page.add(card("This repository has no images", None, body)).into());
     }

@@ -99,7 +99,8 @@ fn upstream_badge(upstream: &UpstreamStatus) -> Html {
 
 /// Tells the user of an empty registry what to do first.
 async fn next_step(cx: &Context<'_>) -> Result<Html, ApiError> {
-    let (endpoint, region, host) = (quote(&cx.endpoint()), quote(&cx.request.home_region), quote(&cx.request.host));
+    let (endpoint, region, host) =
+        (shell_quote(&cx.endpoint()), shell_quote(&cx.request.home_region), shell_quote(&cx.request.host));
     let rules = cache_rules::visible_rules(cx).await?;
     let is_docker_hub = |rule: &&PullThroughCacheRule| rule.upstream_registry.as_deref() == Some("docker-hub");
     let Some(rule) = rules.iter().find(is_docker_hub).or(rules.first()) else {
@@ -123,7 +124,7 @@ async fn next_step(cx: &Context<'_>) -> Result<Html, ApiError> {
              docker login --username AWS --password-stdin {host}"
         ))
         + paragraph("The first pull creates the repository:")
-        + command(&format!("docker pull {}", quote(&name.join("/"))));
+        + command(&format!("docker pull {}", shell_quote(&name.join("/"))));
     Ok(card("Next step: pull an image", None, body))
 }
 
