@@ -13,8 +13,7 @@ use crate::{Owners, RingKey, RingNode, ring::Ring};
 /// One of the extra nodes may be a former owner that still has it.
 const EXTRA_READ_CANDIDATES: usize = 2;
 
-/// Number of nodes that vote on a lease, which is the exclusive right to ask an upstream for a blob or tag. With three,
-/// a majority survives the loss of one.
+/// Number of nodes that vote on a lease. With three, a majority survives the loss of one.
 const LEASE_MEMBERS: usize = 3;
 
 /// The hash rings that say which nodes store which keys.
@@ -176,8 +175,7 @@ impl ClusterMap {
         nodes
     }
 
-    /// Returns the nodes that vote on who gets the lease for `key`. The key stands for a blob or tag, and the lease is
-    /// the exclusive right to fetch it from an upstream.
+    /// Returns the nodes that vote on the lease for `key`, which stands for a blob or tag.
     ///
     /// Three nodes are chosen from `region`, or from the whole cluster if `region` is `None`. If there are fewer than
     /// three to choose from, only one node votes.

@@ -1,5 +1,4 @@
-//! Arranges the nodes that download one blob at the same time, so that each forwards the blob to the next. See
-//! `docs/protocols.md#rollouts`.
+//! Arranges the nodes of a rollout, so that each forwards the blob to the next. See `docs/protocols.md#rollouts`.
 //!
 //! A node receives from its *parent* and forwards to its *children*. The *source* is the node that they all asked.
 
@@ -21,7 +20,7 @@ pub const MAX_PARENTS: usize = 8;
 /// be short, because that wait can be as long as the wave.
 const WAVE_MS: u64 = 500;
 
-/// The longest delay that a chain may add, as a multiple of one download's time.
+/// The longest delay that a chain may add, as a multiple of one fill's time.
 const MAX_CHAIN_DELAY: u64 = 8;
 
 /// Maximum number of nodes that a rollout remembers. The earliest are forgotten first.
@@ -43,7 +42,7 @@ pub struct Rank {
 
 /// Returns the number of children that a node may have for a blob of `len` bytes, in a region of `nodes` nodes.
 ///
-/// A chain needs one download's time, plus one [`RELAY_UNIT_BYTES`] per node. That delay matters only for a small blob,
+/// A chain needs one fill's time, plus one [`RELAY_UNIT_BYTES`] per node. That delay matters only for a small blob,
 /// which therefore spreads over a binary tree. In a tree, half of the nodes send twice. That would slow down the large
 /// layers of the same image, so the tree is used only where a chain would be many times slower.
 pub fn fan_out(len: u64, nodes: usize) -> usize {

@@ -76,18 +76,18 @@ pub enum EventKind {
         failure: Option<ReplicationFailure>,
     },
     /// `Flotilla Blob Integrity`: a node found its copy of a blob damaged or missing, or finished repairing it. Only
-    /// recorded from cluster version 7 on, because older nodes cannot read it.
+    /// recorded from level 7 on, because older nodes cannot read it.
     BlobIntegrity {
         state: CopyState,
         digest: Digest,
         /// The name of the node.
         node: String,
-        /// `None` if no repository has the blob.
+        /// `None` if the blob has no link.
         repository: Option<Name>,
         /// Some images of that repository that contain the blob, as `name:tag` or `name@digest`.
         images: Vec<String>,
     },
-    /// Recorded from cluster version 8 on, like [`EventKind::Finding`].
+    /// Recorded from level 8 on, like [`EventKind::Finding`].
     Scan(Box<ScanEvent>),
     Finding(Box<FindingEvent>),
     /// A finding, and the packages of the findings that are grouped with it. Recorded from level 12 on.

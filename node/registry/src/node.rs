@@ -10,7 +10,7 @@ pub struct NodeRecord {
     pub name: String,
     pub region: String,
     pub zone: String,
-    /// The highest cluster version whose commands this node can apply.
+    /// The highest level whose commands this node can apply.
     pub max_level: u16,
     pub state: NodeState,
     pub joined_at: Timestamp,

@@ -55,7 +55,7 @@ pub struct Encryption {
 pub enum EncryptionKind {
     #[default]
     Aes256,
-    /// KMS was asked for before cluster version 9, when no keys existed. Such a repository is treated like `Aes256`.
+    /// KMS was asked for before level 9, when no keys existed. Such a repository is treated like `Aes256`.
     Kms,
     /// Like `Kms`, for the type `KMS_DSSE`.
     KmsDsse,

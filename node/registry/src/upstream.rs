@@ -134,7 +134,7 @@ pub fn known(host: &str) -> Option<KnownRegistry> {
 
 /// Returns whether `host` is a well-known registry, which may be used as an upstream without configuration.
 ///
-/// Such a registry is also trusted: if its answer to a HEAD request says that it has a blob, no further proof is needed
+/// Unlike an operator-added host, such a registry can prove a blob by answering a HEAD request
 /// (`docs/protocols.md#fills`).
 pub fn is_built_in(host: &str) -> bool {
     known(host).is_some() || ALSO_ALLOWED.contains(&host)

@@ -3,7 +3,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// A read-only handle to a value that a [`Publisher`] updates. It lets higher-level code watch for changes in
-/// lower-level code, so that the lower level does not have to call it.
+/// lower-level code, so that the latter does not have to call it.
 pub struct Published<T>(watch::Receiver<Arc<T>>);
 
 pub struct Publisher<T>(watch::Sender<Arc<T>>);

@@ -7,8 +7,8 @@ use tracing::Instrument;
 use crate::TaskGate;
 use crate::{BoxFuture, Trail};
 
-/// How long shutdown waits for tasks to finish, such as downloads that are syncing their data to disk and tasks that
-/// are saving usage counters. Partly downloaded blobs are kept even if this time runs out.
+/// How long shutdown waits for tasks to finish, such as fills that are syncing their data to disk and tasks that
+/// are saving usage counters. Partial blobs are kept even if this time runs out.
 pub const TASKS_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Spawns and tracks a node's tasks, so that shutdown can signal them and wait for them. All tasks must be spawned

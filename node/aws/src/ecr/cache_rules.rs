@@ -61,8 +61,7 @@ shapes! {
         + upstream_registry: String,
         + credential_arn: String,
         + custom_role_arn: String,
-        + /// Present only if the client set it. If the reply contained a default value, tools such as Terraform would
-        /// see a difference from their configuration, and would recreate the rule.
+        + /// As in [`PullThroughCacheRule`].
         upstream_repository_prefix: String,
     }
 
@@ -93,8 +92,7 @@ shapes! {
         updated_at: f64,
         + credential_arn: String,
         + custom_role_arn: String,
-        + /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as
-        /// Terraform would see a difference from their configuration and recreate the rule.
+        + /// As in [`PullThroughCacheRule`].
         upstream_repository_prefix: String,
     }
 
@@ -110,8 +108,7 @@ shapes! {
         registry_id: String,
         + credential_arn: String,
         + custom_role_arn: String,
-        + /// Returned only if the client set it. If a default were returned, tools such as Terraform would see a
-        /// difference from their configuration, and would replace the rule.
+        + /// As in [`PullThroughCacheRule`].
         upstream_repository_prefix: String,
     }
 
@@ -126,8 +123,7 @@ shapes! {
         upstream_registry_url: String,
         + credential_arn: String,
         + custom_role_arn: String,
-        + /// Omitted unless the client set it when creating the rule. If a default were returned, tools such as
-        /// Terraform would see a difference from their configuration and recreate the rule.
+        + /// As in [`PullThroughCacheRule`].
         upstream_repository_prefix: String,
         is_valid: bool,
         + /// The reason why the rule is not valid.

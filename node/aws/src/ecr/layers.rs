@@ -15,7 +15,7 @@ operation!(Ecr::InitiateLayerUpload(InitiateLayerUploadInput) -> InitiateLayerUp
 operation!(Ecr::UploadLayerPart(UploadLayerPartInput) -> UploadLayerPartOutput, check = check_part);
 operation!(Ecr::CompleteLayerUpload(CompleteLayerUploadInput) -> CompleteLayerUploadOutput, check = check_complete);
 operation!(
-    /// Checks which layers the repository has. A layer that only other repositories have is reported as unavailable.
+    /// Checks which layers are linked to the repository. Any other layer is reported as unavailable.
     Ecr::BatchCheckLayerAvailability(BatchCheckLayerAvailabilityInput) -> BatchCheckLayerAvailabilityOutput,
     check = |input| {
         check_repository(input.registry_id.as_ref(), &input.repository_name)?;

@@ -113,8 +113,7 @@ shapes! {
         /// Evict until this many bytes have been freed.
         bytes: u64,
         +
-        /// Evict only blobs that belong to the repositories of this cache rule. That includes blobs that other
-        /// repositories use too.
+        /// Evict only blobs that are linked to this cache rule's repositories, even if others have links too.
         ecr_repository_prefix: String,
     }
 

@@ -75,7 +75,7 @@ shapes! {
         peer_addresses: Vec<String>,
         /// The URLs at which clients reach this node.
         http_addresses: Vec<String>,
-        /// The highest version (level) of the replicated state's format that the node's binary supports.
+        /// The highest level that the node's binary supports.
         speaks: u64,
         /// The fraction of its region's blobs that the hash ring assigns to the node, from 0 to 1.
         ring_share: f64,

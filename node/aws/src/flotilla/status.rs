@@ -33,7 +33,7 @@ shapes! {
         counts: Counts,
         /// The upstreams that this node has contacted since it started.
         upstreams: Vec<UpstreamStatus>,
-        /// The number of blobs that this node is downloading.
+        /// The number of fills running on this node.
         fills_in_flight: u64,
         cluster: ClusterStatus,
         /// All current members, including this node, sorted by name.
@@ -77,7 +77,7 @@ shapes! {
         /// One sentence for each node that is holding up a change of the hash ring. Such a node has not yet fetched all
         /// blobs that are assigned to it, and the sentence says why.
         ring_waits_for: Vec<String>,
-        /// The number of blob downloads running on all nodes that answered.
+        /// The number of fills running on all nodes that answered.
         fills_in_flight: u64,
         + /// The number of blobs with too few replicas; absent until they have been counted.
         under_replicated_blobs: u64,

@@ -1,14 +1,14 @@
-//! Operations that show and raise the cluster's level, which is the version of the replicated state's format.
+//! Operations that show and raise the cluster's level.
 
 use crate::{operation::operation, shape::shapes};
 
 operation!(
-    /// Returns the cluster's level (the version of its state format), and the highest level that each node supports.
+    /// Returns the cluster's level, and the highest level that each node supports.
     Flotilla::GetUpgradeStatus(GetUpgradeStatusInput) -> GetUpgradeStatusOutput
 );
 operation!(
-    /// Raises the cluster's level (the version of its state format) to the highest that all its nodes support. This
-    /// cannot be undone: older binaries no longer start afterwards.
+    /// Raises the cluster's level to the highest that all its nodes support. This cannot be undone: older binaries no
+    /// longer start afterwards.
     Flotilla::FinalizeUpgrade(FinalizeUpgradeInput) -> FinalizeUpgradeOutput
 );
 
@@ -16,7 +16,7 @@ shapes! {
     GetUpgradeStatusInput {}
 
     GetUpgradeStatusOutput {
-        /// The version of the state format that the cluster currently uses.
+        /// The cluster's current level.
         level: u64,
         /// The highest level that all members support. `FinalizeUpgrade` raises the cluster to it.
         possible: u64,
@@ -29,7 +29,7 @@ shapes! {
     NodeLevel {
         node_id: String,
         node_name: String,
-        /// The highest version of the state format that the node supports, as recorded when it last started.
+        /// The highest level that the node supports, as recorded when it last started.
         speaks: u64,
         /// Whether the node is unreachable from the answering node, so that `speaks` may be out of date.
         suspect: bool,

@@ -19,7 +19,7 @@ pub const WARMING_IMAGES_MAX: usize = 100;
 const ID_LENGTH_MAX: usize = 64;
 
 operation!(
-    /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Downloads that
+    /// Fetches an image for a few seconds and reports the progress. Call it again until `done` is set. Fills that
     /// have started continue between calls.
     Flotilla::WarmImage(WarmImageInput) -> WarmImageOutput, check = check_warm
 );

@@ -1,4 +1,4 @@
-//! `flotilla upgrade`: shows and raises the cluster's level, which is the version of the replicated state's format.
+//! `flotilla upgrade`: shows and raises the cluster's level.
 
 use clap::Subcommand;
 use flotilla_aws::flotilla::{

@@ -160,8 +160,7 @@ impl RegistryClient {
         expect(&format!("blob {digest} of {repository}"), &[status], reply).map(drop)
     }
 
-    /// Starts a blob upload. Returns `None` if the repository already has the blob or has mounted it from the
-    /// repository `from`.
+    /// Starts a blob upload. Returns `None` if the blob is already linked, or was mounted from the repository `from`.
     pub(super) async fn start_upload(
         &self,
         repository: &str,

@@ -12,7 +12,7 @@ const RANGES: [(&str, &str, u64, u64); 4] = [
     ("7d", "7 days", 14_400, 42),
     ("30d", "30 days", 86_400, 30),
 ];
-/// The first level of the replicated state that records traffic.
+/// The first level that records traffic.
 const TRAFFIC_LEVEL: u64 = 10;
 /// An upstream needs attention if its rate limit allows fewer pulls than this.
 const FEW_PULLS: u64 = 20;
