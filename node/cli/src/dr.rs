@@ -360,7 +360,7 @@ mod tests {
         let refused = promote(&PromoteOptions::default(), &session(&node), refuse).await.unwrap_err();
         assert_eq!((refused.code(), calls(&node).len()), (1, 1));
         for said in ["n4 will continue with the 41 changes", "2 changes are known", "10m ago", "team/app", "void"] {
-            assert!(shown.contains(said), "{said} in {shown}");
+            assert!(shown.contains(said), "the output must contain {said}: {shown}");
         }
     }
 

@@ -57,8 +57,16 @@ mod tests {
         let two = [node(1, "home"), node(2, "home"), node(3, "far"), node(4, "far"), node(5, "far")];
         assert_eq!(better_leaders(&two, &ids(&[1, 2, 3]), NodeId(3)), ids(&[1, 2]));
         assert_eq!(better_leaders(&two, &ids(&[1, 2, 3]), NodeId(1)), ids(&[]));
-        assert_eq!(better_leaders(&two, &ids(&[1, 3, 4]), NodeId(1)), ids(&[3, 4]), "more than home");
-        assert_eq!(better_leaders(&two, &ids(&[1, 2, 3]), NodeId(4)), ids(&[]), "it votes no more");
+        assert_eq!(
+            better_leaders(&two, &ids(&[1, 3, 4]), NodeId(1)),
+            ids(&[3, 4]),
+            "a region with more voters must win over the home region"
+        );
+        assert_eq!(
+            better_leaders(&two, &ids(&[1, 2, 3]), NodeId(4)),
+            ids(&[]),
+            "a leader that is no longer a voter must get no suggestions"
+        );
         let three = [node(1, "home"), node(2, "far"), node(3, "other")];
         assert_eq!(better_leaders(&three, &ids(&[1, 2, 3]), NodeId(2)), ids(&[1]));
         let abroad = [node(1, "home"), node(2, "far"), node(3, "far"), node(4, "other"), node(5, "other")];

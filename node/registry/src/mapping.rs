@@ -254,8 +254,16 @@ mod tests {
         let ambiguous = mapped(&rules, "quay.io", "x/app").unwrap_err();
         let MappingError::Ambiguous { rules: (first, second), .. } = ambiguous else { panic!("{ambiguous:?}") };
         assert_eq!((first.as_str(), second.as_str()), ("a", "b"));
-        assert_eq!(mapped(&rules, "quay.io", "org/app").unwrap().0, "c/app", "a longer one is no guess");
-        assert_eq!(mapped(&rules, "quay.io", "b/x/app").unwrap().0, "b/x/app", "nor is one that is named");
+        assert_eq!(
+            mapped(&rules, "quay.io", "org/app").unwrap().0,
+            "c/app",
+            "the rule with the longer upstream prefix must win"
+        );
+        assert_eq!(
+            mapped(&rules, "quay.io", "b/x/app").unwrap().0,
+            "b/x/app",
+            "a name that begins with a rule's prefix must select that rule"
+        );
     }
 
     #[test]

@@ -273,7 +273,7 @@ mod tests {
         secret.move_stage(CURRENT, "1");
         assert_eq!((at(&secret, CURRENT), at(&secret, PREVIOUS)), ("1".into(), "2".into()));
         secret.move_stage(CURRENT, "1");
-        assert_eq!(at(&secret, PREVIOUS), "2", "nothing moved");
+        assert_eq!(at(&secret, PREVIOUS), "2", "moving a stage to the version that has it must change nothing");
     }
 
     #[test]
@@ -290,7 +290,10 @@ mod tests {
         assert!(secret.add(version("larger", &[CURRENT], MAX_VALUE_BYTES)));
         assert!(secret.len_bytes() <= MAX_BYTES && at(&secret, PREVIOUS) == "large");
         assert!(secret.add(version("a", &["a"], MAX_VALUE_BYTES)));
-        assert!(!secret.add(version("b", &["b"], MAX_VALUE_BYTES)), "four that are staged");
+        assert!(
+            !secret.add(version("b", &["b"], MAX_VALUE_BYTES)),
+            "a version must be refused if the staged ones leave no room for it"
+        );
     }
 
     #[test]

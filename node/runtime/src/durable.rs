@@ -90,7 +90,7 @@ mod tests {
                 let after = disk.crash(Some(seed));
                 let found = read_file(&after, path, 100).unwrap().unwrap();
                 if outcome.is_ok() {
-                    assert_eq!(found, b"new", "acknowledged");
+                    assert_eq!(found, b"new", "an acknowledged write must survive a crash");
                     break;
                 }
                 assert!(found == b"old content" || found == b"new", "step {step}: {found:?}");

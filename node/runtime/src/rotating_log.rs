@@ -296,12 +296,16 @@ mod tests {
         assert_eq!(lines.last().unwrap().unwrap(), b"line 16..");
         drop(lines);
         let mut lines = RotatingLog::open(disk.clone(), path, LIMITS).unwrap();
-        assert_eq!(lines.last().unwrap().unwrap(), b"line 16..", "of the file before");
+        assert_eq!(
+            lines.last().unwrap().unwrap(),
+            b"line 16..",
+            "an empty file must yield the last line of the previous file"
+        );
         lines.append(b"line 17..\n").unwrap();
         assert_eq!(all(&lines), ["line 17..", "line 16..", "line 14..", "line 15.."]);
         let mut seen = 0;
         before.for_each_line(|_| true, |_| seen += 1).unwrap();
-        assert_eq!(seen, 3, "what was there then, and is still there");
+        assert_eq!(seen, 3, "a snapshot must show only its own lines whose files still exist");
         lines.append(&[b"x".repeat(100), b"\n".to_vec()].concat()).unwrap();
         assert_eq!(lines.last().unwrap().unwrap().len(), 100, "a long line has a file of its own");
     }

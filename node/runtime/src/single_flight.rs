@@ -96,8 +96,8 @@ mod tests {
     #[tokio::test]
     async fn one_leads_the_others_follow_and_the_key_is_free_afterwards() {
         let flights = SingleFlight::<&str, u32>::default();
-        let Flight::Lead(lead) = flights.claim("a") else { panic!("the first claim leads") };
-        let Flight::Follow(mut follow) = flights.claim("a") else { panic!("the second follows") };
+        let Flight::Lead(lead) = flights.claim("a") else { panic!("the first claim must lead") };
+        let Flight::Follow(mut follow) = flights.claim("a") else { panic!("the second claim must follow") };
         assert!(flights.follow(&"a").is_some() && flights.follow(&"b").is_none());
         lead.publish(7);
         assert_eq!(*follow.wait_for(Option::is_some).await.unwrap(), Some(7));

@@ -143,7 +143,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&steps), 2);
         gate.kill();
         seconds(1).await;
-        assert_eq!(Arc::strong_count(&steps), 1, "what it held is gone");
+        assert_eq!(Arc::strong_count(&steps), 1, "a killed task must drop its values");
         gate.thaw();
         assert!(!gate.is_open());
     }

@@ -69,7 +69,7 @@ mod tests {
         let throttle = Throttle::new(ByteLen(1_000));
         let began = Instant::now();
         throttle.wait_until_free().await;
-        assert!(began.elapsed() < Duration::from_secs(1), "nothing has gone");
+        assert!(began.elapsed() < Duration::from_secs(1), "an unused throttle must not delay a transfer");
         for _ in 0..3 {
             throttle.spend(10_000);
             throttle.wait_until_free().await;

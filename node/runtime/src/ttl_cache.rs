@@ -104,9 +104,9 @@ mod tests {
         assert_eq!((recent.get("a"), recent.get("b")), (None, Some(2)));
         recent.put("b", 3, Duration::from_secs(1));
         tokio::time::advance(Duration::from_secs(1)).await;
-        assert_eq!(recent.get("b"), None, "a new value has its own time");
+        assert_eq!(recent.get("b"), None, "a new value must expire by its own lifetime");
         recent.remove("b");
-        assert!(recent.is_empty(), "the room of what is over is used again");
+        assert!(recent.is_empty(), "expired and removed entries must free their room");
     }
 
     #[tokio::test(start_paused = true)]

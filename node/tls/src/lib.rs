@@ -164,7 +164,10 @@ mod tests {
             assert!(!accepts(&certificate, &certificate, "other.test", 2025));
             assert!(!accepts(&certificate, &certificate, NAME, 2015));
             assert!(!accepts(&certificate, &certificate, NAME, 2035));
-            assert!(!accepts(&self_signed(authority), &certificate, NAME, 2025), "another one has the same name");
+            assert!(
+                !accepts(&self_signed(authority), &certificate, NAME, 2025),
+                "another certificate with the same name must be refused"
+            );
         }
     }
 }

@@ -35,9 +35,9 @@ pub fn check_contract(store: &dyn Store) -> Result<(), StoreError> {
     store.write(batch)?;
     assert_eq!(store.get(T, &[5])?, Some(Bytes::from("new")));
     assert_eq!(store.get(T, &[6])?, None);
-    assert_eq!(frozen.get(T, &[5])?.map(|v| v.len()), Some(3500), "a frozen view keeps what was overwritten");
+    assert_eq!(frozen.get(T, &[5])?.map(|v| v.len()), Some(3500), "a frozen view must keep overwritten values");
     let keys: Vec<u8> = check_walk(&*frozen, T)?.iter().map(|(k, _)| k[0]).collect();
-    assert_eq!(keys, (0..100).collect::<Vec<u8>>(), "a frozen view keeps what was removed and lacks what was added");
+    assert_eq!(keys, (0..100).collect::<Vec<u8>>(), "a frozen view must keep removed rows and lack added ones");
     assert_eq!(frozen.get(T, &[200])?, None);
 
     const LONG: Table = Table(9);

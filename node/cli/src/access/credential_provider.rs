@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(ours["auth"]["registry.example:5000"]["password"], "pass");
         assert_eq!((&ours["kind"], &ours["cacheKeyType"]), (&"CredentialProviderResponse".into(), &"Registry".into()));
         assert_eq!(ask("quay.io/org/app").await["auth"], serde_json::json!({}));
-        assert_eq!(node.calls().len(), 1, "nobody else's image costs a login");
+        assert_eq!(node.calls().len(), 1, "an image of another registry must not cause a login");
         assert_eq!(answer_kubelet("{}", is_ours, &session).await.unwrap_err().code(), 2);
     }
 

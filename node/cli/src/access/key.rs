@@ -263,7 +263,7 @@ mod tests {
         let body = r#"{"robotName":"ci","repositories":["hub/*"]}"#;
         assert_eq!(calls(&node), [("CreateRobot".to_owned(), body.to_owned())]);
         let error = execute_line(&node, &["key", "create", "--name", "ci"]).await.unwrap_err();
-        assert_eq!(error.code(), 2, "it says what the robot may: {error}");
+        assert_eq!(error.code(), 2, "a key without stated permissions must be a usage error: {error}");
         assert_eq!(execute_line(&node, &["key", "create", "--user", "a", "--pull-only"]).await.unwrap_err().code(), 2);
     }
 

@@ -366,6 +366,6 @@ mod tests {
         };
         let done = executor.run((0..64).map(job).collect()).await;
         assert_eq!(done.into_iter().map(|done| done.unwrap().unwrap()).collect::<Vec<_>>(), Vec::from_iter(0..64));
-        assert_eq!((most.into_inner(), executor.done), (2, 64), "two records, at once");
+        assert_eq!((most.into_inner(), executor.done), (2, 64), "jobs of different records must run concurrently");
     }
 }

@@ -172,8 +172,8 @@ async fn differences_are_applied_and_secrets_are_not_shown() {
         ]
     );
     let rule = context.cluster.lock().unwrap().resources[&("PullThroughCacheRule", "hub".to_owned())].clone();
-    assert_eq!(rule["allow"], json!(["org/*"]), "its filters are still there");
-    assert_eq!(rule["maxBytes"], json!(1 << 30), "and its budget");
+    assert_eq!(rule["allow"], json!(["org/*"]), "a replaced rule must keep its filters");
+    assert_eq!(rule["maxBytes"], json!(1 << 30), "a replaced rule must keep its budget");
 }
 
 #[tokio::test]
@@ -296,7 +296,7 @@ async fn invalid_resources_are_reported_before_any_change() {
     let error = context.apply("Resources: {}", "--parameter X=1").await.unwrap_err();
     assert!(error.to_string().contains("no template has a parameter 'X'"));
     let broken = context.apply("a: [", "--dry-run --exit-code").await.unwrap_err();
-    assert_eq!(broken.code(), 1, "2 says that there is something to do");
+    assert_eq!(broken.code(), 1, "a broken template must exit with 1, because 2 means pending changes");
     assert_eq!(context.changes(), Vec::<String>::new());
 }
 

@@ -134,10 +134,10 @@ mod tests {
         let report = execute_line(&node, &line).await.unwrap();
         assert!(matches!(&report.outcome, Err(error) if error.code() == 1), "{}", report.text);
         for row in ["certificate of n2", "clock of n2", "fsync", "seed localhost:7000", "peer port", "open files"] {
-            assert!(report.text.contains(row), "{row} in\n{}", report.text);
+            assert!(report.text.contains(row), "the report must contain {row}:\n{}", report.text);
         }
         assert!(report.text.contains("two nodes have one voter"), "{}", report.text);
-        assert!(std::fs::read_dir(data).unwrap().next().is_none(), "nothing is left behind");
+        assert!(std::fs::read_dir(data).unwrap().next().is_none(), "the checks must leave no file in the data folder");
         let report = execute_line(&node, &["doctor", "--data", data, "--json"]).await.unwrap();
         let checks: serde_json::Value = serde_json::from_str(&report.text).unwrap();
         let failed = |check: &&serde_json::Value| check["verdict"] == "FAILED";

@@ -123,9 +123,9 @@ mod tests {
             read["registry-mirrors"],
             serde_json::json!(["http://a:5001", "http://b:5001", "https://old.example"])
         );
-        assert_eq!(merge(Some(&merged), Some(before), &ours).unwrap(), merged, "once more changes nothing");
+        assert_eq!(merge(Some(&merged), Some(before), &ours).unwrap(), merged, "a second merge must change nothing");
         let moved = merge(Some(&merged), Some(before), &ours[1..]).unwrap();
-        assert!(!moved.contains("\"http://a:5001\""), "a node that is gone goes: {moved}");
+        assert!(!moved.contains("\"http://a:5001\""), "a removed node must leave the list of mirrors: {moved}");
         assert_eq!(unmerge(&merged, before).unwrap(), None);
         assert_eq!(
             merge(None, None, &ours[..1]).unwrap(),

@@ -76,7 +76,7 @@ mod tests {
         assert_eq!(
             found(&nodes, true).unwrap(),
             ["http://127.0.0.1:5000", "http://[::1]:5000", "http://10.2.0.5:5000"],
-            "as with `flotilla dev`, where all is on one machine"
+            "loopback addresses must be used if the cluster is on this machine, as with `flotilla dev`"
         );
         let unreachable = found(&nodes[3..4], false).unwrap_err();
         assert!(unreachable.to_string().contains("http.advertise on n4"), "{unreachable}");

@@ -242,7 +242,7 @@ mod tests {
         );
         toml::from_str::<toml::Table>(&closed).unwrap();
         let own = MirrorConfig { ecr_hosts: vec!["1.example".into()], ..mirror_config(&["http://a:5000"]) };
-        assert!(routes_from_rules(&[], &own).unwrap().is_empty(), "no rule is needed for them");
+        assert!(routes_from_rules(&[], &own).unwrap().is_empty(), "ECR hosts must not need a cache rule");
         assert_eq!(
             plan(&own, Engine::Podman, &[]).files[0].content.standalone().strip_prefix(HEADER_COMMENT).unwrap(),
             "\n[[registry]]\nprefix = \"1.example\"\nlocation = \"a:5000\"\ninsecure = true\n"

@@ -313,7 +313,10 @@ mod tests {
         assert_eq!(report.outcome.unwrap_err().code(), 1);
         let bodies: Vec<String> = calls(&node).into_iter().map(|(_, body)| body).collect();
         assert_eq!(bodies[1], r#"{"node":"01","dryRun":false,"bytes":1000}"#);
-        assert_eq!(bodies[2], r#"{"node":"01","dryRun":false,"bytes":400}"#, "what is left to free");
+        assert_eq!(
+            bodies[2], r#"{"node":"01","dryRun":false,"bytes":400}"#,
+            "the second call must ask only for the remaining bytes"
+        );
     }
 
     #[tokio::test]

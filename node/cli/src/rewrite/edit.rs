@@ -227,7 +227,7 @@ mod tests {
             ("image: gcr.io/a/b\nb: cache:5000/own/x\n", "image: gcr.io/a/b\nb: cache:5000/own/x\n"),
         ] {
             assert_eq!(forward(before), after);
-            assert_eq!(forward(after), after, "a second time changes nothing");
+            assert_eq!(forward(after), after, "a second rewrite must change nothing");
         }
     }
 

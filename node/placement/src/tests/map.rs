@@ -44,7 +44,11 @@ fn a_node_with_zero_weight_owns_nothing_but_has_a_region() {
     assert_eq!(map.regions().collect::<Vec<_>>(), ["a"]);
     for key in keys(50) {
         assert!(!map.is_owner(NodeId(20), key, 3) && !map.read_set(key, 8).contains(&NodeId(20)));
-        assert_eq!(map.candidates("c", key, 2), map.candidates("a", key, 2), "the cluster serves it");
+        assert_eq!(
+            map.candidates("c", key, 2),
+            map.candidates("a", key, 2),
+            "a region without weight must use the cluster's ring"
+        );
     }
 }
 
@@ -63,11 +67,15 @@ fn owners_of_unsettled_epochs_stay_owners_and_are_in_the_read_set() {
             assert_eq!(map.is_owner(id, key, 2), expected, "{id}");
         }
         let asked = map.read_set(key, 2);
-        assert_eq!(asked.iter().collect::<BTreeSet<_>>().len(), asked.len(), "each once");
+        assert_eq!(asked.iter().collect::<BTreeSet<_>>().len(), asked.len(), "the read set must name each node once");
         let mut expected: BTreeSet<NodeId> = now.candidates("a", key, 4).iter().collect();
         expected.extend(before.candidates("a", key, 4).iter().filter(|node| node.0 != 0));
         assert_eq!(asked.iter().copied().collect::<BTreeSet<_>>(), expected);
-        assert_eq!(&asked[..4], now.candidates("a", key, 4).as_slice(), "the current epoch's first");
+        assert_eq!(
+            &asked[..4],
+            now.candidates("a", key, 4).as_slice(),
+            "the current epoch's candidates must come first"
+        );
     }
 }
 
@@ -77,7 +85,11 @@ fn a_lease_has_three_members_or_one() {
         let map = ClusterMap::new(vec![(1, region("a", 0..count))]);
         for key in keys(20) {
             assert_eq!(map.lease_members(key, None).len(), members);
-            assert_eq!(map.lease_members(key, None), map.lease_members(key, Some("a")), "there is one region");
+            assert_eq!(
+                map.lease_members(key, None),
+                map.lease_members(key, Some("a")),
+                "a single region must have the same lease members as the cluster"
+            );
         }
     }
 }
@@ -94,9 +106,9 @@ fn recovery_nodes_are_lease_members_only_for_their_own_region() {
         deciding.extend(members.iter());
         assert!(map.lease_members(key, Some("dr")).iter().all(|node| node.0 >= 10));
         assert_eq!(map.lease_members(key, Some("b")).as_slice(), [NodeId(5)]);
-        assert!(map.read_set(key, 2).iter().any(|node| node.0 >= 10), "what it holds is asked for");
+        assert!(map.read_set(key, 2).iter().any(|node| node.0 >= 10), "the read set must include the recovery region");
     }
-    assert_eq!(deciding.len(), 4, "all regions take part");
+    assert_eq!(deciding.len(), 4, "every node outside the recovery region must vote on some lease");
     let alone = ClusterMap::new(vec![(1, dr)]);
     assert_eq!(alone.lease_members(RingKey(1), None).len(), 3);
 }

@@ -45,7 +45,7 @@ proptest! {
         for node in &nodes {
             let fair = f64::from(node.weight) / 20.0;
             let share = map.share(node.id);
-            prop_assert!((share / fair - 1.0).abs() < 0.15, "{share} for {fair}");
+            prop_assert!((share / fair - 1.0).abs() < 0.15, "the share is {share}, but fair is {fair}");
         }
     }
 
@@ -56,7 +56,7 @@ proptest! {
         for key in keys(50).map(|key| RingKey(key.0 ^ start)) {
             let owners = map.owners(REGION, key, copies);
             let distinct: BTreeSet<NodeId> = owners.iter().collect();
-            prop_assert_eq!(distinct.len(), copies.min(nodes.len()), "effective number of copies");
+            prop_assert_eq!(distinct.len(), copies.min(nodes.len()), "each copy must have its own owner, as far as there are nodes");
             prop_assert_eq!(owners.len(), map.copies(REGION, copies));
             let used: BTreeSet<&str> = owners.iter().map(|owner| zone_of(&nodes, owner)).collect();
             prop_assert_eq!(used.len(), zones.len().min(owners.len()));

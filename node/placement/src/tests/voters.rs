@@ -172,7 +172,7 @@ proptest! {
             }
             set = next;
         }
-        prop_assert_eq!(choose_voters(&nodes, &set, wanted), set, "it comes to an end");
+        prop_assert_eq!(choose_voters(&nodes, &set, wanted), set, "the choice of voters must converge");
         let mut reversed = nodes.clone();
         reversed.reverse();
         prop_assert_eq!(choose_voters(&reversed, &current, wanted), choose_voters(&nodes, &current, wanted));

@@ -360,7 +360,7 @@ mod tests {
             json(9, damaged),
         ];
         let text = all.concat();
-        assert_eq!(include_str!("envelopes.json"), text, "what is written now:\n{text}");
+        assert_eq!(include_str!("envelopes.json"), text, "the envelopes must match envelopes.json, but are:\n{text}");
     }
 
     #[test]
@@ -373,7 +373,7 @@ mod tests {
         }
         assert_eq!(read_id("no id"), None);
         let test = Envelope::test(&registrar(), "ops", AT);
-        assert!(read_id(&test.id).unwrap().1 > 1 << 57, "no event has it");
+        assert!(read_id(&test.id).unwrap().1 > 1 << 57, "a test event must have a number that no real event reaches");
         assert_eq!((test.source, test.detail_type), ("flotilla", "Flotilla Test"));
     }
 }

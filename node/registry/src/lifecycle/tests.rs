@@ -71,7 +71,11 @@ fn the_examples_from_the_aws_documentation_hold() {
 
     let images = [image(0, 10, &["alpha-1"]), image(1, 9, &["beta-1"]), image(2, 8, &["alpha-2", "beta-2"])];
     let both = older(&prefixes(r#""alpha","beta""#), "sinceImagePushed", 1);
-    assert_eq!(acted(&policy(&[rule(1, &both, EXPIRE)]), &images), [(2, 1)], "every entry of the list");
+    assert_eq!(
+        acted(&policy(&[rule(1, &both, EXPIRE)]), &images),
+        [(2, 1)],
+        "an image must match every prefix of the list"
+    );
     let patterns = r#""tagStatus":"tagged","tagPatternList":["*1","al*"]"#;
     let patterns = older(patterns, "sinceImagePushed", 1);
     assert_eq!(acted(&policy(&[rule(1, &patterns, EXPIRE)]), &images), [(0, 1)]);

@@ -63,7 +63,7 @@ mod tests {
         {
             assert!(parse(bad).is_none_or(|_| bad == "2026"), "{bad}");
         }
-        assert_eq!(parse("2026"), Some(Timestamp(2_026_000)), "a number is one of seconds");
+        assert_eq!(parse("2026"), Some(Timestamp(2_026_000)), "a bare number must be read as seconds, not as a year");
     }
 
     #[test]

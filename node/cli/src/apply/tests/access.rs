@@ -138,7 +138,7 @@ async fn users_roles_and_their_policies_are_created_once() {
         "+ BuildsDoNotCount AWS::ECR::PullTimeUpdateExclusion arn:aws:iam::123456789012:role/push\n",
         "10 to create\n",
     ] {
-        assert!(plan.contains(line), "{line} in {plan}");
+        assert!(plan.contains(line), "the plan must contain {line}: {plan}");
     }
     assert_eq!(context.changes(), Vec::<String>::new());
 

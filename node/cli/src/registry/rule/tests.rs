@@ -28,7 +28,7 @@ async fn adding_a_rule_with_a_secret_resolves_its_arn_and_warns_without_a_filter
     let rule = r#"{"ecrRepositoryPrefix": "private", "upstreamRegistryUrl": "ghcr.io", "credentialArn": "arn:s"}"#;
     let node = FakeNode::start(&[(200, r#"{"ARN": "arn:s", "Name": "ecr-pullthroughcache/g"}"#)]).await;
     let refused = execute_line(&node, &["rule", "add", "private", "ghcr.io", "--secret", "g"]).await.unwrap_err();
-    assert!(refused.to_string().contains("credentialArn"), "held against the contract: {refused}");
+    assert!(refused.to_string().contains("credentialArn"), "the client must validate the secret's ARN: {refused}");
     let arn = "arn:aws:secretsmanager:us-east-1:000000000000:secret:ecr-pullthroughcache/g-AbCd12";
     let secret = format!(r#"{{"ARN": "{arn}", "Name": "ecr-pullthroughcache/g"}}"#);
     let node = FakeNode::start(&[(200, &secret), (200, rule)]).await;
