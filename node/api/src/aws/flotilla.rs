@@ -26,31 +26,27 @@ use flotilla_aws::{
     validate::InvalidParameter,
 };
 use flotilla_oci::Tag;
-use flotilla_registry::{
-    access::{Action, Resource},
-    mapping::Namespace,
-    upstream,
-};
+use flotilla_registry::{mapping::Namespace, upstream};
 use flotilla_service::{Refreshed, Validation};
 
-use super::{Call, Failure, Handle, image_name::ImageName, repository, repository_resource};
+use super::{Call, Failure, calls, image_name::ImageName, repository};
 
-impl Handle for RefreshImage {
-    const ACTION: Action = Action("flotilla:RefreshImage");
-
-    fn resource(input: &RefreshImageInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
+calls! {
+    "flotilla" registry {
+        CheckImageReference: check_image_reference,
+    } repository {
+        RefreshImage: refresh_image,
     }
+}
 
-    async fn handle(call: Call<'_>, input: RefreshImageInput) -> Result<RefreshImageOutput, Failure> {
-        let name = repository("repositoryName", &input.repository_name)?;
-        let tag: Option<Tag> = input.image_tag.as_ref().map(|tag| tag.parse()).transpose().map_err(|_| {
-            InvalidParameter::new("imageTag", "must satisfy regular expression '[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}'")
-        })?;
-        let pull = &call.services().pull;
-        let refreshed = pull.refresh(call.permit, &pull.target(&name), tag.as_ref()).await?;
-        Ok(RefreshImageOutput { refreshed: refreshed.into_iter().map(refreshed_shape).collect() })
-    }
+async fn refresh_image(call: Call<'_>, input: RefreshImageInput) -> Result<RefreshImageOutput, Failure> {
+    let name = repository("repositoryName", &input.repository_name)?;
+    let tag: Option<Tag> = input.image_tag.as_ref().map(|tag| tag.parse()).transpose().map_err(|_| {
+        InvalidParameter::new("imageTag", "must satisfy regular expression '[a-zA-Z0-9_][a-zA-Z0-9._-]{0,127}'")
+    })?;
+    let pull = &call.services().pull;
+    let refreshed = pull.refresh(call.permit, &pull.target(&name), tag.as_ref()).await?;
+    Ok(RefreshImageOutput { refreshed: refreshed.into_iter().map(refreshed_shape).collect() })
 }
 
 fn refreshed_shape(refreshed: Refreshed) -> RefreshedImage {
@@ -70,32 +66,27 @@ fn refreshed_shape(refreshed: Refreshed) -> RefreshedImage {
     }
 }
 
-impl Handle for CheckImageReference {
-    const ACTION: Action = Action("flotilla:CheckImageReference");
-
-    fn resource(_: &CheckImageReferenceInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: CheckImageReferenceInput) -> Result<CheckImageReferenceOutput, Failure> {
-        let image = ImageName::parse(call, "name", &input.name)?;
-        let ns = input.ns.as_deref().map(|ns| {
-            let not_a_host = || InvalidParameter::new("ns", "must be a registry host with an optional port");
-            upstream::parse_host(ns).ok_or_else(not_a_host)
-        });
-        let ns = ns.transpose()?;
-        let namespace = ns.as_deref().map_or(image.namespace(), Namespace::Other);
-        let check = call.services().rules.check(call.permit, namespace, &image.name)?;
-        let rule = check.rule.as_ref();
-        Ok(CheckImageReferenceOutput {
-            repository_name: check.repository.to_string(),
-            ecr_repository_prefix: rule.map(|rule| rule.prefix.to_string()),
-            upstream_host: rule.map(|rule| rule.upstream_host.clone()),
-            upstream_name: check.upstream_name.map(|name| name.to_string()),
-            filtered: check.filtered,
-            template_prefix: check.template.map(|prefix| prefix.to_string()),
-            repository_exists: check.repository_exists,
-            notes: check.notes,
-        })
-    }
+async fn check_image_reference(
+    call: Call<'_>,
+    input: CheckImageReferenceInput,
+) -> Result<CheckImageReferenceOutput, Failure> {
+    let image = ImageName::parse(call, "name", &input.name)?;
+    let ns = input.ns.as_deref().map(|ns| {
+        let not_a_host = || InvalidParameter::new("ns", "must be a registry host with an optional port");
+        upstream::parse_host(ns).ok_or_else(not_a_host)
+    });
+    let ns = ns.transpose()?;
+    let namespace = ns.as_deref().map_or(image.namespace(), Namespace::Other);
+    let check = call.services().rules.check(call.permit, namespace, &image.name)?;
+    let rule = check.rule.as_ref();
+    Ok(CheckImageReferenceOutput {
+        repository_name: check.repository.to_string(),
+        ecr_repository_prefix: rule.map(|rule| rule.prefix.to_string()),
+        upstream_host: rule.map(|rule| rule.upstream_host.clone()),
+        upstream_name: check.upstream_name.map(|name| name.to_string()),
+        filtered: check.filtered,
+        template_prefix: check.template.map(|prefix| prefix.to_string()),
+        repository_exists: check.repository_exists,
+        notes: check.notes,
+    })
 }

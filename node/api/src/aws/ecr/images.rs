@@ -6,59 +6,53 @@ use flotilla_aws::{
     validate::{InvalidParameter, is_digest},
 };
 use flotilla_oci::{Digest, Name, Tag};
-use flotilla_registry::{
-    Refusal,
-    access::{Action, Resource},
-    image::ImageId,
-    scan::SeverityCounts,
-};
+use flotilla_registry::{Refusal, image::ImageId, scan::SeverityCounts};
 use flotilla_service::{ImageFilter, ImageView, ScanStatus, ServiceError};
 use flotilla_state::ArchiveRecord;
 
 use super::findings::{status_shape, summary_shape};
 use crate::aws::{
-    Call, Failure, Handle,
+    Call, Failure, calls,
     error::image_not_found,
     page::{Page, invalid_token, token},
-    repository, repository_resource,
+    repository,
 };
 
 pub(in crate::aws) mod batch;
 
-impl Handle for ListImages {
-    const ACTION: Action = Action("ecr:ListImages");
-
-    fn resource(input: &ListImagesInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
+calls! {
+    "ecr" registry {} repository {
+        ListImages: list_images,
+        DescribeImages: describe_images,
     }
+}
 
-    async fn handle(call: Call<'_>, input: ListImagesInput) -> Result<ListImagesOutput, Failure> {
-        call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let mut after = page.after.as_deref().map(ListEntry::parse).transpose()?;
-        if wants_activating(input.filter.as_ref().and_then(|filter| filter.image_status.as_deref())) {
-            call.services().repositories.get(call.permit, &name).await?;
-            return Ok(ListImagesOutput::default());
-        }
-        let filter = filter(input.filter.as_ref());
-        let mut entries = match &after {
-            Some(position) => remaining_tags(call, &name, filter, position).await?,
-            None => Vec::new(),
-        };
-        while entries.len() < page.fetch_count() {
-            let from = after.as_ref().map(|position| &position.digest);
-            let images = &call.services().images;
-            let (found, next) = images.list(call.permit, &name, filter, from, page.limit()).await?;
-            entries.extend(found.iter().flat_map(ListEntry::of));
-            let Some(digest) = next else { break };
-            after = Some(ListEntry { digest, tag: None });
-        }
-        let more = entries.len() > page.limit();
-        entries.truncate(page.limit());
-        let next_token = entries.last().filter(|_| more).map(|last| token::<Self>(call, &last.key())).transpose()?;
-        Ok(ListImagesOutput { image_ids: entries.into_iter().map(ListEntry::shape).collect(), next_token })
+async fn list_images(call: Call<'_>, input: ListImagesInput) -> Result<ListImagesOutput, Failure> {
+    call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let page = Page::read::<ListImages>(call, input.next_token.as_deref(), input.max_results)?;
+    let mut after = page.after.as_deref().map(ListEntry::parse).transpose()?;
+    if wants_activating(input.filter.as_ref().and_then(|filter| filter.image_status.as_deref())) {
+        call.services().repositories.get(call.permit, &name).await?;
+        return Ok(ListImagesOutput::default());
     }
+    let filter = filter(input.filter.as_ref());
+    let mut entries = match &after {
+        Some(position) => remaining_tags(call, &name, filter, position).await?,
+        None => Vec::new(),
+    };
+    while entries.len() < page.fetch_count() {
+        let from = after.as_ref().map(|position| &position.digest);
+        let images = &call.services().images;
+        let (found, next) = images.list(call.permit, &name, filter, from, page.limit()).await?;
+        entries.extend(found.iter().flat_map(ListEntry::of));
+        let Some(digest) = next else { break };
+        after = Some(ListEntry { digest, tag: None });
+    }
+    let more = entries.len() > page.limit();
+    entries.truncate(page.limit());
+    let next_token = entries.last().filter(|_| more).map(|last| token::<ListImages>(call, &last.key())).transpose()?;
+    Ok(ListImagesOutput { image_ids: entries.into_iter().map(ListEntry::shape).collect(), next_token })
 }
 
 /// One entry of a `ListImages` reply: an image with one of its tags, or an untagged image. Also serves as the paging
@@ -122,58 +116,50 @@ async fn remaining_tags(
     }
 }
 
-impl Handle for DescribeImages {
-    const ACTION: Action = Action("ecr:DescribeImages");
-
-    fn resource(input: &DescribeImagesInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: DescribeImagesInput) -> Result<DescribeImagesOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let images = &call.services().images;
-        let mut filter = filter(input.filter.as_ref());
-        let matches_nothing = wants_activating(input.filter.as_ref().and_then(|filter| filter.image_status.as_deref()));
-        let (found, next) = match input.image_ids {
-            Some(ids) => {
-                // An image requested by id is returned whether or not it is archived, unless the filter names a status.
-                if input.filter.is_none_or(|filter| filter.image_status.is_none()) {
-                    filter.archived = None;
-                }
-                // Look up the repository first, so that a missing repository is reported as such, and not as a missing
-                // image.
-                call.services().repositories.get(call.permit, &name).await?;
-                let ids = ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id));
-                let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
-                let mut found = images.describe(call.permit, &name, &ids).await?;
-                found.retain(|image| filter.passes(image));
-                (found, None)
+async fn describe_images(call: Call<'_>, input: DescribeImagesInput) -> Result<DescribeImagesOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let page = Page::read::<DescribeImages>(call, input.next_token.as_deref(), input.max_results)?;
+    let images = &call.services().images;
+    let mut filter = filter(input.filter.as_ref());
+    let matches_nothing = wants_activating(input.filter.as_ref().and_then(|filter| filter.image_status.as_deref()));
+    let (found, next) = match input.image_ids {
+        Some(ids) => {
+            // An image requested by id is returned whether or not it is archived, unless the filter names a status.
+            if input.filter.is_none_or(|filter| filter.image_status.is_none()) {
+                filter.archived = None;
             }
-            None => {
-                let after: Option<Digest> =
-                    page.after.as_ref().map(|digest| digest.parse()).transpose().map_err(|_| invalid_token())?;
-                images.list(call.permit, &name, filter, after.as_ref(), page.limit()).await?
-            }
-        };
-        if matches_nothing {
-            return Ok(DescribeImagesOutput::default());
+            // Look up the repository first, so that a missing repository is reported as such, and not as a missing
+            // image.
+            call.services().repositories.get(call.permit, &name).await?;
+            let ids = ids.iter().map(|id| image_id(id, &input.repository_name, &registry_id));
+            let ids = ids.collect::<Result<Vec<_>, Failure>>()?;
+            let mut found = images.describe(call.permit, &name, &ids).await?;
+            found.retain(|image| filter.passes(image));
+            (found, None)
         }
-        let shape = |image: ImageView| {
-            let scan = call.services().scans.status(call.permit, &name, &image.record)?;
-            let has_findings = |scan: &&ScanStatus| scan.is_complete() || scan.counts() != SeverityCounts::default();
-            Ok(ImageDetail {
-                image_scan_status: scan.as_ref().map(status_shape),
-                image_scan_findings_summary: scan.as_ref().filter(has_findings).and_then(summary_shape),
-                ..detail(image, &registry_id, &input.repository_name)
-            })
-        };
-        Ok(DescribeImagesOutput {
-            image_details: found.into_iter().map(shape).collect::<Result<_, ServiceError>>()?,
-            next_token: next.map(|digest| token::<Self>(call, &digest.to_string())).transpose()?,
-        })
+        None => {
+            let after: Option<Digest> =
+                page.after.as_ref().map(|digest| digest.parse()).transpose().map_err(|_| invalid_token())?;
+            images.list(call.permit, &name, filter, after.as_ref(), page.limit()).await?
+        }
+    };
+    if matches_nothing {
+        return Ok(DescribeImagesOutput::default());
     }
+    let shape = |image: ImageView| {
+        let scan = call.services().scans.status(call.permit, &name, &image.record)?;
+        let has_findings = |scan: &&ScanStatus| scan.is_complete() || scan.counts() != SeverityCounts::default();
+        Ok(ImageDetail {
+            image_scan_status: scan.as_ref().map(status_shape),
+            image_scan_findings_summary: scan.as_ref().filter(has_findings).and_then(summary_shape),
+            ..detail(image, &registry_id, &input.repository_name)
+        })
+    };
+    Ok(DescribeImagesOutput {
+        image_details: found.into_iter().map(shape).collect::<Result<_, ServiceError>>()?,
+        next_token: next.map(|digest| token::<DescribeImages>(call, &digest.to_string())).transpose()?,
+    })
 }
 
 /// Returns whether a filter asks for images that are being restored from the archive (`ACTIVATING`). Such a filter

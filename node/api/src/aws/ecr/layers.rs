@@ -26,7 +26,7 @@ use serde::Deserialize;
 
 use super::images::{archived, wants_activating};
 use crate::aws::{
-    AwsError, Call, Failure, Handle, OpenTo, page, page::Page, repository, repository_resource, shapes::distinct,
+    AwsError, Call, Failure, Handle, OpenTo, calls, page, page::Page, repository, repository_resource, shapes::distinct,
 };
 
 /// The part size recommended to clients, the same as in AWS.
@@ -42,18 +42,22 @@ const DIGEST_MISMATCH: &str = "ImageDigestDoesNotMatchException";
 const PULL_LAYER: [Action; 3] =
     [Action("ecr:GetDownloadUrlForLayer"), Action("ecr:BatchImportUpstreamImage"), Action("ecr:CreateRepository")];
 
-impl Handle for InitiateLayerUpload {
-    const ACTION: Action = Action("ecr:InitiateLayerUpload");
-
-    fn resource(input: &InitiateLayerUploadInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
+calls! {
+    "ecr" registry {} repository {
+        InitiateLayerUpload: initiate_layer_upload,
+        CompleteLayerUpload: complete_layer_upload,
+        BatchCheckLayerAvailability: batch_check_layer_availability,
+        GetDownloadUrlForLayer: get_download_url_for_layer,
     }
+}
 
-    async fn handle(call: Call<'_>, input: InitiateLayerUploadInput) -> Result<InitiateLayerUploadOutput, Failure> {
-        let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
-        let upload_id = call.services().push.begin(call.permit, &name).await?;
-        Ok(InitiateLayerUploadOutput { upload_id, part_size: PART_BYTES })
-    }
+async fn initiate_layer_upload(
+    call: Call<'_>,
+    input: InitiateLayerUploadInput,
+) -> Result<InitiateLayerUploadOutput, Failure> {
+    let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
+    let upload_id = call.services().push.begin(call.permit, &name).await?;
+    Ok(InitiateLayerUploadOutput { upload_id, part_size: PART_BYTES })
 }
 
 impl Handle for UploadLayerPart {
@@ -103,117 +107,95 @@ impl Handle for UploadLayerPart {
     }
 }
 
-impl Handle for CompleteLayerUpload {
-    const ACTION: Action = Action("ecr:CompleteLayerUpload");
-
-    fn resource(input: &CompleteLayerUploadInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: CompleteLayerUploadInput) -> Result<CompleteLayerUploadOutput, Failure> {
-        let (registry_id, name) =
-            existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?;
-        let digests = input.layer_digests.iter().map(|text| digest("layerDigests", text, "InvalidLayerException"));
-        let digests = digests.collect::<Result<Vec<_>, _>>()?;
-        let digest = digests.first().ok_or_else(|| InvalidParameter::new("layerDigests", "must not be empty"))?;
-        let push = &call.services().push;
-        match push.status(call.permit, &name, &input.upload_id).await {
-            Ok(ByteLen(0)) => {
-                let text = "The specified layer upload does not contain any layer parts";
-                return Err(AwsError::new(ErrorCode("EmptyUploadException"), text).into());
-            }
-            Ok(_) => {
-                if call.services().images.layer(call.permit, &name, digest).await?.is_some() {
-                    push.cancel(call.permit, &name, &input.upload_id).await?;
-                    let text = format!("The layer with digest '{digest}' already exists in the repository");
-                    return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());
-                }
-            }
-            // An unknown upload is not an error yet, because this call may be a retry. The first attempt may have
-            // closed the upload, and then failed to record the layer or to reply. `finish` below handles that case.
-            Err(ServiceError::Push(PushError::UnknownUpload)) => {}
-            Err(error) => return Err(error.into()),
+async fn complete_layer_upload(
+    call: Call<'_>,
+    input: CompleteLayerUploadInput,
+) -> Result<CompleteLayerUploadOutput, Failure> {
+    let (registry_id, name) = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?;
+    let digests = input.layer_digests.iter().map(|text| digest("layerDigests", text, "InvalidLayerException"));
+    let digests = digests.collect::<Result<Vec<_>, _>>()?;
+    let digest = digests.first().ok_or_else(|| InvalidParameter::new("layerDigests", "must not be empty"))?;
+    let push = &call.services().push;
+    match push.status(call.permit, &name, &input.upload_id).await {
+        Ok(ByteLen(0)) => {
+            let text = "The specified layer upload does not contain any layer parts";
+            return Err(AwsError::new(ErrorCode("EmptyUploadException"), text).into());
         }
-        let finished = push.finish(call.permit, &name, &input.upload_id, digest, None, Bytes::new().into()).await;
-        finished.map_err(|error| upload_failure(error, &input.upload_id, &name, &registry_id))?;
-        Ok(CompleteLayerUploadOutput {
-            registry_id,
-            repository_name: input.repository_name,
-            upload_id: input.upload_id,
-            layer_digest: digest.to_string(),
-        })
+        Ok(_) => {
+            if call.services().images.layer(call.permit, &name, digest).await?.is_some() {
+                push.cancel(call.permit, &name, &input.upload_id).await?;
+                let text = format!("The layer with digest '{digest}' already exists in the repository");
+                return Err(AwsError::new(ErrorCode("LayerAlreadyExistsException"), text).into());
+            }
+        }
+        // An unknown upload is not an error yet, because this call may be a retry. The first attempt may have
+        // closed the upload, and then failed to record the layer or to reply. `finish` below handles that case.
+        Err(ServiceError::Push(PushError::UnknownUpload)) => {}
+        Err(error) => return Err(error.into()),
     }
+    let finished = push.finish(call.permit, &name, &input.upload_id, digest, None, Bytes::new().into()).await;
+    finished.map_err(|error| upload_failure(error, &input.upload_id, &name, &registry_id))?;
+    Ok(CompleteLayerUploadOutput {
+        registry_id,
+        repository_name: input.repository_name,
+        upload_id: input.upload_id,
+        layer_digest: digest.to_string(),
+    })
 }
 
-impl Handle for BatchCheckLayerAvailability {
-    const ACTION: Action = Action("ecr:BatchCheckLayerAvailability");
-
-    fn resource(input: &BatchCheckLayerAvailabilityInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: BatchCheckLayerAvailabilityInput,
-    ) -> Result<BatchCheckLayerAvailabilityOutput, Failure> {
-        let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
-        let mut output = BatchCheckLayerAvailabilityOutput::default();
-        let requested = distinct(input.layer_digests, String::clone);
-        let digests: Vec<Digest> = requested.iter().filter_map(|text| text.parse().ok()).collect();
-        let layers = call.services().images.layers(call.permit, &name, &digests).await?;
-        for layer_digest in requested {
-            let Ok(digest) = layer_digest.parse::<Digest>() else {
-                let (code, reason) = match layer_digest.is_empty() {
-                    true => ("MissingLayerDigest", "The layer digest is missing"),
-                    false => ("InvalidLayerDigest", "The layer digest is invalid"),
-                };
-                let (failure_code, failure_reason) = (code.to_owned(), reason.to_owned());
-                output.failures.push(LayerFailure { layer_digest, failure_code, failure_reason });
-                continue;
+async fn batch_check_layer_availability(
+    call: Call<'_>,
+    input: BatchCheckLayerAvailabilityInput,
+) -> Result<BatchCheckLayerAvailabilityOutput, Failure> {
+    let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
+    let mut output = BatchCheckLayerAvailabilityOutput::default();
+    let requested = distinct(input.layer_digests, String::clone);
+    let digests: Vec<Digest> = requested.iter().filter_map(|text| text.parse().ok()).collect();
+    let layers = call.services().images.layers(call.permit, &name, &digests).await?;
+    for layer_digest in requested {
+        let Ok(digest) = layer_digest.parse::<Digest>() else {
+            let (code, reason) = match layer_digest.is_empty() {
+                true => ("MissingLayerDigest", "The layer digest is missing"),
+                false => ("InvalidLayerDigest", "The layer digest is invalid"),
             };
-            let layer = layers.get(&digest);
-            let availability = match layer {
-                Some(layer) if layer.is_archived => "ARCHIVED",
-                Some(_) => "AVAILABLE",
-                None => "UNAVAILABLE",
-            };
-            output.layers.push(Layer {
-                layer_digest,
-                layer_availability: availability.to_owned(),
-                layer_size: layer.map(|layer| layer.size.0),
-                media_type: layer.and_then(|layer| layer.media_type.clone()).map(|media_type| media_type.0),
-            });
-        }
-        Ok(output)
+            let (failure_code, failure_reason) = (code.to_owned(), reason.to_owned());
+            output.failures.push(LayerFailure { layer_digest, failure_code, failure_reason });
+            continue;
+        };
+        let layer = layers.get(&digest);
+        let availability = match layer {
+            Some(layer) if layer.is_archived => "ARCHIVED",
+            Some(_) => "AVAILABLE",
+            None => "UNAVAILABLE",
+        };
+        output.layers.push(Layer {
+            layer_digest,
+            layer_availability: availability.to_owned(),
+            layer_size: layer.map(|layer| layer.size.0),
+            media_type: layer.and_then(|layer| layer.media_type.clone()).map(|media_type| media_type.0),
+        });
     }
+    Ok(output)
 }
 
-impl Handle for GetDownloadUrlForLayer {
-    const ACTION: Action = Action("ecr:GetDownloadUrlForLayer");
-
-    fn resource(input: &GetDownloadUrlForLayerInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: GetDownloadUrlForLayerInput,
-    ) -> Result<GetDownloadUrlForLayerOutput, Failure> {
-        let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
-        let digest = digest("layerDigest", &input.layer_digest, "LayersNotFoundException")?;
-        // A cached image can have layers that nobody has pulled yet. So check for the layer as the registry API does
-        // for a HEAD request, which asks the upstream if necessary.
-        let (access, pull) = (&call.services().access, &call.services().pull);
-        let allowed =
-            access.allow_pull(call.permit.caller(), &PULL_LAYER, pull.target(&name), RequestedContent::Blob(&digest));
-        let (permit, target) = allowed.await?;
-        let found = pull.blob_len(permit, &target, &digest).await;
-        found.map_err(|error| upstream_failure(call, &error, "UnableToGetUpstreamLayerException"))?;
-        let token = call.services().access.layer_token(call.permit, &name, &digest).await?;
-        let parameter = crate::app_state::LAYER_TOKEN;
-        let download_url = format!("{}/v2/{name}/blobs/{digest}?{parameter}={token}", call.context.origin);
-        Ok(GetDownloadUrlForLayerOutput { download_url, layer_digest: digest.to_string() })
-    }
+async fn get_download_url_for_layer(
+    call: Call<'_>,
+    input: GetDownloadUrlForLayerInput,
+) -> Result<GetDownloadUrlForLayerOutput, Failure> {
+    let name = existing_repository(call, input.registry_id.as_deref(), &input.repository_name).await?.1;
+    let digest = digest("layerDigest", &input.layer_digest, "LayersNotFoundException")?;
+    // A cached image can have layers that nobody has pulled yet. So check for the layer as the registry API does
+    // for a HEAD request, which asks the upstream if necessary.
+    let (access, pull) = (&call.services().access, &call.services().pull);
+    let allowed =
+        access.allow_pull(call.permit.caller(), &PULL_LAYER, pull.target(&name), RequestedContent::Blob(&digest));
+    let (permit, target) = allowed.await?;
+    let found = pull.blob_len(permit, &target, &digest).await;
+    found.map_err(|error| upstream_failure(call, &error, "UnableToGetUpstreamLayerException"))?;
+    let token = call.services().access.layer_token(call.permit, &name, &digest).await?;
+    let parameter = crate::app_state::LAYER_TOKEN;
+    let download_url = format!("{}/v2/{name}/blobs/{digest}?{parameter}={token}", call.context.origin);
+    Ok(GetDownloadUrlForLayerOutput { download_url, layer_digest: digest.to_string() })
 }
 
 impl Handle for PutImage {

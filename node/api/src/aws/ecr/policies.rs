@@ -19,99 +19,75 @@ use flotilla_registry::{
 use flotilla_service::{Caller, SimulatedDecision};
 
 use crate::aws::{
-    Call, Failure, Handle, Row,
+    Call, Failure, Handle, Row, calls,
     flotilla::images::explain::{parse_source_ip, resolve_principal},
-    repository, repository_resource,
+    repository,
 };
 
-impl Handle for SetRepositoryPolicy {
-    const ACTION: Action = Action("ecr:SetRepositoryPolicy");
-
-    fn resource(input: &SetRepositoryPolicyInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: SetRepositoryPolicyInput) -> Result<SetRepositoryPolicyOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let policy_text = input.policy_text.unwrap_or_default();
-        check_repository_policy(&policy_text)?;
-        call.services().policies.set(call.permit, &name, policy_text.clone(), input.force).await?;
-        Ok(SetRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
+calls! {
+    "ecr" registry {
+        PutRegistryPolicy: put_registry_policy,
+        GetRegistryPolicy: get_registry_policy,
+        DeleteRegistryPolicy: delete_registry_policy,
+    } repository {
+        SetRepositoryPolicy: set_repository_policy,
+        GetRepositoryPolicy: get_repository_policy,
+        DeleteRepositoryPolicy: delete_repository_policy,
     }
 }
 
-impl Handle for GetRepositoryPolicy {
-    const ACTION: Action = Action("ecr:GetRepositoryPolicy");
-
-    fn resource(input: &GetRepositoryPolicyInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: GetRepositoryPolicyInput) -> Result<GetRepositoryPolicyOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let policy_text = call.services().policies.get(call.permit, &name).await?;
-        Ok(GetRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
-    }
+async fn set_repository_policy(
+    call: Call<'_>,
+    input: SetRepositoryPolicyInput,
+) -> Result<SetRepositoryPolicyOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let policy_text = input.policy_text.unwrap_or_default();
+    check_repository_policy(&policy_text)?;
+    call.services().policies.set(call.permit, &name, policy_text.clone(), input.force).await?;
+    Ok(SetRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
 }
 
-impl Handle for DeleteRepositoryPolicy {
-    const ACTION: Action = Action("ecr:DeleteRepositoryPolicy");
-
-    fn resource(input: &DeleteRepositoryPolicyInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: DeleteRepositoryPolicyInput,
-    ) -> Result<DeleteRepositoryPolicyOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let policy_text = call.services().policies.delete(call.permit, &name).await?;
-        Ok(DeleteRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
-    }
+async fn get_repository_policy(
+    call: Call<'_>,
+    input: GetRepositoryPolicyInput,
+) -> Result<GetRepositoryPolicyOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let policy_text = call.services().policies.get(call.permit, &name).await?;
+    Ok(GetRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
 }
 
-impl Handle for PutRegistryPolicy {
-    const ACTION: Action = Action("ecr:PutRegistryPolicy");
-
-    fn resource(_: &PutRegistryPolicyInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: PutRegistryPolicyInput) -> Result<PutRegistryPolicyOutput, Failure> {
-        let policy_text = input.policy_text.unwrap_or_default();
-        call.services().policies.put_registry(call.permit, policy_text.clone()).await?;
-        Ok(PutRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
-    }
+async fn delete_repository_policy(
+    call: Call<'_>,
+    input: DeleteRepositoryPolicyInput,
+) -> Result<DeleteRepositoryPolicyOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let policy_text = call.services().policies.delete(call.permit, &name).await?;
+    Ok(DeleteRepositoryPolicyOutput { registry_id, repository_name: input.repository_name, policy_text })
 }
 
-impl Handle for GetRegistryPolicy {
-    const ACTION: Action = Action("ecr:GetRegistryPolicy");
-
-    fn resource(_: &GetRegistryPolicyInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, _: GetRegistryPolicyInput) -> Result<GetRegistryPolicyOutput, Failure> {
-        let policy_text = call.services().policies.registry(call.permit).await?;
-        Ok(GetRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
-    }
+async fn put_registry_policy(
+    call: Call<'_>,
+    input: PutRegistryPolicyInput,
+) -> Result<PutRegistryPolicyOutput, Failure> {
+    let policy_text = input.policy_text.unwrap_or_default();
+    call.services().policies.put_registry(call.permit, policy_text.clone()).await?;
+    Ok(PutRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
 }
 
-impl Handle for DeleteRegistryPolicy {
-    const ACTION: Action = Action("ecr:DeleteRegistryPolicy");
+async fn get_registry_policy(call: Call<'_>, _: GetRegistryPolicyInput) -> Result<GetRegistryPolicyOutput, Failure> {
+    let policy_text = call.services().policies.registry(call.permit).await?;
+    Ok(GetRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
+}
 
-    fn resource(_: &DeleteRegistryPolicyInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, _: DeleteRegistryPolicyInput) -> Result<DeleteRegistryPolicyOutput, Failure> {
-        let policy_text = call.services().policies.delete_registry(call.permit).await?;
-        Ok(DeleteRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
-    }
+async fn delete_registry_policy(
+    call: Call<'_>,
+    _: DeleteRegistryPolicyInput,
+) -> Result<DeleteRegistryPolicyOutput, Failure> {
+    let policy_text = call.services().policies.delete_registry(call.permit).await?;
+    Ok(DeleteRegistryPolicyOutput { registry_id: call.app.account_id(), policy_text })
 }
 
 impl Handle for SimulatePolicy {

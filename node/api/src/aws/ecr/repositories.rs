@@ -16,10 +16,20 @@ use flotilla_registry::{
 use flotilla_service::NewRepository;
 
 use crate::aws::{
-    Call, Failure, Handle,
+    Call, Failure, Handle, calls,
     page::{Page, invalid_token, token},
     repository, repository_resource, shapes,
 };
+
+calls! {
+    "ecr" registry {
+        DescribeRepositories: describe_repositories,
+    } repository {
+        DeleteRepository: delete_repository,
+        PutImageTagMutability: put_image_tag_mutability,
+        PutImageScanningConfiguration: put_image_scanning_configuration,
+    }
+}
 
 impl Handle for CreateRepository {
     const ACTION: Action = Action("ecr:CreateRepository");
@@ -47,97 +57,70 @@ impl Handle for CreateRepository {
     }
 }
 
-impl Handle for DescribeRepositories {
-    const ACTION: Action = Action("ecr:DescribeRepositories");
-
-    fn resource(_: &DescribeRepositoriesInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: DescribeRepositoriesInput) -> Result<DescribeRepositoriesOutput, Failure> {
-        let repositories = &call.services().repositories;
-        if let Some(names) = input.repository_names {
-            let mut found = Vec::with_capacity(names.len());
-            for name in shapes::distinct(names, String::clone) {
-                call.registry_of(input.registry_id.as_deref(), &name)?;
-                let name = repository("repositoryNames", &name)?;
-                let resource = Resource::Repository(name.clone());
-                call.services().access.allow(call.permit.caller(), Self::ACTION, &resource).await?;
-                found.push(call.repository_shape(&repositories.get(call.permit, &name).await?));
-            }
-            return Ok(DescribeRepositoriesOutput { repositories: found, next_token: None });
+async fn describe_repositories(
+    call: Call<'_>,
+    input: DescribeRepositoriesInput,
+) -> Result<DescribeRepositoriesOutput, Failure> {
+    let repositories = &call.services().repositories;
+    if let Some(names) = input.repository_names {
+        let mut found = Vec::with_capacity(names.len());
+        for name in shapes::distinct(names, String::clone) {
+            call.registry_of(input.registry_id.as_deref(), &name)?;
+            let name = repository("repositoryNames", &name)?;
+            let resource = Resource::Repository(name.clone());
+            call.services().access.allow(call.permit.caller(), DescribeRepositories::ACTION, &resource).await?;
+            found.push(call.repository_shape(&repositories.get(call.permit, &name).await?));
         }
-        call.registry(input.registry_id.as_deref())?;
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let after: Option<Name> =
-            page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
-        let (found, next) = repositories.list(call.permit, after.as_ref(), page.limit()).await?;
-        let next_token = next.map(|name| token::<Self>(call, name.as_str())).transpose()?;
-        Ok(DescribeRepositoriesOutput {
-            repositories: found.iter().map(|repository| call.repository_shape(repository)).collect(),
-            next_token,
-        })
+        return Ok(DescribeRepositoriesOutput { repositories: found, next_token: None });
     }
+    call.registry(input.registry_id.as_deref())?;
+    let page = Page::read::<DescribeRepositories>(call, input.next_token.as_deref(), input.max_results)?;
+    let after: Option<Name> = page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
+    let (found, next) = repositories.list(call.permit, after.as_ref(), page.limit()).await?;
+    let next_token = next.map(|name| token::<DescribeRepositories>(call, name.as_str())).transpose()?;
+    Ok(DescribeRepositoriesOutput {
+        repositories: found.iter().map(|repository| call.repository_shape(repository)).collect(),
+        next_token,
+    })
 }
 
-impl Handle for DeleteRepository {
-    const ACTION: Action = Action("ecr:DeleteRepository");
-
-    fn resource(input: &DeleteRepositoryInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: DeleteRepositoryInput) -> Result<DeleteRepositoryOutput, Failure> {
-        call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let deleted = call.services().repositories.delete(call.permit, &name, input.force).await?;
-        Ok(DeleteRepositoryOutput { repository: call.repository_shape(&deleted) })
-    }
+async fn delete_repository(call: Call<'_>, input: DeleteRepositoryInput) -> Result<DeleteRepositoryOutput, Failure> {
+    call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let deleted = call.services().repositories.delete(call.permit, &name, input.force).await?;
+    Ok(DeleteRepositoryOutput { repository: call.repository_shape(&deleted) })
 }
 
-impl Handle for PutImageTagMutability {
-    const ACTION: Action = Action("ecr:PutImageTagMutability");
-
-    fn resource(input: &PutImageTagMutabilityInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: PutImageTagMutabilityInput) -> Result<PutImageTagMutabilityOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let mode = Some(input.image_tag_mutability.as_str());
-        let mutability = shapes::mutability(mode, input.image_tag_mutability_exclusion_filters);
-        let changed = call.services().repositories.put_mutability(call.permit, &name, mutability).await?;
-        let (image_tag_mutability, image_tag_mutability_exclusion_filters) =
-            shapes::mutability_shape(&changed.settings.mutability);
-        Ok(PutImageTagMutabilityOutput {
-            registry_id,
-            repository_name: input.repository_name,
-            image_tag_mutability,
-            image_tag_mutability_exclusion_filters,
-        })
-    }
+async fn put_image_tag_mutability(
+    call: Call<'_>,
+    input: PutImageTagMutabilityInput,
+) -> Result<PutImageTagMutabilityOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let mode = Some(input.image_tag_mutability.as_str());
+    let mutability = shapes::mutability(mode, input.image_tag_mutability_exclusion_filters);
+    let changed = call.services().repositories.put_mutability(call.permit, &name, mutability).await?;
+    let (image_tag_mutability, image_tag_mutability_exclusion_filters) =
+        shapes::mutability_shape(&changed.settings.mutability);
+    Ok(PutImageTagMutabilityOutput {
+        registry_id,
+        repository_name: input.repository_name,
+        image_tag_mutability,
+        image_tag_mutability_exclusion_filters,
+    })
 }
 
-impl Handle for PutImageScanningConfiguration {
-    const ACTION: Action = Action("ecr:PutImageScanningConfiguration");
-
-    fn resource(input: &PutImageScanningConfigurationInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: PutImageScanningConfigurationInput,
-    ) -> Result<PutImageScanningConfigurationOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let scan_on_push = input.image_scanning_configuration.unwrap_or_default().scan_on_push;
-        let changed = call.services().repositories.put_scan_on_push(call.permit, &name, scan_on_push).await?;
-        Ok(PutImageScanningConfigurationOutput {
-            registry_id,
-            repository_name: input.repository_name,
-            image_scanning_configuration: ImageScanningConfiguration { scan_on_push: changed.settings.scan_on_push },
-        })
-    }
+async fn put_image_scanning_configuration(
+    call: Call<'_>,
+    input: PutImageScanningConfigurationInput,
+) -> Result<PutImageScanningConfigurationOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let scan_on_push = input.image_scanning_configuration.unwrap_or_default().scan_on_push;
+    let changed = call.services().repositories.put_scan_on_push(call.permit, &name, scan_on_push).await?;
+    Ok(PutImageScanningConfigurationOutput {
+        registry_id,
+        repository_name: input.repository_name,
+        image_scanning_configuration: ImageScanningConfiguration { scan_on_push: changed.settings.scan_on_push },
+    })
 }

@@ -14,7 +14,6 @@ use flotilla_aws::{
 use flotilla_base::Timestamp;
 use flotilla_registry::{
     Prefix, Refusal,
-    access::{Action, Resource},
     repository::{Encryption, Mutability, RepositorySettings},
     template::{Scenario, Template},
 };
@@ -23,155 +22,130 @@ use flotilla_state::{TemplateSettingsUpdate, TemplateUpdate};
 
 use super::policies::check_repository_policy;
 use crate::aws::{
-    AwsError, Call, Failure, Handle,
+    AwsError, Call, Failure, calls,
     page::Page,
     shapes,
     shapes::{Filters, encryption, encryption_shape, mutability, mutability_shape, prefix, prefixes},
 };
 
-impl Handle for CreateRepositoryCreationTemplate {
-    const ACTION: Action = Action("ecr:CreateRepositoryCreationTemplate");
+calls! {
+    "ecr" registry {
+        CreateRepositoryCreationTemplate: create_repository_creation_template,
+        DescribeRepositoryCreationTemplates: describe_repository_creation_templates,
+        UpdateRepositoryCreationTemplate: update_repository_creation_template,
+        DeleteRepositoryCreationTemplate: delete_repository_creation_template,
+    } repository {}
+}
 
-    fn resource(_: &CreateRepositoryCreationTemplateInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
+async fn create_repository_creation_template(
+    call: Call<'_>,
+    input: CreateRepositoryCreationTemplateInput,
+) -> Result<CreateRepositoryCreationTemplateOutput, Failure> {
+    let policy = non_empty(input.repository_policy);
+    let lifecycle = non_empty(input.lifecycle_policy);
+    policy.as_deref().map(check_repository_policy).transpose()?;
+    lifecycle.as_deref().map(|text| call.services().lifecycle.check(text)).transpose()?;
+    let mode = input.image_tag_mutability.as_deref();
+    let template = Template {
+        prefix: prefix("prefix", &input.prefix)?,
+        description: non_empty(input.description),
+        settings: RepositorySettings {
+            mutability: mutability(mode, input.image_tag_mutability_exclusion_filters),
+            scan_on_push: input.image_scanning_configuration.is_some_and(|scanning| scanning.scan_on_push),
+            encryption: call.services().keys.assign(call.permit, encryption(input.encryption_configuration)).await?,
+            resource_tags: shapes::resource_tags(input.resource_tags.unwrap_or_default())?,
+            policy,
+            lifecycle,
+        },
+        applied_for: scenarios(&input.applied_for.unwrap_or_default()),
+        custom_role_arn: non_empty(input.custom_role_arn),
+        // The timestamps are set when the change is applied.
+        created_at: Timestamp(0),
+        updated_at: Timestamp(0),
+    };
+    let template = call.services().templates.create(call.permit, template).await?;
+    Ok(CreateRepositoryCreationTemplateOutput {
+        registry_id: call.app.account_id(),
+        repository_creation_template: shape(template),
+    })
+}
 
-    async fn handle(
-        call: Call<'_>,
-        input: CreateRepositoryCreationTemplateInput,
-    ) -> Result<CreateRepositoryCreationTemplateOutput, Failure> {
-        let policy = non_empty(input.repository_policy);
-        let lifecycle = non_empty(input.lifecycle_policy);
-        policy.as_deref().map(check_repository_policy).transpose()?;
-        lifecycle.as_deref().map(|text| call.services().lifecycle.check(text)).transpose()?;
-        let mode = input.image_tag_mutability.as_deref();
-        let template = Template {
-            prefix: prefix("prefix", &input.prefix)?,
-            description: non_empty(input.description),
-            settings: RepositorySettings {
-                mutability: mutability(mode, input.image_tag_mutability_exclusion_filters),
-                scan_on_push: input.image_scanning_configuration.is_some_and(|scanning| scanning.scan_on_push),
-                encryption: call
-                    .services()
-                    .keys
-                    .assign(call.permit, encryption(input.encryption_configuration))
-                    .await?,
-                resource_tags: shapes::resource_tags(input.resource_tags.unwrap_or_default())?,
-                policy,
-                lifecycle,
+async fn describe_repository_creation_templates(
+    call: Call<'_>,
+    input: DescribeRepositoryCreationTemplatesInput,
+) -> Result<DescribeRepositoryCreationTemplatesOutput, Failure> {
+    // A missing or empty list of prefixes means all templates.
+    let named = input.prefixes.filter(|prefixes| !prefixes.is_empty());
+    let next_token = input.next_token.as_deref();
+    validate::no_paging_with("prefixes", named.is_some(), next_token, input.max_results)?;
+    let page = Page::read::<DescribeRepositoryCreationTemplates>(call, next_token, input.max_results)?;
+    let named = prefixes("prefixes", named.as_deref())?;
+    let templates = &call.services().templates;
+    let found = templates.describe(call.permit, named.as_deref(), page.after.as_deref(), page.fetch_count());
+    let mut found = found.await?;
+    let next_token = if named.is_some() {
+        None
+    } else {
+        page.truncate::<DescribeRepositoryCreationTemplates, _>(call, &mut found, |template| {
+            template.prefix.to_string()
+        })?
+    };
+    Ok(DescribeRepositoryCreationTemplatesOutput {
+        registry_id: call.app.account_id(),
+        repository_creation_templates: found.into_iter().map(shape).collect(),
+        next_token,
+    })
+}
+
+/// Leaves absent members unchanged, and clears those that are set to an empty string.
+async fn update_repository_creation_template(
+    call: Call<'_>,
+    input: UpdateRepositoryCreationTemplateInput,
+) -> Result<UpdateRepositoryCreationTemplateOutput, Failure> {
+    let prefix = prefix("prefix", &input.prefix)?;
+    let policy = input.repository_policy.map(|text| non_empty(Some(text)));
+    let lifecycle = input.lifecycle_policy.map(|text| non_empty(Some(text)));
+    policy.iter().flatten().try_for_each(|text| check_repository_policy(text))?;
+    lifecycle.iter().flatten().try_for_each(|text| call.services().lifecycle.check(text).map(drop))?;
+    let mode = input.image_tag_mutability.as_deref();
+    let filters = input.image_tag_mutability_exclusion_filters;
+    let update = TemplateUpdate {
+        description: input.description.map(|text| non_empty(Some(text))),
+        settings: TemplateSettingsUpdate {
+            mutability: match (mode, filters) {
+                (None, Some(filters)) => Some(with_stored_mode(call, &prefix, filters).await?),
+                (None, None) => None,
+                (Some(_), filters) => Some(mutability(mode, filters)),
             },
-            applied_for: scenarios(&input.applied_for.unwrap_or_default()),
-            custom_role_arn: non_empty(input.custom_role_arn),
-            // The timestamps are set when the change is applied.
-            created_at: Timestamp(0),
-            updated_at: Timestamp(0),
-        };
-        let template = call.services().templates.create(call.permit, template).await?;
-        Ok(CreateRepositoryCreationTemplateOutput {
-            registry_id: call.app.account_id(),
-            repository_creation_template: shape(template),
-        })
+            encryption: updated_encryption(call, &prefix, input.encryption_configuration).await?,
+            resource_tags: input.resource_tags.map(shapes::resource_tags).transpose()?,
+            policy,
+            lifecycle,
+        },
+        applied_for: input.applied_for.as_deref().map(scenarios),
+        custom_role_arn: input.custom_role_arn.map(|arn| non_empty(Some(arn))),
+        prefix,
+    };
+    if let Some(scanning) = input.image_scanning_configuration {
+        call.services().templates.put_scan_on_push(call.permit, &update.prefix, scanning.scan_on_push).await?;
     }
+    let template = call.services().templates.update(call.permit, update).await?;
+    Ok(UpdateRepositoryCreationTemplateOutput {
+        registry_id: call.app.account_id(),
+        repository_creation_template: shape(template),
+    })
 }
 
-impl Handle for DescribeRepositoryCreationTemplates {
-    const ACTION: Action = Action("ecr:DescribeRepositoryCreationTemplates");
-
-    fn resource(_: &DescribeRepositoryCreationTemplatesInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: DescribeRepositoryCreationTemplatesInput,
-    ) -> Result<DescribeRepositoryCreationTemplatesOutput, Failure> {
-        // A missing or empty list of prefixes means all templates.
-        let named = input.prefixes.filter(|prefixes| !prefixes.is_empty());
-        let next_token = input.next_token.as_deref();
-        validate::no_paging_with("prefixes", named.is_some(), next_token, input.max_results)?;
-        let page = Page::read::<Self>(call, next_token, input.max_results)?;
-        let named = prefixes("prefixes", named.as_deref())?;
-        let templates = &call.services().templates;
-        let found = templates.describe(call.permit, named.as_deref(), page.after.as_deref(), page.fetch_count());
-        let mut found = found.await?;
-        let next_token = if named.is_some() {
-            None
-        } else {
-            page.truncate::<Self, _>(call, &mut found, |template| template.prefix.to_string())?
-        };
-        Ok(DescribeRepositoryCreationTemplatesOutput {
-            registry_id: call.app.account_id(),
-            repository_creation_templates: found.into_iter().map(shape).collect(),
-            next_token,
-        })
-    }
-}
-
-impl Handle for UpdateRepositoryCreationTemplate {
-    const ACTION: Action = Action("ecr:UpdateRepositoryCreationTemplate");
-
-    fn resource(_: &UpdateRepositoryCreationTemplateInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    /// Leaves absent members unchanged, and clears those that are set to an empty string.
-    async fn handle(
-        call: Call<'_>,
-        input: UpdateRepositoryCreationTemplateInput,
-    ) -> Result<UpdateRepositoryCreationTemplateOutput, Failure> {
-        let prefix = prefix("prefix", &input.prefix)?;
-        let policy = input.repository_policy.map(|text| non_empty(Some(text)));
-        let lifecycle = input.lifecycle_policy.map(|text| non_empty(Some(text)));
-        policy.iter().flatten().try_for_each(|text| check_repository_policy(text))?;
-        lifecycle.iter().flatten().try_for_each(|text| call.services().lifecycle.check(text).map(drop))?;
-        let mode = input.image_tag_mutability.as_deref();
-        let filters = input.image_tag_mutability_exclusion_filters;
-        let update = TemplateUpdate {
-            description: input.description.map(|text| non_empty(Some(text))),
-            settings: TemplateSettingsUpdate {
-                mutability: match (mode, filters) {
-                    (None, Some(filters)) => Some(with_stored_mode(call, &prefix, filters).await?),
-                    (None, None) => None,
-                    (Some(_), filters) => Some(mutability(mode, filters)),
-                },
-                encryption: updated_encryption(call, &prefix, input.encryption_configuration).await?,
-                resource_tags: input.resource_tags.map(shapes::resource_tags).transpose()?,
-                policy,
-                lifecycle,
-            },
-            applied_for: input.applied_for.as_deref().map(scenarios),
-            custom_role_arn: input.custom_role_arn.map(|arn| non_empty(Some(arn))),
-            prefix,
-        };
-        if let Some(scanning) = input.image_scanning_configuration {
-            call.services().templates.put_scan_on_push(call.permit, &update.prefix, scanning.scan_on_push).await?;
-        }
-        let template = call.services().templates.update(call.permit, update).await?;
-        Ok(UpdateRepositoryCreationTemplateOutput {
-            registry_id: call.app.account_id(),
-            repository_creation_template: shape(template),
-        })
-    }
-}
-
-impl Handle for DeleteRepositoryCreationTemplate {
-    const ACTION: Action = Action("ecr:DeleteRepositoryCreationTemplate");
-
-    fn resource(_: &DeleteRepositoryCreationTemplateInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: DeleteRepositoryCreationTemplateInput,
-    ) -> Result<DeleteRepositoryCreationTemplateOutput, Failure> {
-        let prefix = prefix("prefix", &input.prefix)?;
-        let template = call.services().templates.delete(call.permit, &prefix).await?;
-        Ok(DeleteRepositoryCreationTemplateOutput {
-            registry_id: call.app.account_id(),
-            repository_creation_template: shape(template),
-        })
-    }
+async fn delete_repository_creation_template(
+    call: Call<'_>,
+    input: DeleteRepositoryCreationTemplateInput,
+) -> Result<DeleteRepositoryCreationTemplateOutput, Failure> {
+    let prefix = prefix("prefix", &input.prefix)?;
+    let template = call.services().templates.delete(call.permit, &prefix).await?;
+    Ok(DeleteRepositoryCreationTemplateOutput {
+        registry_id: call.app.account_id(),
+        repository_creation_template: shape(template),
+    })
 }
 
 /// Resolves the key that an update gives. Tools send every setting again, so a key that the template already names is

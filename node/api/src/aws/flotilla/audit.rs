@@ -6,8 +6,10 @@ use flotilla_base::Timestamp;
 use flotilla_registry::access::{Action, Resource};
 use flotilla_service::{self as service, AuditPosition, AuditQuery};
 
-use super::{Call, Failure, Handle};
-use crate::aws::page::{Page, invalid_token};
+use crate::aws::{
+    Call, Failure, Handle,
+    page::{Page, invalid_token},
+};
 
 impl Handle for ListAuditRecords {
     const ACTION: Action = Action("flotilla:ListAuditRecords");

@@ -12,7 +12,13 @@ use flotilla_base::ByteLen;
 use flotilla_registry::access::{Action, Resource};
 use flotilla_storage::{self as storage, BlobTotals, EvictionGoal};
 
-use super::super::{Call, Failure, Handle, shapes::prefix};
+use super::super::{Call, Failure, Handle, calls, shapes::prefix};
+
+calls! {
+    "flotilla" registry {
+        PutCacheBudget: put_cache_budget,
+    } repository {}
+}
 
 impl Handle for DescribeCache {
     const ACTION: Action = Action("flotilla:DescribeCache");
@@ -52,18 +58,10 @@ impl Handle for EvictCache {
     }
 }
 
-impl Handle for PutCacheBudget {
-    const ACTION: Action = Action("flotilla:PutCacheBudget");
-
-    fn resource(_: &PutCacheBudgetInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: PutCacheBudgetInput) -> Result<PutCacheBudgetOutput, Failure> {
-        let prefix = prefix("ecrRepositoryPrefix", &input.ecr_repository_prefix)?;
-        call.services().rules.set_budget(call.permit, &prefix, input.max_bytes.map(ByteLen)).await?;
-        Ok(PutCacheBudgetOutput { ecr_repository_prefix: prefix.to_string(), max_bytes: input.max_bytes })
-    }
+async fn put_cache_budget(call: Call<'_>, input: PutCacheBudgetInput) -> Result<PutCacheBudgetOutput, Failure> {
+    let prefix = prefix("ecrRepositoryPrefix", &input.ecr_repository_prefix)?;
+    call.services().rules.set_budget(call.permit, &prefix, input.max_bytes.map(ByteLen)).await?;
+    Ok(PutCacheBudgetOutput { ecr_repository_prefix: prefix.to_string(), max_bytes: input.max_bytes })
 }
 
 fn node_shape(cache: admin::NodeCache) -> NodeCache {

@@ -11,7 +11,7 @@ use flotilla_base::Secret;
 use flotilla_registry::access::{Action, Resource};
 use flotilla_service::{EventPage, EventRuleOptions, EventRuleView, ServiceError};
 
-use super::{Call, Failure, Handle};
+use crate::aws::{Call, Failure, Handle};
 
 const DEFAULT_PAGE_SIZE: usize = 100;
 

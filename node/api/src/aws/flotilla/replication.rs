@@ -1,27 +1,24 @@
 //! Reporting the replication backlog of each region.
 
-use flotilla_aws::{
-    flotilla::{
-        DescribeReplication, DescribeReplicationInput, DescribeReplicationOutput, ReplicatedRegion, ReplicationFailures,
-    },
-    validate::InvalidParameter,
+use flotilla_aws::flotilla::{
+    DescribeReplication, DescribeReplicationInput, DescribeReplicationOutput, ReplicatedRegion, ReplicationFailures,
 };
-use flotilla_registry::access::{Action, Resource};
 use flotilla_service::RegionBacklog;
 
-use super::super::{Call, Failure, Handle};
+use super::super::{Call, Failure, calls};
 
-impl Handle for DescribeReplication {
-    const ACTION: Action = Action("flotilla:DescribeReplication");
+calls! {
+    "flotilla" registry {
+        DescribeReplication: describe_replication,
+    } repository {}
+}
 
-    fn resource(_: &DescribeReplicationInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, _: DescribeReplicationInput) -> Result<DescribeReplicationOutput, Failure> {
-        let backlogs = call.services().replications.backlogs(call.permit).await?;
-        Ok(DescribeReplicationOutput { regions: backlogs.into_iter().map(shape).collect() })
-    }
+async fn describe_replication(
+    call: Call<'_>,
+    _: DescribeReplicationInput,
+) -> Result<DescribeReplicationOutput, Failure> {
+    let backlogs = call.services().replications.backlogs(call.permit).await?;
+    Ok(DescribeReplicationOutput { regions: backlogs.into_iter().map(shape).collect() })
 }
 
 fn shape(backlog: RegionBacklog) -> ReplicatedRegion {

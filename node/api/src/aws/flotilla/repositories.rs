@@ -1,11 +1,7 @@
 //! Listing repositories together with their tags and policies in one call.
 
-use flotilla_aws::{
-    flotilla::{
-        DescribeRepositorySettings, DescribeRepositorySettingsInput, DescribeRepositorySettingsOutput,
-        RepositorySettings,
-    },
-    validate::InvalidParameter,
+use flotilla_aws::flotilla::{
+    DescribeRepositorySettings, DescribeRepositorySettingsInput, DescribeRepositorySettingsOutput, RepositorySettings,
 };
 use flotilla_oci::Name;
 use flotilla_registry::{
@@ -15,44 +11,41 @@ use flotilla_registry::{
 };
 
 use super::super::{
-    Call, Failure, Handle,
+    Call, Failure, calls,
     page::{Page, invalid_token, token},
     repository, shapes,
 };
 
-impl Handle for DescribeRepositorySettings {
-    const ACTION: Action = Action("flotilla:DescribeRepositorySettings");
+calls! {
+    "flotilla" registry {
+        DescribeRepositorySettings: describe_repository_settings,
+    } repository {}
+}
 
-    fn resource(_: &DescribeRepositorySettingsInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: DescribeRepositorySettingsInput,
-    ) -> Result<DescribeRepositorySettingsOutput, Failure> {
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let after: Option<Name> =
-            page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
-        let (services, mut repository_settings) = (call.services(), Vec::new());
-        let (found, next) = match &input.repository_name {
-            Some(name) => {
-                // A listing shows only the repositories that the caller may describe.
-                let name = repository("repositoryName", name)?;
-                let on = Resource::Repository(name.clone());
-                services.access.allow(call.permit.caller(), Action("ecr:DescribeRepositories"), &on).await?;
-                (vec![services.repositories.get(call.permit, &name).await?], None)
-            }
-            None => services.repositories.list(call.permit, after.as_ref(), page.limit()).await?,
-        };
-        for repository in found {
-            repository_settings.push(shape(call, repository).await);
+async fn describe_repository_settings(
+    call: Call<'_>,
+    input: DescribeRepositorySettingsInput,
+) -> Result<DescribeRepositorySettingsOutput, Failure> {
+    let page = Page::read::<DescribeRepositorySettings>(call, input.next_token.as_deref(), input.max_results)?;
+    let after: Option<Name> = page.after.as_ref().map(|name| name.parse()).transpose().map_err(|_| invalid_token())?;
+    let (services, mut repository_settings) = (call.services(), Vec::new());
+    let (found, next) = match &input.repository_name {
+        Some(name) => {
+            // A listing shows only the repositories that the caller may describe.
+            let name = repository("repositoryName", name)?;
+            let on = Resource::Repository(name.clone());
+            services.access.allow(call.permit.caller(), Action("ecr:DescribeRepositories"), &on).await?;
+            (vec![services.repositories.get(call.permit, &name).await?], None)
         }
-        Ok(DescribeRepositorySettingsOutput {
-            repository_settings,
-            next_token: next.map(|name| token::<Self>(call, name.as_str())).transpose()?,
-        })
+        None => services.repositories.list(call.permit, after.as_ref(), page.limit()).await?,
+    };
+    for repository in found {
+        repository_settings.push(shape(call, repository).await);
     }
+    Ok(DescribeRepositorySettingsOutput {
+        repository_settings,
+        next_token: next.map(|name| token::<DescribeRepositorySettings>(call, name.as_str())).transpose()?,
+    })
 }
 
 async fn shape(call: Call<'_>, repository: Repository) -> RepositorySettings {

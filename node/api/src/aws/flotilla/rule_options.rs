@@ -9,61 +9,56 @@ use flotilla_aws::{
         DescribeCacheRuleOptionsInput, DescribeCacheRuleOptionsOutput, OptionsToSet, PutCacheRuleOptions,
         PutCacheRuleOptionsInput, PutCacheRuleOptionsOutput,
     },
-    validate::InvalidParameter,
 };
 use flotilla_base::ByteLen;
 use flotilla_registry::{
-    Glob,
-    access::{Action, Resource},
-    cache_rule,
+    Glob, cache_rule,
     document::{OnUpstreamMissing, PrefetchMode},
 };
 use flotilla_service::{CacheRuleContentUpdate, CacheRuleOptionsUpdate};
 
 use crate::aws::{
-    Call, Failure, Handle,
+    Call, Failure, calls,
     ecr::cache_rules,
     page::Page,
     shapes::{prefix, prefixes},
 };
 
-impl Handle for PutCacheRuleOptions {
-    const ACTION: Action = Action("flotilla:PutCacheRuleOptions");
-
-    fn resource(_: &PutCacheRuleOptionsInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: PutCacheRuleOptionsInput) -> Result<PutCacheRuleOptionsOutput, Failure> {
-        let prefix = prefix("ecrRepositoryPrefix", &input.ecr_repository_prefix)?;
-        let rules = &call.services().rules;
-        let (content, prefetch) = (content_update(&input.options), prefetch_mode(&input.options));
-        let (rule, options) = rules.update_options(call.permit, &prefix, update(input.options)).await?;
-        rules.update_content(call.permit, &prefix, &content).await?;
-        if let Some(mode) = prefetch {
-            call.services().prefetch.set_mode(call.permit, &prefix, mode).await?;
-        }
-        options_shape(call, rule, options)
-    }
+calls! {
+    "flotilla" registry {
+        PutCacheRuleOptions: put_cache_rule_options,
+        CreateCacheRule: create_cache_rule,
+        DescribeCacheRuleOptions: describe_cache_rule_options,
+    } repository {}
 }
 
-impl Handle for CreateCacheRule {
-    const ACTION: Action = Action("flotilla:CreateCacheRule");
-
-    fn resource(_: &CreateCacheRuleInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
+async fn put_cache_rule_options(
+    call: Call<'_>,
+    input: PutCacheRuleOptionsInput,
+) -> Result<PutCacheRuleOptionsOutput, Failure> {
+    let prefix = prefix("ecrRepositoryPrefix", &input.ecr_repository_prefix)?;
+    let rules = &call.services().rules;
+    let (content, prefetch) = (content_update(&input.options), prefetch_mode(&input.options));
+    let (rule, options) = rules.update_options(call.permit, &prefix, update(input.options)).await?;
+    rules.update_content(call.permit, &prefix, &content).await?;
+    if let Some(mode) = prefetch {
+        call.services().prefetch.set_mode(call.permit, &prefix, mode).await?;
     }
+    options_shape(call, rule, options)
+}
 
-    async fn handle(call: Call<'_>, input: CreateCacheRuleInput) -> Result<CreatePullThroughCacheRuleOutput, Failure> {
-        let (content, prefetch) = (content_update(&input.options), prefetch_mode(&input.options));
-        let created = cache_rules::create(call, input.rule, update(input.options)).await?;
-        let prefix = prefix("ecrRepositoryPrefix", &created.ecr_repository_prefix)?;
-        call.services().rules.update_content(call.permit, &prefix, &content).await?;
-        if let Some(mode) = prefetch {
-            call.services().prefetch.set_mode(call.permit, &prefix, mode).await?;
-        }
-        Ok(created)
+async fn create_cache_rule(
+    call: Call<'_>,
+    input: CreateCacheRuleInput,
+) -> Result<CreatePullThroughCacheRuleOutput, Failure> {
+    let (content, prefetch) = (content_update(&input.options), prefetch_mode(&input.options));
+    let created = cache_rules::create(call, input.rule, update(input.options)).await?;
+    let prefix = prefix("ecrRepositoryPrefix", &created.ecr_repository_prefix)?;
+    call.services().rules.update_content(call.permit, &prefix, &content).await?;
+    if let Some(mode) = prefetch {
+        call.services().prefetch.set_mode(call.permit, &prefix, mode).await?;
     }
+    Ok(created)
 }
 
 fn prefetch_mode(options: &OptionsToSet) -> Option<PrefetchMode> {
@@ -95,31 +90,23 @@ fn update(options: OptionsToSet) -> CacheRuleOptionsUpdate {
     }
 }
 
-impl Handle for DescribeCacheRuleOptions {
-    const ACTION: Action = Action("flotilla:DescribeCacheRuleOptions");
-
-    fn resource(_: &DescribeCacheRuleOptionsInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(
-        call: Call<'_>,
-        input: DescribeCacheRuleOptionsInput,
-    ) -> Result<DescribeCacheRuleOptionsOutput, Failure> {
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let named = prefixes("ecrRepositoryPrefixes", input.ecr_repository_prefixes.as_deref())?;
-        let rules = &call.services().rules;
-        let found = rules.describe(call.permit, named.as_deref(), page.after.as_deref(), page.fetch_count());
-        let mut found = found.await?;
-        let next_token = if named.is_some() {
-            None
-        } else {
-            page.truncate::<Self, _>(call, &mut found, |rule| rule.prefix.to_string())?
-        };
-        let with_options = rules.with_options(call.permit, found);
-        let shown = with_options.into_iter().map(|(rule, options)| options_shape(call, rule, options));
-        Ok(DescribeCacheRuleOptionsOutput { cache_rule_options: shown.collect::<Result<_, _>>()?, next_token })
-    }
+async fn describe_cache_rule_options(
+    call: Call<'_>,
+    input: DescribeCacheRuleOptionsInput,
+) -> Result<DescribeCacheRuleOptionsOutput, Failure> {
+    let page = Page::read::<DescribeCacheRuleOptions>(call, input.next_token.as_deref(), input.max_results)?;
+    let named = prefixes("ecrRepositoryPrefixes", input.ecr_repository_prefixes.as_deref())?;
+    let rules = &call.services().rules;
+    let found = rules.describe(call.permit, named.as_deref(), page.after.as_deref(), page.fetch_count());
+    let mut found = found.await?;
+    let next_token = if named.is_some() {
+        None
+    } else {
+        page.truncate::<DescribeCacheRuleOptions, _>(call, &mut found, |rule| rule.prefix.to_string())?
+    };
+    let with_options = rules.with_options(call.permit, found);
+    let shown = with_options.into_iter().map(|(rule, options)| options_shape(call, rule, options));
+    Ok(DescribeCacheRuleOptionsOutput { cache_rule_options: shown.collect::<Result<_, _>>()?, next_token })
 }
 
 fn options_shape(

@@ -1,89 +1,60 @@
 //! Stacks: the records of which resources `flotilla apply` manages.
 
-use flotilla_aws::{
-    flotilla::{
-        DeleteStack, DeleteStackInput, DeleteStackOutput, GetStack, GetStackInput, GetStackOutput, ListStacks,
-        ListStacksInput, ListStacksOutput, PutStack, PutStackInput, PutStackOutput, StackResource, StackSummary,
-    },
-    validate::InvalidParameter,
+use flotilla_aws::flotilla::{
+    DeleteStack, DeleteStackInput, DeleteStackOutput, GetStack, GetStackInput, GetStackOutput, ListStacks,
+    ListStacksInput, ListStacksOutput, PutStack, PutStackInput, PutStackOutput, StackResource, StackSummary,
 };
-use flotilla_registry::{
-    access::{Action, Resource},
-    document,
-};
+use flotilla_registry::document;
 
-use super::super::{Call, Failure, Handle};
+use super::super::{Call, Failure, calls};
 
-impl Handle for GetStack {
-    const ACTION: Action = Action("flotilla:GetStack");
-
-    fn resource(_: &GetStackInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: GetStackInput) -> Result<GetStackOutput, Failure> {
-        let stack = call.services().stacks.get(call.permit, &input.stack_name).await?;
-        let shape = |resource: document::StackResource| StackResource {
-            logical_id: resource.logical_id,
-            resource_type: resource.kind,
-            physical_id: resource.physical_id,
-            retain: resource.retain,
-            adopted: resource.adopted,
-            force: resource.force,
-        };
-        Ok(GetStackOutput { version: stack.version, resources: stack.resources.into_iter().map(shape).collect() })
-    }
+calls! {
+    "flotilla" registry {
+        GetStack: get_stack,
+        PutStack: put_stack,
+        DeleteStack: delete_stack,
+        ListStacks: list_stacks,
+    } repository {}
 }
 
-impl Handle for PutStack {
-    const ACTION: Action = Action("flotilla:PutStack");
-
-    fn resource(_: &PutStackInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: PutStackInput) -> Result<PutStackOutput, Failure> {
-        let resource = |shape: StackResource| document::StackResource {
-            logical_id: shape.logical_id,
-            kind: shape.resource_type,
-            physical_id: shape.physical_id,
-            retain: shape.retain,
-            adopted: shape.adopted,
-            force: shape.force,
-        };
-        let resources = input.resources.into_iter().map(resource).collect();
-        let version = call.services().stacks.put(call.permit, &input.stack_name, input.version, resources).await?;
-        Ok(PutStackOutput { version })
-    }
+async fn get_stack(call: Call<'_>, input: GetStackInput) -> Result<GetStackOutput, Failure> {
+    let stack = call.services().stacks.get(call.permit, &input.stack_name).await?;
+    let shape = |resource: document::StackResource| StackResource {
+        logical_id: resource.logical_id,
+        resource_type: resource.kind,
+        physical_id: resource.physical_id,
+        retain: resource.retain,
+        adopted: resource.adopted,
+        force: resource.force,
+    };
+    Ok(GetStackOutput { version: stack.version, resources: stack.resources.into_iter().map(shape).collect() })
 }
 
-impl Handle for DeleteStack {
-    const ACTION: Action = Action("flotilla:DeleteStack");
-
-    fn resource(_: &DeleteStackInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: DeleteStackInput) -> Result<DeleteStackOutput, Failure> {
-        call.services().stacks.delete(call.permit, &input.stack_name, input.version).await?;
-        Ok(DeleteStackOutput {})
-    }
+async fn put_stack(call: Call<'_>, input: PutStackInput) -> Result<PutStackOutput, Failure> {
+    let resource = |shape: StackResource| document::StackResource {
+        logical_id: shape.logical_id,
+        kind: shape.resource_type,
+        physical_id: shape.physical_id,
+        retain: shape.retain,
+        adopted: shape.adopted,
+        force: shape.force,
+    };
+    let resources = input.resources.into_iter().map(resource).collect();
+    let version = call.services().stacks.put(call.permit, &input.stack_name, input.version, resources).await?;
+    Ok(PutStackOutput { version })
 }
 
-impl Handle for ListStacks {
-    const ACTION: Action = Action("flotilla:ListStacks");
+async fn delete_stack(call: Call<'_>, input: DeleteStackInput) -> Result<DeleteStackOutput, Failure> {
+    call.services().stacks.delete(call.permit, &input.stack_name, input.version).await?;
+    Ok(DeleteStackOutput {})
+}
 
-    fn resource(_: &ListStacksInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, _: ListStacksInput) -> Result<ListStacksOutput, Failure> {
-        let stacks = call.services().stacks.list(call.permit)?;
-        let shape = |stack: flotilla_service::StackSummary| StackSummary {
-            stack_name: stack.name,
-            resource_count: stack.resources,
-            updated_at: stack.changed_at.seconds(),
-        };
-        Ok(ListStacksOutput { stacks: stacks.into_iter().map(shape).collect() })
-    }
+async fn list_stacks(call: Call<'_>, _: ListStacksInput) -> Result<ListStacksOutput, Failure> {
+    let stacks = call.services().stacks.list(call.permit)?;
+    let shape = |stack: flotilla_service::StackSummary| StackSummary {
+        stack_name: stack.name,
+        resource_count: stack.resources,
+        updated_at: stack.changed_at.seconds(),
+    };
+    Ok(ListStacksOutput { stacks: stacks.into_iter().map(shape).collect() })
 }

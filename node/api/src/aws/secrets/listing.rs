@@ -1,42 +1,34 @@
-use flotilla_aws::{
-    secretsmanager::{Filter, ListSecrets, ListSecretsInput, ListSecretsOutput, SecretListEntry},
-    validate::InvalidParameter,
-};
-use flotilla_registry::{
-    access::{Action, Resource},
-    secret::Secret,
-};
+use flotilla_aws::secretsmanager::{Filter, ListSecrets, ListSecretsInput, ListSecretsOutput, SecretListEntry};
+use flotilla_registry::secret::Secret;
 
 use super::{
-    super::{Call, Failure, Handle, page::Page, shapes::resource_tags_shape},
+    super::{Call, Failure, calls, page::Page, shapes::resource_tags_shape},
     stages,
 };
 
-impl Handle for ListSecrets {
-    const ACTION: Action = Action("secretsmanager:ListSecrets");
+calls! {
+    "secretsmanager" registry {
+        ListSecrets: list_secrets,
+    } repository {}
+}
 
-    fn resource(_: &ListSecretsInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
+async fn list_secrets(call: Call<'_>, input: ListSecretsInput) -> Result<ListSecretsOutput, Failure> {
+    let page = Page::read::<ListSecrets>(call, input.next_token.as_deref(), input.max_results)?;
+    let (filters, deleted) = (input.filters.unwrap_or_default(), input.include_planned_deletion == Some(true));
+    let is_match = |secret: &Secret| {
+        (deleted || !secret.is_deleted()) && filters.iter().all(|filter| matches_filter(filter, secret))
+    };
+    let mut secrets = call.services().secrets.list(call.permit, is_match)?;
+    let descending = input.sort_order.as_deref() == Some("desc");
+    if descending {
+        secrets.reverse();
     }
-
-    async fn handle(call: Call<'_>, input: ListSecretsInput) -> Result<ListSecretsOutput, Failure> {
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let (filters, deleted) = (input.filters.unwrap_or_default(), input.include_planned_deletion == Some(true));
-        let is_match = |secret: &Secret| {
-            (deleted || !secret.is_deleted()) && filters.iter().all(|filter| matches_filter(filter, secret))
-        };
-        let mut secrets = call.services().secrets.list(call.permit, is_match)?;
-        let descending = input.sort_order.as_deref() == Some("desc");
-        if descending {
-            secrets.reverse();
-        }
-        if let Some(after) = &page.after {
-            secrets.retain(|secret| if descending { secret.name < *after } else { secret.name > *after });
-        }
-        let next_token = page.truncate::<Self, _>(call, &mut secrets, |secret| secret.name.clone())?;
-        let entry = |secret| entry(call, secret);
-        Ok(ListSecretsOutput { secret_list: secrets.into_iter().map(entry).collect(), next_token })
+    if let Some(after) = &page.after {
+        secrets.retain(|secret| if descending { secret.name < *after } else { secret.name > *after });
     }
+    let next_token = page.truncate::<ListSecrets, _>(call, &mut secrets, |secret| secret.name.clone())?;
+    let entry = |secret| entry(call, secret);
+    Ok(ListSecretsOutput { secret_list: secrets.into_iter().map(entry).collect(), next_token })
 }
 
 fn entry(call: Call<'_>, secret: Secret) -> SecretListEntry {

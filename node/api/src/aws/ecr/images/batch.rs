@@ -5,20 +5,16 @@ use flotilla_aws::{
         BatchDeleteImage, BatchDeleteImageInput, BatchDeleteImageOutput, BatchGetImage, BatchGetImageInput,
         BatchGetImageOutput, Image, ImageFailure, ImageIdentifier, failure,
     },
-    validate::{InvalidParameter, is_digest},
+    validate::is_digest,
 };
 use flotilla_oci::Reference;
-use flotilla_registry::{
-    Refusal,
-    access::{Action, Resource},
-    image::ImageId,
-};
+use flotilla_registry::{Refusal, access::Action, image::ImageId};
 use flotilla_service::{ObjectionKind, RequestedContent, ServiceError};
 use flotilla_state::ImageDeletion;
 use flotilla_transfer::TransferError;
 use flotilla_upstream::UpstreamError;
 
-use crate::aws::{Call, Failure, Handle, repository, repository_resource, shapes::distinct};
+use crate::aws::{Call, Failure, calls, repository, shapes::distinct};
 
 /// The failure code and the message reported for one image.
 type FailureReason = (&'static str, &'static str);
@@ -36,135 +32,118 @@ const MAX_REPLY_BYTES: usize = 16 << 20;
 const REPLY_FULL: FailureReason =
     (failure::IMAGE_INACCESSIBLE, "The reply is full; ask for this image in another call");
 
-impl Handle for BatchGetImage {
-    const ACTION: Action = Action("ecr:BatchGetImage");
-
-    fn resource(input: &BatchGetImageInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    /// Returns the requested manifests. If a cache rule covers the repository, this works like a pull, so it may import
-    /// images from the upstream.
-    async fn handle(call: Call<'_>, input: BatchGetImageInput) -> Result<BatchGetImageOutput, Failure> {
-        let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let covered = call.services().pull.target(&name);
-        let actions = ["ecr:BatchGetImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"].map(Action);
-        if covered.origin.is_none() && input.image_ids.iter().all(|id| parse(id).is_err()) {
-            // No id is valid, so the loop below looks nothing up. Check here that the repository exists, so that a
-            // missing one still fails the call.
-            call.services().repositories.get(call.permit, &name).await?;
-        }
-        let mut output = BatchGetImageOutput::default();
-        let mut left_bytes = MAX_REPLY_BYTES;
-        for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
-            let id = match parse(&requested) {
-                // An earlier manifest did not fit into the reply, so skip all remaining images without fetching them.
-                // Smaller manifests might still fit, but they should not overtake an image that was requested first.
-                Ok(_) if left_bytes == 0 => {
-                    output.failures.push(failed(requested, REPLY_FULL));
-                    continue;
-                }
-                Ok(id) => id,
-                Err(cause) => {
-                    output.failures.push(failed(requested, cause));
-                    continue;
-                }
-            };
-            let reference = match (&id.tag, id.digest) {
-                (None, Some(digest)) => Some(Reference::Digest(digest)),
-                _ => None,
-            };
-            let sought = reference.as_ref().map_or(RequestedContent::Nothing, RequestedContent::Manifest);
-            let allowed = call.services().access.allow_pull(call.permit.caller(), &actions, covered.clone(), sought);
-            let (permit, target) = allowed.await?;
-            let found = match call.services().images.get(permit, &target, &id).await {
-                Ok(found) => found,
-                Err(ServiceError::KeyUnusable(failure_reason) | ServiceError::KeyUnreachable(failure_reason)) => {
-                    output
-                        .failures
-                        .push(ImageFailure { failure_reason, ..failed(requested, (failure::KMS_ERROR, "")) });
-                    continue;
-                }
-                Err(error) => {
-                    output.failures.push(failed(requested, classify_error(&id, error)?));
-                    continue;
-                }
-            };
-            match left_bytes.checked_sub(found.manifest.len()) {
-                Some(left) => left_bytes = left,
-                None => {
-                    left_bytes = 0;
-                    output.failures.push(failed(requested, REPLY_FULL));
-                    continue;
-                }
-            }
-            let Ok(manifest) = String::from_utf8(found.manifest.to_vec()) else {
-                let reason = "the manifest is not valid UTF-8 and cannot be returned in JSON";
-                output.failures.push(failed(requested, (failure::IMAGE_INACCESSIBLE, reason)));
-                continue;
-            };
-            output.images.push(Image {
-                registry_id: registry_id.clone(),
-                repository_name: input.repository_name.clone(),
-                image_id: ImageIdentifier {
-                    image_digest: Some(found.digest.to_string()),
-                    image_tag: requested.image_tag,
-                },
-                image_manifest: manifest,
-                image_manifest_media_type: Some(found.media_type.0),
-            });
-        }
-        Ok(output)
+calls! {
+    "ecr" registry {} repository {
+        BatchGetImage: batch_get_image,
+        BatchDeleteImage: batch_delete_image,
     }
 }
 
-impl Handle for BatchDeleteImage {
-    const ACTION: Action = Action("ecr:BatchDeleteImage");
-
-    fn resource(input: &BatchDeleteImageInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: BatchDeleteImageInput) -> Result<BatchDeleteImageOutput, Failure> {
-        call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
-        let name = repository("repositoryName", &input.repository_name)?;
-        let requested: Vec<_> = input.image_ids.into_iter().map(|id| (parse(&id), id)).collect();
-        let valid: Vec<ImageId> = requested.iter().filter_map(|(parsed, _)| parsed.as_ref().ok().cloned()).collect();
-        // Check that the repository exists. `delete` below would notice that too, but is not called if no id is valid.
+/// Returns the requested manifests. If a cache rule covers the repository, this works like a pull, so it may import
+/// images from the upstream.
+async fn batch_get_image(call: Call<'_>, input: BatchGetImageInput) -> Result<BatchGetImageOutput, Failure> {
+    let registry_id = call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let covered = call.services().pull.target(&name);
+    let actions = ["ecr:BatchGetImage", "ecr:BatchImportUpstreamImage", "ecr:CreateRepository"].map(Action);
+    if covered.origin.is_none() && input.image_ids.iter().all(|id| parse(id).is_err()) {
+        // No id is valid, so the loop below looks nothing up. Check here that the repository exists, so that a
+        // missing one still fails the call.
         call.services().repositories.get(call.permit, &name).await?;
-        let deletions = if valid.is_empty() {
-            Vec::new()
-        } else {
-            call.services().images.delete(call.permit, &name, valid).await?
-        };
-        let mut deletions = deletions.into_iter();
-        let mut output = BatchDeleteImageOutput::default();
-        for (parsed, id) in requested {
-            let cause = match parsed {
-                Err(cause) => cause,
-                Ok(_) => match deletions.next() {
-                    Some(ImageDeletion::Deleted { digest, tags }) => {
-                        let shape = |image_tag| ImageIdentifier { image_digest: Some(digest.to_string()), image_tag };
-                        if tags.is_empty() {
-                            output.image_ids.push(shape(None));
-                        }
-                        output.image_ids.extend(tags.iter().map(|tag| shape(Some(tag.to_string()))));
-                        continue;
-                    }
-                    Some(ImageDeletion::NotFound) => NOT_FOUND,
-                    Some(ImageDeletion::TagDoesNotMatchDigest) => TAG_MISMATCH,
-                    Some(ImageDeletion::ReferencedByList) => {
-                        (failure::IMAGE_REFERENCED_BY_MANIFEST_LIST, "Requested image referenced by manifest list")
-                    }
-                    Some(ImageDeletion::MissingDigestAndTag) => MISSING,
-                    None => return Err(ServiceError::Unexpected("fewer deletions than images").into()),
-                },
-            };
-            output.failures.push(failed(id, cause));
-        }
-        Ok(output)
     }
+    let mut output = BatchGetImageOutput::default();
+    let mut left_bytes = MAX_REPLY_BYTES;
+    for requested in distinct(input.image_ids, |id| (id.image_digest.clone(), id.image_tag.clone())) {
+        let id = match parse(&requested) {
+            // An earlier manifest did not fit into the reply, so skip all remaining images without fetching them.
+            // Smaller manifests might still fit, but they should not overtake an image that was requested first.
+            Ok(_) if left_bytes == 0 => {
+                output.failures.push(failed(requested, REPLY_FULL));
+                continue;
+            }
+            Ok(id) => id,
+            Err(cause) => {
+                output.failures.push(failed(requested, cause));
+                continue;
+            }
+        };
+        let reference = match (&id.tag, id.digest) {
+            (None, Some(digest)) => Some(Reference::Digest(digest)),
+            _ => None,
+        };
+        let sought = reference.as_ref().map_or(RequestedContent::Nothing, RequestedContent::Manifest);
+        let allowed = call.services().access.allow_pull(call.permit.caller(), &actions, covered.clone(), sought);
+        let (permit, target) = allowed.await?;
+        let found = match call.services().images.get(permit, &target, &id).await {
+            Ok(found) => found,
+            Err(ServiceError::KeyUnusable(failure_reason) | ServiceError::KeyUnreachable(failure_reason)) => {
+                output.failures.push(ImageFailure { failure_reason, ..failed(requested, (failure::KMS_ERROR, "")) });
+                continue;
+            }
+            Err(error) => {
+                output.failures.push(failed(requested, classify_error(&id, error)?));
+                continue;
+            }
+        };
+        match left_bytes.checked_sub(found.manifest.len()) {
+            Some(left) => left_bytes = left,
+            None => {
+                left_bytes = 0;
+                output.failures.push(failed(requested, REPLY_FULL));
+                continue;
+            }
+        }
+        let Ok(manifest) = String::from_utf8(found.manifest.to_vec()) else {
+            let reason = "the manifest is not valid UTF-8 and cannot be returned in JSON";
+            output.failures.push(failed(requested, (failure::IMAGE_INACCESSIBLE, reason)));
+            continue;
+        };
+        output.images.push(Image {
+            registry_id: registry_id.clone(),
+            repository_name: input.repository_name.clone(),
+            image_id: ImageIdentifier { image_digest: Some(found.digest.to_string()), image_tag: requested.image_tag },
+            image_manifest: manifest,
+            image_manifest_media_type: Some(found.media_type.0),
+        });
+    }
+    Ok(output)
+}
+
+async fn batch_delete_image(call: Call<'_>, input: BatchDeleteImageInput) -> Result<BatchDeleteImageOutput, Failure> {
+    call.registry_of(input.registry_id.as_deref(), &input.repository_name)?;
+    let name = repository("repositoryName", &input.repository_name)?;
+    let requested: Vec<_> = input.image_ids.into_iter().map(|id| (parse(&id), id)).collect();
+    let valid: Vec<ImageId> = requested.iter().filter_map(|(parsed, _)| parsed.as_ref().ok().cloned()).collect();
+    // Check that the repository exists. `delete` below would notice that too, but is not called if no id is valid.
+    call.services().repositories.get(call.permit, &name).await?;
+    let deletions =
+        if valid.is_empty() { Vec::new() } else { call.services().images.delete(call.permit, &name, valid).await? };
+    let mut deletions = deletions.into_iter();
+    let mut output = BatchDeleteImageOutput::default();
+    for (parsed, id) in requested {
+        let cause = match parsed {
+            Err(cause) => cause,
+            Ok(_) => match deletions.next() {
+                Some(ImageDeletion::Deleted { digest, tags }) => {
+                    let shape = |image_tag| ImageIdentifier { image_digest: Some(digest.to_string()), image_tag };
+                    if tags.is_empty() {
+                        output.image_ids.push(shape(None));
+                    }
+                    output.image_ids.extend(tags.iter().map(|tag| shape(Some(tag.to_string()))));
+                    continue;
+                }
+                Some(ImageDeletion::NotFound) => NOT_FOUND,
+                Some(ImageDeletion::TagDoesNotMatchDigest) => TAG_MISMATCH,
+                Some(ImageDeletion::ReferencedByList) => {
+                    (failure::IMAGE_REFERENCED_BY_MANIFEST_LIST, "Requested image referenced by manifest list")
+                }
+                Some(ImageDeletion::MissingDigestAndTag) => MISSING,
+                None => return Err(ServiceError::Unexpected("fewer deletions than images").into()),
+            },
+        };
+        output.failures.push(failed(id, cause));
+    }
+    Ok(output)
 }
 
 fn parse(id: &ImageIdentifier) -> Result<ImageId, FailureReason> {

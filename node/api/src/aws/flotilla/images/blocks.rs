@@ -9,60 +9,44 @@ use flotilla_aws::{
 };
 use flotilla_base::Timestamp;
 use flotilla_oci::{Name, Reference};
-use flotilla_registry::{
-    access::{Action, Resource},
-    document::Block,
-};
+use flotilla_registry::document::Block;
 
-use crate::aws::{Call, Failure, Handle, page::Page, repository};
+use crate::aws::{Call, Failure, calls, page::Page, repository};
 
-/// Blocking a digest affects all repositories, so the permission is checked on the registry.
-impl Handle for BlockImage {
-    const ACTION: Action = Action("flotilla:BlockImage");
-
-    fn resource(_: &BlockImageInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: BlockImageInput) -> Result<BlockImageOutput, Failure> {
-        let (repository, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
-        let by = call.permit.caller().principal.clone();
-        let block = Block { what, repository, reason: input.reason, by };
-        let configuration = &call.services().configuration;
-        configuration.put(call.permit, block.clone()).await?;
-        let stored = configuration.find_dated::<Block>(call.permit, &block.what).await?;
-        Ok(BlockImageOutput { blocked_image: shape(stored) })
-    }
+// Blocking a digest affects all repositories, so the permission is checked on the registry.
+calls! {
+    "flotilla" registry {
+        BlockImage: block_image,
+        UnblockImage: unblock_image,
+        ListBlockedImages: list_blocked_images,
+    } repository {}
 }
 
-impl Handle for UnblockImage {
-    const ACTION: Action = Action("flotilla:UnblockImage");
-
-    fn resource(_: &UnblockImageInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
-        let (_, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
-        call.services().configuration.delete::<Block>(call.permit, &what).await?;
-        Ok(UnblockImageOutput {})
-    }
+async fn block_image(call: Call<'_>, input: BlockImageInput) -> Result<BlockImageOutput, Failure> {
+    let (repository, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    let by = call.permit.caller().principal.clone();
+    let block = Block { what, repository, reason: input.reason, by };
+    let configuration = &call.services().configuration;
+    configuration.put(call.permit, block.clone()).await?;
+    let stored = configuration.find_dated::<Block>(call.permit, &block.what).await?;
+    Ok(BlockImageOutput { blocked_image: shape(stored) })
 }
 
-impl Handle for ListBlockedImages {
-    const ACTION: Action = Action("flotilla:ListBlockedImages");
+async fn unblock_image(call: Call<'_>, input: UnblockImageInput) -> Result<UnblockImageOutput, Failure> {
+    let (_, what) = block_target(&input.repository_name, input.image_tag, input.image_digest)?;
+    call.services().configuration.delete::<Block>(call.permit, &what).await?;
+    Ok(UnblockImageOutput {})
+}
 
-    fn resource(_: &ListBlockedImagesInput) -> Result<Resource, InvalidParameter> {
-        Ok(Resource::Registry)
-    }
-
-    async fn handle(call: Call<'_>, input: ListBlockedImagesInput) -> Result<ListBlockedImagesOutput, Failure> {
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let configuration = &call.services().configuration;
-        let mut blocks = configuration.list_dated::<Block>(call.permit, page.after.as_deref(), page.fetch_count());
-        let next_token = page.truncate::<Self, _>(call, &mut blocks, |(_, block)| block.what.clone())?;
-        Ok(ListBlockedImagesOutput { blocked_images: blocks.into_iter().map(shape).collect(), next_token })
-    }
+async fn list_blocked_images(
+    call: Call<'_>,
+    input: ListBlockedImagesInput,
+) -> Result<ListBlockedImagesOutput, Failure> {
+    let page = Page::read::<ListBlockedImages>(call, input.next_token.as_deref(), input.max_results)?;
+    let configuration = &call.services().configuration;
+    let mut blocks = configuration.list_dated::<Block>(call.permit, page.after.as_deref(), page.fetch_count());
+    let next_token = page.truncate::<ListBlockedImages, _>(call, &mut blocks, |(_, block)| block.what.clone())?;
+    Ok(ListBlockedImagesOutput { blocked_images: blocks.into_iter().map(shape).collect(), next_token })
 }
 
 /// Parses the image or repository to block or unblock. Returns the repository's name, and the key under which the block

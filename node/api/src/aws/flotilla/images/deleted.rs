@@ -12,10 +12,16 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_state as state;
 
 use crate::aws::{
-    Call, Failure, Handle, OpenTo,
+    Call, Failure, Handle, OpenTo, calls,
     page::{Page, invalid_token},
     repository, repository_resource,
 };
+
+calls! {
+    "flotilla" registry {} repository {
+        ListDeletedImages: list_deleted_images,
+    }
+}
 
 impl Handle for RestoreImage {
     const ACTION: Action = Action("flotilla:RestoreImage");
@@ -43,23 +49,18 @@ impl Handle for RestoreImage {
     }
 }
 
-impl Handle for ListDeletedImages {
-    const ACTION: Action = Action("flotilla:ListDeletedImages");
-
-    fn resource(input: &ListDeletedImagesInput) -> Result<Resource, InvalidParameter> {
-        repository_resource(&input.repository_name)
-    }
-
-    async fn handle(call: Call<'_>, input: ListDeletedImagesInput) -> Result<ListDeletedImagesOutput, Failure> {
-        let name = repository("repositoryName", &input.repository_name)?;
-        let page = Page::read::<Self>(call, input.next_token.as_deref(), input.max_results)?;
-        let after: Option<Digest> =
-            page.after.as_ref().map(|digest| digest.parse()).transpose().map_err(|_| invalid_token())?;
-        let mut deleted =
-            call.services().images.deleted(call.permit, &name, after.as_ref(), page.fetch_count()).await?;
-        let next_token = page.truncate::<Self, _>(call, &mut deleted, |deleted| deleted.image.digest.to_string())?;
-        Ok(ListDeletedImagesOutput { deleted_images: deleted.iter().map(shape).collect(), next_token })
-    }
+async fn list_deleted_images(
+    call: Call<'_>,
+    input: ListDeletedImagesInput,
+) -> Result<ListDeletedImagesOutput, Failure> {
+    let name = repository("repositoryName", &input.repository_name)?;
+    let page = Page::read::<ListDeletedImages>(call, input.next_token.as_deref(), input.max_results)?;
+    let after: Option<Digest> =
+        page.after.as_ref().map(|digest| digest.parse()).transpose().map_err(|_| invalid_token())?;
+    let mut deleted = call.services().images.deleted(call.permit, &name, after.as_ref(), page.fetch_count()).await?;
+    let next_token =
+        page.truncate::<ListDeletedImages, _>(call, &mut deleted, |deleted| deleted.image.digest.to_string())?;
+    Ok(ListDeletedImagesOutput { deleted_images: deleted.iter().map(shape).collect(), next_token })
 }
 
 fn shape(deleted: &state::DeletedImage) -> DeletedImage {
