@@ -52,7 +52,7 @@ pub struct AppState {
     /// Whether the web console is served (`http.console`).
     pub(crate) has_console: bool,
     /// The address that replies on the Unix socket name, as in console links. It is set once the listeners are bound.
-    pub(crate) browser_origin: Option<PublicUrl>,
+    pub(crate) browser_url: Option<PublicUrl>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.
     pub(crate) mirror_upstream: String,
@@ -94,7 +94,7 @@ impl AppState {
             registry,
             allow_plaintext: config.http.allow_plaintext,
             has_console: config.http.console,
-            browser_origin: None,
+            browser_url: None,
             mirror_upstream: upstream::parse_host(&config.mirror.upstream).unwrap_or(config.mirror.upstream),
             has_mirror_listener: !config.mirror.listen.is_empty(),
             has_admin_listener: !config.admin.listen.is_empty(),

@@ -59,8 +59,8 @@ pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Req
     let request = PageRequest {
         principal,
         is_private: context.private,
-        scheme: context.origin.scheme,
-        host: context.origin.authority.clone(),
+        scheme: context.public_url.scheme,
+        host: context.public_url.authority.clone(),
         node_name: app.admin.local.node().name.clone(),
         home_region: app.admin.account.home_region(),
         account_id: app.account_id(),

@@ -9,8 +9,8 @@ mod joining;
 mod listener;
 mod ns;
 pub(crate) mod observe;
-mod origin;
 mod proxy;
+mod public_url;
 mod reloadable;
 pub(crate) mod request_body;
 mod respond;
@@ -32,7 +32,7 @@ pub use config::{AdminConfig, HttpConfig, ListenersConfig, MirrorConfig};
 use flotilla_base::RequestId;
 pub use listener::BoundListeners;
 pub(crate) use ns::Ns;
-pub use origin::{InvalidHost, PublicUrl};
+pub use public_url::{InvalidHost, PublicUrl};
 pub use server::Server;
 pub(crate) use shared::RequestHandler;
 pub use tls::config::{TlsConfig, TlsFiles};
@@ -64,7 +64,7 @@ pub(crate) struct RequestContext {
     pub(crate) private: bool,
     pub(crate) request_id: RequestId,
     /// The scheme and authority to use when a reply to this client contains a URL of this node.
-    pub(crate) origin: PublicUrl,
-    pub(crate) ecr_hosts: origin::EcrHosts,
+    pub(crate) public_url: PublicUrl,
+    pub(crate) ecr_hosts: public_url::EcrHosts,
     pub(crate) log: observe::RequestLog,
 }

@@ -15,7 +15,7 @@ use crate::{
 impl BoundListeners {
     /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
     pub fn serve(self, mut app: AppState) -> BoxFuture<'static, Server> {
-        app.browser_origin = self.browser_origin();
+        app.browser_url = self.browser_url();
         // Boxed, so that the server and the APIs are compiled in this crate and not again in the calling crate.
         Box::pin(async move {
             let (host, observer) = (app.host.clone(), app.observer.clone());
@@ -42,10 +42,10 @@ impl AppState {
     async fn route(&self, mut context: RequestContext, request: Request<Incoming>) -> Response<Body> {
         // No client can pull through the socket, so replies name an address that clients can use.
         if context.listener_kind == ListenerKind::Socket
-            && context.origin.is_loopback()
-            && let Some(origin) = &self.browser_origin
+            && context.public_url.is_loopback()
+            && let Some(url) = &self.browser_url
         {
-            context.origin = origin.clone();
+            context.public_url = url.clone();
         }
         let path = request.uri().path();
         let is_read = matches!(*request.method(), Method::GET | Method::HEAD);

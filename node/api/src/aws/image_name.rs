@@ -27,7 +27,7 @@ impl ImageName {
         let (host, name) = split_host(text);
         let name = repository(member, name)?;
         let is_own = |host: &str| {
-            call.context.origin.authority.eq_ignore_ascii_case(host) || call.context.ecr_hosts.contains(host)
+            call.context.public_url.authority.eq_ignore_ascii_case(host) || call.context.ecr_hosts.contains(host)
         };
         let other = host.filter(|host| !is_own(host));
         let registry = match other.and_then(upstream::parse_host) {

@@ -110,8 +110,8 @@ pub(super) fn distinct<T, K: Ord>(mut items: Vec<T>, key: impl Fn(&T) -> K) -> V
 impl Call<'_> {
     /// Returns the registry address to show in the image URIs of a reply. If `http.ecr_hosts` is configured, this is
     /// the entry that best matches the caller's region. Otherwise it is this node's address.
-    pub(super) fn registry_origin(&self) -> PublicUrl {
-        self.context.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.context.origin.clone())
+    pub(super) fn registry_url(&self) -> PublicUrl {
+        self.context.ecr_hosts.of_region(&self.region()).unwrap_or_else(|| self.context.public_url.clone())
     }
 
     pub(super) fn repository_shape(&self, repository: &Repository) -> ecr::Repository {
@@ -123,7 +123,7 @@ impl Call<'_> {
         ecr::Repository {
             repository_arn: arn.to_string(),
             registry_id: account,
-            repository_uri: format!("{}/{name}", self.registry_origin().authority),
+            repository_uri: format!("{}/{name}", self.registry_url().authority),
             repository_name: name,
             created_at: repository.created_at.seconds(),
             image_tag_mutability,

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, path::PathBuf};
 
 use flotilla_peer::IdentityError;
 
-use super::origin::InvalidHost;
+use super::public_url::InvalidHost;
 
 /// An error in setting up the listeners. The message names what the operator must change.
 #[derive(Debug, thiserror::Error)]

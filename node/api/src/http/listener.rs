@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 
 use super::{
     BindError, HttpConfig, ListenerKind, ListenersConfig, PublicUrl,
-    origin::public_origin,
+    public_url::parse_public_url,
     reloadable::ReloadableSettings,
     socket,
     tls::{Certificates, issuer::CertificateIssuer},
@@ -150,12 +150,12 @@ impl BoundListeners {
     /// Returns the node's URL: `public_url` if it is set, or else the first registry address with its scheme.
     pub fn url(&self) -> String {
         let first = self.addresses().first().copied().unwrap_or_else(|| SocketAddr::from(([127, 0, 0, 1], 0)));
-        self.settings.hosts.origin(None, first, self.tls.is_some(), ListenerKind::Registry).to_string()
+        self.settings.hosts.public_url(None, first, self.tls.is_some(), ListenerKind::Registry).to_string()
     }
 
     /// Returns the best address at which a browser can sign in. It is the first of `public_url`, `advertise` and the
     /// registry listeners that uses TLS or loopback, or else the first of them.
-    pub(crate) fn browser_origin(&self) -> Option<PublicUrl> {
+    pub(crate) fn browser_url(&self) -> Option<PublicUrl> {
         let configured = self.config.public_url.iter().chain(&self.config.advertise);
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let bound = self.addresses().into_iter().map(|mut address| {
@@ -164,8 +164,8 @@ impl BoundListeners {
             }
             PublicUrl { scheme, authority: address.to_string() }
         });
-        let all = configured.filter_map(|url| public_origin(url).ok()).chain(bound);
-        all.min_by_key(|origin| origin.scheme != "https" && !origin.is_loopback())
+        let all = configured.filter_map(|url| parse_public_url(url).ok()).chain(bound);
+        all.min_by_key(|url| url.scheme != "https" && !url.is_loopback())
     }
 }
 

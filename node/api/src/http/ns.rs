@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use flotilla_registry::upstream;
 use http::{Uri, uri::Authority};
 
-use super::origin::HostPolicy;
+use super::public_url::HostPolicy;
 
 /// Maximum length of the parameter: enough for any host name with a port.
 const MAX_LEN: usize = 261;

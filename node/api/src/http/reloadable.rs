@@ -11,7 +11,7 @@ use ipnet::IpNet;
 
 use super::{
     ListenersConfig,
-    origin::{HostPolicy, InvalidHost},
+    public_url::{HostPolicy, InvalidHost},
 };
 
 pub(super) struct ReloadableSettings {

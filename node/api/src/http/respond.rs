@@ -8,8 +8,8 @@ use super::{
     Body, RequestContext, RequestHandler,
     ns::Ns,
     observe::{Observation, ObservedBody},
-    origin::{HostPolicy, HostRefused},
     proxy::forwarded::ClientInfo,
+    public_url::{HostPolicy, HostRefused},
     reloadable::ReloadableSettings,
     shared::{ConnectionInfo, ServerState},
 };
@@ -76,7 +76,7 @@ pub(super) async fn respond<A: RequestHandler>(
     };
     let listener_kind = settings.hosts.listener_kind(&host, peer.listener_kind);
     let is_local = peer.local.ip().to_canonical().is_loopback() && sender.client.is_loopback();
-    let origin = settings.hosts.origin(Some(&host), peer.local, sender.tls.unwrap_or(peer.tls), listener_kind);
+    let public_url = settings.hosts.public_url(Some(&host), peer.local, sender.tls.unwrap_or(peer.tls), listener_kind);
     let context = RequestContext {
         listener_kind,
         has_mirror_hosts: settings.hosts.has_mirror(),
@@ -85,7 +85,7 @@ pub(super) async fn respond<A: RequestHandler>(
         private: sender.tls.unwrap_or(peer.tls || is_local),
         request_id: observation.request,
         ecr_hosts: settings.hosts.ecr_hosts.clone(),
-        origin,
+        public_url,
         log: observation.record.clone(),
     };
     let head_only = request.method() == Method::HEAD;

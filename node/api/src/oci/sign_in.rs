@@ -79,16 +79,16 @@ fn format_scope(required: RequiredScope<'_>) -> Option<String> {
 }
 
 pub(super) fn challenge(app: &AppState, context: &RequestContext, required: RequiredScope<'_>) -> String {
-    let origin = &context.origin;
+    let url = &context.public_url;
     if !app.services.access.serves_anonymous(context.client) {
-        return format!("Basic realm=\"{origin}/\",service=\"{}\"", origin.authority);
+        return format!("Basic realm=\"{url}/\",service=\"{}\"", url.authority);
     }
     bearer_challenge(context, required)
 }
 
 fn bearer_challenge(context: &RequestContext, required: RequiredScope<'_>) -> String {
-    let origin = &context.origin;
-    let mut challenge = format!("Bearer realm=\"{origin}/v2/token\",service=\"{}\"", origin.authority);
+    let url = &context.public_url;
+    let mut challenge = format!("Bearer realm=\"{url}/v2/token\",service=\"{}\"", url.authority);
     if let Some(scope) = format_scope(required) {
         challenge.push_str(&format!(",scope=\"{scope}\""));
     }
@@ -203,7 +203,7 @@ pub(super) async fn token(
     reject_plaintext(app, context, &credentials)?;
     // Use a Basic challenge, which asks for a login. A Bearer challenge would only send the client back to this token
     // endpoint.
-    let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", context.origin));
+    let refuse = |why: &str| OciError::unauthorized(why, format!("Basic realm=\"{}/v2/token\"", context.public_url));
     // A token cannot be used to obtain another token, or it could be renewed forever.
     let credential = credentials.credential().filter(|credential| !matches!(credential, Credential::Bearer(_)));
     let credential = credential.ok_or_else(|| refuse("a user name and a password are needed here"))?;

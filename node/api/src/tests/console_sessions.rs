@@ -226,6 +226,6 @@ async fn a_link_from_the_socket_uses_an_address_at_which_a_browser_can_sign_in()
         let (listen, public_url) = (vec!["0.0.0.0:0".parse().unwrap()], Some(public_url.into()));
         let http = HttpConfig { listen, public_url, ..HttpConfig::default() };
         let bound = BoundListeners::bind(ListenersConfig { http, ..ListenersConfig::default() }).unwrap();
-        assert!(bound.browser_origin().unwrap().to_string().starts_with(expected));
+        assert!(bound.browser_url().unwrap().to_string().starts_with(expected));
     }
 }

@@ -58,8 +58,8 @@ async fn with_anonymous_pull_clients_get_a_bearer_challenge() {
     let world = World::new(true).await;
     let ping = world.get("/v2/", &[]).await;
     assert_eq!(ping.status, 401);
-    let origin = format!("http://{}", world.to);
-    let challenge = format!("Bearer realm=\"{origin}/v2/token\",service=\"{}\"", world.to);
+    let public_url = format!("http://{}", world.to);
+    let challenge = format!("Bearer realm=\"{public_url}/v2/token\",service=\"{}\"", world.to);
     assert_eq!(ping.header("www-authenticate"), challenge);
     assert!(ping.text().contains("UNAUTHORIZED"));
 

@@ -23,7 +23,7 @@ async fn get_authorization_token(
     let data = AuthorizationData {
         authorization_token: BASE64_STANDARD.encode(format!("AWS:{}", issued.token)),
         expires_at: issued.expires_at.seconds(),
-        proxy_endpoint: call.registry_origin().to_string(),
+        proxy_endpoint: call.registry_url().to_string(),
     };
     Ok(GetAuthorizationTokenOutput { authorization_data: vec![data; ids.len().max(1)] })
 }

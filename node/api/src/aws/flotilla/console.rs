@@ -27,24 +27,24 @@ impl Handle for CreateConsoleLink {
         if !app.has_console {
             return Err(ServiceError::NotNow("the console is turned off on this node by `http.console`".into()).into());
         }
-        let (origin, is_private) = match (context.listener_kind, &app.browser_origin) {
-            (ListenerKind::Socket, Some(origin)) => (origin, true),
-            // With a plain `http.public_url`, a caller on loopback is given that URL as its origin.
-            (_, Some(origin))
-                if context.private && context.origin.scheme != "https" && !context.origin.is_loopback() =>
+        let (base, is_private) = match (context.listener_kind, &app.browser_url) {
+            (ListenerKind::Socket, Some(base)) => (base, true),
+            // With a plain `http.public_url`, a caller on loopback is given that URL.
+            (_, Some(base))
+                if context.private && context.public_url.scheme != "https" && !context.public_url.is_loopback() =>
             {
-                (origin, true)
+                (base, true)
             }
-            _ => (&context.origin, context.private),
+            _ => (&context.public_url, context.private),
         };
-        if origin.scheme != "https" && !(is_private && origin.is_loopback()) {
+        if base.scheme != "https" && !(is_private && base.is_loopback()) {
             let why = format!(
-                "the console refuses to sign in over plain HTTP at {origin}: set `http.tls`, or use a loopback address"
+                "the console refuses to sign in over plain HTTP at {base}: set `http.tls`, or use a loopback address"
             );
             return Err(ServiceError::NotNow(why).into());
         }
         let link = call.services().console.create_link(permit).await?;
-        let url = Sensitive(format!("{origin}/console/link?token={}", link.token));
+        let url = Sensitive(format!("{base}/console/link?token={}", link.token));
         Ok(CreateConsoleLinkOutput { url, expires_at: link.expires_at.seconds() })
     }
 }

@@ -53,7 +53,7 @@ impl Handle for GetStatus {
             node_name: status.node.name,
             cluster_id: status.node.cluster.to_string(),
             region: status.node.region,
-            endpoint: call.context.origin.to_string(),
+            endpoint: call.context.public_url.to_string(),
             uptime_seconds: call.app.host.clock.now().since(status.started_at).as_secs(),
             ready: admin.local.ready().is_ok(),
             raft: RaftStatus {

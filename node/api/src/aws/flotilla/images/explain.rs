@@ -74,8 +74,8 @@ fn listener_step(call: &Call<'_>, namespace: Namespace<'_>, mirror: bool) -> Exp
                  visible"
             )
         }
-        Namespace::Other(host) => format!("{}, for a client that names {host}", call.context.origin),
-        Namespace::Own => format!("{}, where names refer to local repositories", call.context.origin),
+        Namespace::Other(host) => format!("{}, for a client that names {host}", call.context.public_url),
+        Namespace::Own => format!("{}, where names refer to local repositories", call.context.public_url),
     };
     ExplainedStep { step: PullStep::Listener, outcome: StepOutcome::Ok, text, hint: None }
 }

@@ -98,10 +98,10 @@ impl HostPolicy {
         if upstream::parse_host(&mirror.upstream).is_none() {
             return Err(InvalidHost::MirrorUpstream(mirror.upstream.clone()));
         }
-        let public = config.public_url.as_deref().map(public_origin).transpose()?;
+        let public = config.public_url.as_deref().map(parse_public_url).transpose()?;
         let mut allowed = authorities(&config.allowed_hosts, InvalidHost::Allowed)?;
         // Also allow this node's advertised URLs, because other nodes give them to clients.
-        let advertised = config.advertise.iter().filter_map(|url| public_origin(url).ok());
+        let advertised = config.advertise.iter().filter_map(|url| parse_public_url(url).ok());
         allowed.extend(advertised.filter_map(|own| parse_authority(&own.authority)));
         allowed.extend(public.as_ref().and_then(|public| parse_authority(&public.authority)));
         let ecr = authorities(&config.ecr_hosts, InvalidHost::Ecr)?;
@@ -150,7 +150,7 @@ impl HostPolicy {
     ///
     /// The setting `public_url` is ignored for clients that use this node as a registry mirror. The node acts as a
     /// mirror only on certain ports and host names, so those clients must stay on the address that they used.
-    pub(crate) fn origin(
+    pub(crate) fn public_url(
         &self,
         host: Option<&Authority>,
         local: SocketAddr,
@@ -234,7 +234,7 @@ fn is_dns_name(name: &str) -> bool {
         .all(|label| !label.is_empty() && label.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c)))
 }
 
-pub(super) fn public_origin(text: &str) -> Result<PublicUrl, InvalidHost> {
+pub(super) fn parse_public_url(text: &str) -> Result<PublicUrl, InvalidHost> {
     let invalid = || InvalidHost::PublicUrl(text.to_owned());
     let url = Url::parse(text).map_err(|_| invalid())?;
     let scheme = match url.scheme() {
@@ -322,34 +322,33 @@ mod tests {
     #[test]
     fn an_address_is_echoed_but_a_foreign_name_is_not() {
         let local = "10.0.0.1:5000".parse().unwrap();
-        let origin =
-            |policy: &HostPolicy, host: &str| origin_of(policy, host, local, ListenerKind::Registry).to_string();
+        let url = |policy: &HostPolicy, host: &str| url_of(policy, host, local, ListenerKind::Registry).to_string();
         let plain = policy(None, &["node1"]);
-        assert_eq!(origin(&plain, "node1:5000"), "http://node1:5000");
-        assert_eq!(origin(&plain, "evil.example"), "http://10.0.0.1:5000");
-        assert_eq!(origin(&plain, "10.0.0.1:80"), "http://10.0.0.1:80");
+        assert_eq!(url(&plain, "node1:5000"), "http://node1:5000");
+        assert_eq!(url(&plain, "evil.example"), "http://10.0.0.1:5000");
+        assert_eq!(url(&plain, "10.0.0.1:80"), "http://10.0.0.1:80");
         for translated in ["203.0.113.9:30500", "127.0.0.1:5000", "[2001:db8::1]:5000"] {
-            assert_eq!(origin(&plain, translated), format!("http://{translated}"));
+            assert_eq!(url(&plain, translated), format!("http://{translated}"));
         }
-        assert_eq!(origin(&policy(None, &["192.0.2.1"]), "192.0.2.1:5000"), "http://192.0.2.1:5000");
-        let loopback = origin_of(&plain, "127.0.0.2", LOOPBACK.parse().unwrap(), ListenerKind::Registry);
+        assert_eq!(url(&policy(None, &["192.0.2.1"]), "192.0.2.1:5000"), "http://192.0.2.1:5000");
+        let loopback = url_of(&plain, "127.0.0.2", LOOPBACK.parse().unwrap(), ListenerKind::Registry);
         assert_eq!(loopback.to_string(), "http://127.0.0.2");
         assert_eq!(
-            plain.origin(None, "[::1]:5000".parse().unwrap(), true, ListenerKind::Registry).to_string(),
+            plain.public_url(None, "[::1]:5000".parse().unwrap(), true, ListenerKind::Registry).to_string(),
             "https://[::1]:5000"
         );
-        assert_eq!(origin(&policy(Some("https://r.example:8443/"), &[]), "node1"), "https://r.example:8443");
+        assert_eq!(url(&policy(Some("https://r.example:8443/"), &[]), "node1"), "https://r.example:8443");
     }
 
-    fn origin_of(policy: &HostPolicy, host: &str, local: SocketAddr, listener_kind: ListenerKind) -> PublicUrl {
-        policy.origin(parse_authority(host).as_ref(), local, false, listener_kind)
+    fn url_of(policy: &HostPolicy, host: &str, local: SocketAddr, listener_kind: ListenerKind) -> PublicUrl {
+        policy.public_url(parse_authority(host).as_ref(), local, false, listener_kind)
     }
 
     #[test]
-    fn mirror_requests_are_detected_by_listener_or_host_and_keep_their_origin() {
+    fn mirror_requests_are_detected_by_listener_or_host_and_keep_their_url() {
         let policy = policy(Some("https://registry.example"), &[]);
         let local = "10.0.0.1:5000".parse().unwrap();
-        for (host, listener, listener_kind, origin) in [
+        for (host, listener, listener_kind, url) in [
             ("mirror.example", ListenerKind::Registry, ListenerKind::Mirror, "http://mirror.example"),
             ("MIRROR.example.:5000", ListenerKind::Registry, ListenerKind::Mirror, "http://MIRROR.example.:5000"),
             ("registry.example", ListenerKind::Registry, ListenerKind::Registry, "https://registry.example"),
@@ -358,7 +357,7 @@ mod tests {
         ] {
             let found = policy.listener_kind(&parse_authority(host).unwrap(), listener);
             assert_eq!(found, listener_kind, "{host}");
-            assert_eq!(origin_of(&policy, host, local, found).to_string(), origin);
+            assert_eq!(url_of(&policy, host, local, found).to_string(), url);
         }
         assert!(policy.admit(&parse_authority("mirror.example").unwrap(), LOOPBACK.parse().unwrap()).is_ok());
     }
@@ -428,8 +427,8 @@ mod tests {
         for name in [first, second] {
             let host = parse_authority(name).unwrap();
             assert!(policy.admit(&host, local).is_ok() && policy.is_own_name(&host, &node, local), "{name}");
-            let origin = policy.origin(Some(&host), local, true, ListenerKind::Registry);
-            assert_eq!(origin.authority, name, "the realm stays where the client is");
+            let url = policy.public_url(Some(&host), local, true, ListenerKind::Registry);
+            assert_eq!(url.authority, name, "the realm stays where the client is");
         }
         for (region, host) in [("eu-west-1", first), ("us-east-1", second), ("us-east", first), ("", first)] {
             assert_eq!(policy.ecr_hosts.of_region(region).unwrap().to_string(), format!("https://{host}"), "{region}");
