@@ -33,6 +33,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The suggested retry delay when the state changes too quickly to be exported. The value is a guess.
 const BUSY_RETRY_AFTER: Duration = Duration::from_secs(60);
 
+/// Exports the state, the keys and the blobs for `flotilla backup`.
 pub struct Backups {
     host: Host,
     view: Published<View>,

@@ -38,6 +38,7 @@ use crate::{
 /// node may already know.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
+/// Answers the requests of nodes that join, rejoin or renew their certificates.
 pub struct Enrolment {
     authorities: Authorities,
     /// `None` if only join tokens admit nodes.

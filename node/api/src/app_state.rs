@@ -71,9 +71,8 @@ pub struct AppState {
 impl AppState {
     /// Creates the state. `registry` holds the metrics of the lower layers; the API adds its own and serves all of them
     /// at `/metrics`.
-    // `#[inline]` makes the binary smaller here. It causes this function to be compiled in the calling crate, which is
-    // optimised for size. The many handlers in `aws::TABLE` are compiled there with it. This crate is optimised for
-    // speed instead.
+    // Inlining compiles the handlers in `aws::TABLE` in the calling crate, which is optimised for size (see
+    // `docs/development.md#build-profiles`).
     #[inline]
     pub fn new(
         services: Arc<Services>,

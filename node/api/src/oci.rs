@@ -239,8 +239,8 @@ async fn serve_content(
     }
 }
 
-/// Checks that the caller is allowed every action that a push or deletion needs. Returns the `Permit` (the proof of
-/// authorization) for the first action, which is the request's main one.
+/// Checks that the caller is allowed every action that a push or deletion needs. Returns the `Permit` for the first
+/// action, which is the request's main one.
 async fn allow_write<'a>(
     app: &AppState,
     context: &RequestContext,

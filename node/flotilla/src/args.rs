@@ -134,8 +134,7 @@ pub fn main() -> ExitCode {
     main_with_max_level(MAX_LEVEL)
 }
 
-/// Like [`main`], but nodes only support cluster versions (versions of the replicated state's format) up to
-/// `max_level`. Upgrade tests use this to imitate an older release.
+/// Like [`main`], but nodes only support levels up to `max_level`. Upgrade tests use this to imitate an older release.
 pub fn main_with_max_level(max_level: u16) -> ExitCode {
     let command_line = command_line(std::env::args_os());
     if command_line.get(1).is_some_and(|command| command == sandbox::COMMAND) {
@@ -321,7 +320,10 @@ mod tests {
     fn a_rejected_join_token_is_a_permanent_failure() {
         let refused = |refusal| is_permanent(&NodeError::Start(MemberError::Refused(refusal).into()));
         assert!(refused(Refusal::JoinTokenUsedUp) && refused(Refusal::NoJoinToken));
-        assert!(!refused(Refusal::NodeNameTaken("n1".to_owned())), "the name may be free later");
+        assert!(
+            !refused(Refusal::NodeNameTaken("n1".to_owned())),
+            "a taken name must not be a final refusal, as it may become free"
+        );
     }
 
     #[test]

@@ -60,7 +60,7 @@ pub struct ProcessContext {
     pub proxies: EnvironmentProxies,
     /// The addresses at which peers and clients reach this node.
     pub addresses: Addresses,
-    /// The highest cluster version (the version of the replicated state's format) that this program supports.
+    /// The highest level that this program supports.
     pub max_level: u16,
 }
 
@@ -312,7 +312,7 @@ fn replica_progress_source(host: &Host, replicas: &Replicas) -> BacklogSource {
 /// Prepares the state of a standalone node, and returns whether it created a new cluster.
 ///
 /// If the data folder holds no cluster yet, this creates one, which requires `credentials`. If an older release wrote
-/// the state, this raises the cluster version.
+/// the state, this raises the level.
 async fn init_standalone(
     config: &Config,
     host: &Host,
@@ -377,10 +377,10 @@ pub(crate) async fn found_cluster(
     }
 }
 
-/// Upgrades a one-node cluster to the newest cluster version that this program supports. Call it before proposing any
-/// operation that needs that version.
+/// Raises a one-node cluster to the highest level that this program supports. Call it before proposing any operation
+/// that needs that level.
 ///
-/// It first records that this node supports the new version. The upgrade is refused unless every node's record says so.
+/// It first records that this node supports the new level. The upgrade is refused unless every node's record says so.
 pub(crate) async fn raise_level(folder: &DataFolder, consensus: &Consensus) -> Result<(), StartError> {
     let (view, max_level) = (consensus.view().load(), consensus.max_level());
     if view.meta.level >= max_level {

@@ -34,6 +34,7 @@ fn default_file_with_examples() -> String {
 /// Maximum size of a configuration file.
 const FILE_LIMIT: ByteLen = ByteLen::mib(1);
 
+/// A node's configuration. `default.toml` describes every key.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {

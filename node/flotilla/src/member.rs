@@ -156,7 +156,7 @@ pub struct MembershipOptions<'a> {
     /// The file that root's keys are read from, or written to, when a cluster is created.
     pub credentials: &'a std::path::Path,
     pub init: bool,
-    /// The highest cluster version (the version of the replicated state's format) that this program supports.
+    /// The highest level that this program supports.
     pub max_level: u16,
 }
 

@@ -103,7 +103,7 @@ pub struct RunOptions {
     pub reloader: Option<Reloader>,
     /// Whether to stop when standard input is closed.
     pub until_stdin_ends: bool,
-    /// The highest cluster version (the version of the replicated state's format) that this program supports.
+    /// The highest level that this program supports.
     pub max_level: u16,
 }
 

@@ -60,7 +60,7 @@ pub fn run(arguments: &BackupArguments, client: &ClientOptions) -> ExitCode {
     })
 }
 
-/// Runs `flotilla restore`. `max_level` is the newest version of the state's format that this program supports.
+/// Runs `flotilla restore`. `max_level` is the highest level that this program supports.
 pub fn restore(arguments: &RestoreArguments, client: &ClientOptions, max_level: u16) -> ExitCode {
     run_and_report(client.json, async {
         let folder = BackupFolder::open(&arguments.from)?;

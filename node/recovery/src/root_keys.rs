@@ -138,7 +138,11 @@ mod tests {
         let file = dir.path().join("credentials");
         let made = load_or_generate(&host, &file).unwrap();
         let again = load_or_generate(&host, &file).unwrap();
-        assert_eq!((&made.id, made.secret.expose()), (&again.id, again.secret.expose()), "a founding that was cut");
+        assert_eq!(
+            (&made.id, made.secret.expose()),
+            (&again.id, again.secret.expose()),
+            "a repeated founding must reuse the stored key"
+        );
 
         let id = "aws_access_key_id = AKIAOFTHEOPERATOR\n";
         for (text, named) in [

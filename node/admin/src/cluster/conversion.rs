@@ -22,7 +22,7 @@ pub struct ConversionReport {
     pub blobs_waiting: u64,
 }
 
-/// Asks another node for its progress. It is sent only once keys exist, which needs cluster version 9.
+/// Asks another node for its progress. It is sent only once keys exist, which needs level 9.
 pub(super) struct GetConversionReport;
 
 impl Protocol for GetConversionReport {

@@ -73,8 +73,7 @@ pub struct NodeIntegrity {
     pub report: Result<IntegrityReport, String>,
 }
 
-/// Asks another node for its report on damaged blobs. Only releases that support cluster version 7 or later understand
-/// this request.
+/// Asks another node for its report on damaged blobs. Only releases that support level 7 understand this request.
 pub struct GetIntegrityReport;
 
 impl Protocol for GetIntegrityReport {

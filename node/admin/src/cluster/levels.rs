@@ -1,5 +1,4 @@
-//! Reports and raises the cluster's level, which is the version of the replicated state's format and rules (see
-//! `docs/protocols.md#raft`).
+//! Reports and raises the cluster's level (see `docs/protocols.md#raft`).
 
 use flotilla_base::NodeId;
 use flotilla_service::{Permit, ServiceError};
@@ -9,7 +8,6 @@ use super::Nodes;
 
 #[derive(Clone, Debug)]
 pub struct ClusterLevels {
-    /// The current version of the cluster's state format.
     pub level: u16,
     /// The highest level that all members support, so the cluster could be raised to it. Each member reports what it
     /// supports when it starts.
@@ -33,8 +31,7 @@ impl Nodes {
         self.known_levels()
     }
 
-    /// Raises the cluster's level (the version of its state format) to the highest one that all nodes support. Returns
-    /// the old and the new level.
+    /// Raises the cluster's level to the highest one that all nodes support. Returns the old and the new level.
     ///
     /// # Errors
     /// `Refused(BadSetting)` if a node with a lower level has joined in the meantime.

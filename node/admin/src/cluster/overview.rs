@@ -28,7 +28,7 @@ pub struct Overview {
     pub ring_epoch: u64,
     /// The hash ring versions whose rebalancing has not finished, newest first.
     pub unsettled_epochs: Vec<u64>,
-    /// Number of running blob downloads, summed over all nodes that responded.
+    /// Number of running fills, summed over all nodes that responded.
     pub fills_in_flight: u64,
     /// The repair and rebalancing backlog, summed over all nodes that responded. `None` if no node reports one.
     pub work: Option<ReplicaBacklog>,

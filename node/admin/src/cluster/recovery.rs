@@ -27,15 +27,13 @@ const PAGE_SIZE: usize = 1_000;
 /// Maximum number of blobs whose copies the recovery status counts. Counting this many already takes a hundred round
 /// trips or more. If there are more blobs, the status is marked as incomplete.
 const MAX_SURVEYED_BLOBS: u64 = 100_000;
-/// Limits the search for the repositories that contain the missing blobs. The search reads at most this many pages of
-/// the table that says which repository has which blob.
+/// Maximum pages of links that are read to find the repositories of the missing blobs.
 const MAX_LINK_PAGES: usize = 100;
 /// Maximum number of affected repositories that the status lists.
 const MAX_LISTED_REPOSITORIES: usize = 20;
 /// Number of copies that a region needs to survive the loss of one node.
 const SAFE_COPIES: usize = 2;
-/// How long a takeover of the cluster may wait for the unreachable nodes to stop acknowledging changes. They stop when
-/// their time-limited permission (their lease) expires.
+/// How long a promotion may wait for the recovery leases of the unreachable nodes to expire.
 ///
 /// This must stay below two minutes, after which the command line client gives up.
 const MAX_LEASE_WAIT: Duration = Duration::from_secs(75);
@@ -65,14 +63,14 @@ pub struct RecoveryStatus {
     pub blobs: u64,
     /// Number of checked blobs that no reachable node has.
     pub missing_blobs: u64,
-    /// Some of the repositories that the missing blobs belong to.
+    /// Some of the repositories that link the missing blobs.
     pub repositories: Vec<String>,
     /// Whether all blobs that must be kept permanently were checked.
     pub is_complete: bool,
     /// The disaster recovery settings. They say what must happen before a write is acknowledged to the client.
     pub recovery: Recovery,
     /// How much longer this node may acknowledge changes if it does not hear from the disaster recovery regions again.
-    /// `None` if no such time limit (lease) is configured.
+    /// `None` if no recovery lease is configured.
     pub lease_left: Option<Duration>,
 }
 
@@ -111,7 +109,7 @@ pub struct PromotionOptions {
     /// Whether to proceed even if too few nodes agree, or if nodes have already agreed to promote another node.
     pub by_force: bool,
     /// Chooses how to make sure that unreachable nodes have stopped acknowledging changes:
-    /// - `true`: wait until their leases expire. A lease is a time-limited permission to acknowledge changes.
+    /// - `true`: wait until their recovery leases expire.
     /// - `false`: trust the operator's confirmation that they are shut down.
     pub by_lease: bool,
 }
@@ -338,8 +336,7 @@ impl DisasterRecovery {
     /// Asks the other surviving nodes to promise that this node may take over the cluster. If that fails, any promises
     /// already given are withdrawn.
     ///
-    /// With `options.by_lease`, also waits until the leases of the lost nodes have expired. Without a lease, those
-    /// nodes can no longer acknowledge changes.
+    /// With `options.by_lease`, also waits until the recovery leases of the lost nodes have expired.
     async fn collect_promises(
         &self,
         view: &View,
@@ -463,7 +460,7 @@ fn promotion_error(view: &View, error: &PromotionError) -> ServiceError {
     })
 }
 
-/// Returns the names of some of the repositories that contain these blobs.
+/// Returns the names of some of the repositories that link these blobs.
 fn repositories_of(view: &View, blobs: &BTreeSet<Digest>) -> Result<Vec<String>, StoreError> {
     let mut names: BTreeSet<Name> = BTreeSet::new();
     let mut after: Option<(Name, Digest)> = None;

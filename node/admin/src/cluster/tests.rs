@@ -91,9 +91,9 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
     assert_eq!((overview.nodes[0].role, overview.nodes[1].role), (NodeRole::Leader, NodeRole::None));
     let one_vote = overview.warnings.iter().any(|warning| warning.contains("'n1' has the only vote"));
     assert!(one_vote, "{:?}", overview.warnings);
-    assert_eq!(overview.unsettled_epochs, [2], "the second node has not fetched what it owns");
+    assert_eq!(overview.unsettled_epochs, [2], "the ring must stay unsettled until the second node has its blobs");
 
-    assert_eq!(overview.work, None, "nobody counts");
+    assert_eq!(overview.work, None, "there must be no backlog while no node reports one");
     let moving = |blobs_left, seconds| CopyProgress {
         blobs_left,
         time_left: Some(Duration::from_secs(seconds)),
@@ -106,11 +106,18 @@ async fn the_overview_has_each_nodes_report_and_flags_unreachable_nodes() {
         }));
     }
     let overview = one.admin.reports.overview(permit(&caller)).await;
-    assert_eq!(overview.work.unwrap().repair, moving(5, 30), "all that is left, and as long as the slowest");
+    assert_eq!(
+        overview.work.unwrap().repair,
+        moving(5, 30),
+        "the backlog must sum the blobs and take the longest time"
+    );
 
     hub.cut(ONE, TWO);
     let overview = one.admin.reports.overview(permit(&caller)).await;
-    assert!(overview.nodes[1].report.clone().unwrap().is_err(), "asked, and unreachable");
+    assert!(
+        overview.nodes[1].report.clone().unwrap().is_err(),
+        "the report of a node that is cut off must be an error"
+    );
     one.machine.hears_not(TWO);
     let overview = one.admin.reports.overview(permit(&caller)).await;
     assert_eq!(overview.nodes[1].report, Some(Err("it is unreachable".into())));
@@ -152,7 +159,7 @@ async fn the_only_voter_cannot_be_removed() {
     let refused = one.admin.nodes.check_majority_without(&node);
     assert!(matches!(&refused, Err(ServiceError::NotNow(text)) if text.contains("0 of 1 votes")), "{refused:?}");
     let node = one.admin.nodes.all().into_iter().find(|node| node.record.id == TWO).unwrap();
-    assert!(one.admin.nodes.check_majority_without(&node).is_ok(), "it has none");
+    assert!(one.admin.nodes.check_majority_without(&node).is_ok(), "a node without a vote must be removable");
 }
 
 #[tokio::test]
@@ -199,12 +206,12 @@ async fn key_rotation_installs_the_new_key_and_drops_the_old_one_on_all_nodes() 
     assert_eq!((rotation.reencrypted, rotation.nodes_without.len()), (1, 0));
     for node in [&one, &two] {
         assert_eq!(node.keyring.active_key_id(), rotation.key_id);
-        assert!(node.keyring.decrypt("token", &before).is_err(), "nothing of before opens");
+        assert!(node.keyring.decrypt("token", &before).is_err(), "the old key must no longer decrypt");
     }
     let view = one.consensus.view().load();
     let key = view.tables().access_key("AKIA0000000000000000").unwrap().unwrap();
     assert_eq!(two.keyring.decrypt(ACCESS_KEY_PURPOSE, &key.secret).unwrap().expose(), b"secret");
-    assert_eq!(key.generation, 2, "its tokens have ended");
+    assert_eq!(key.generation, 2, "the rotation must invalidate the access key's tokens");
     let newest = view.cluster.trusted().max_by_key(|authority| authority.id).unwrap();
     assert_eq!((newest.id, newest.key.key_id), (2, rotation.key_id));
 }
@@ -219,7 +226,10 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
     let rotation = one.admin.rotation.rotate_key(permit(&caller)).await.unwrap();
     assert_eq!(rotation.nodes_without, ["n2"]);
     let former = rotation.key_id;
-    assert!(one.keyring.has(1) && !two.keyring.has(former), "what it seals still opens");
+    assert!(
+        one.keyring.has(1) && !two.keyring.has(former),
+        "the old key must be kept while an absent node encrypts with it"
+    );
     let (rotation, exposed) = one.admin.rotation.rotate_after_compromise(permit(&caller)).await.unwrap();
     assert_eq!(exposed.access_keys, ["AKIA0000000000000000"]);
     assert!(!one.keyring.has(1) && !one.keyring.has(former));
@@ -232,7 +242,7 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, taken).await.expect("it asks for the key that it lacks");
+    tokio::time::timeout(TEST_TIMEOUT, taken).await.expect("the second node must fetch the key that it lacks");
     assert_eq!(two.keyring.active_key_id(), rotation.key_id);
 }
 
@@ -255,7 +265,9 @@ async fn a_node_that_missed_the_end_of_a_rotation_catches_up() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, caught_up).await.expect("the stolen key neither seals nor opens there");
+    tokio::time::timeout(TEST_TIMEOUT, caught_up)
+        .await
+        .expect("the second node must activate the new key and drop the old one");
 }
 
 #[tokio::test]
@@ -265,7 +277,7 @@ async fn a_removed_node_gets_no_key_and_a_lagging_node_accepts_none() {
     one.advance_past(&two).await;
     let (id, key) = one.keyring.generate_key();
     let change = KeyChange::Add { id, key: key.expose().try_into().unwrap() };
-    assert_eq!(one.admin.rotation.change_keys(&[TWO], &change).await, [], "it may not know yet because of whom");
+    assert_eq!(one.admin.rotation.change_keys(&[TWO], &change).await, [], "a lagging node must refuse a new key");
     assert!(!two.keyring.has(id));
     assert!(one.machine.parts.peers.call::<GetKeys>(TWO, &()).await.is_ok());
     two.propose(Op::SetNodeState { node: ONE, state: NodeState::Removed }).await;
@@ -284,7 +296,7 @@ async fn removing_a_compromised_node_survives_cancellation_revokes_join_tokens_a
     let holders = Arc::strong_count(&one.admin.rotation);
     tokio::select! {
         biased;
-        _ = one.admin.rotation.remove_compromised(permit(&caller), "n2") => panic!("it takes longer than one look"),
+        _ = one.admin.rotation.remove_compromised(permit(&caller), "n2") => panic!("the removal ended at once"),
         () = std::future::ready(()) => {}
     }
     let renewed = async {
@@ -294,7 +306,7 @@ async fn removing_a_compromised_node_survives_cancellation_revokes_join_tokens_a
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, renewed).await.expect("the stolen key opens nothing");
+    tokio::time::timeout(TEST_TIMEOUT, renewed).await.expect("the cancelled removal must still drop the old key");
     assert_eq!(one.admin.joining.join_tokens(permit(&caller)).unwrap().len(), 0);
     let later = one.admin.joining.create_join_token(permit(&caller), options()).await.unwrap();
     let again = one.admin.rotation.remove_compromised(permit(&caller), "n2").await.unwrap();

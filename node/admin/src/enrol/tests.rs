@@ -190,7 +190,10 @@ async fn the_response_lists_the_voters_even_if_it_has_no_room_for_all_members() 
         let params = JoinParams { node, name, peer_addresses, ..join_params(&key, b"secret") };
         let answer = admitted(world.enrol(&EnrolRequest::Join(Box::new(params)), non_member(&key)).await);
         assert!(answer.members.len() <= EnrolledMember::MAX);
-        assert!(answer.members.iter().any(|member| member.node == FOUNDER), "the response to node {id}");
+        assert!(
+            answer.members.iter().any(|member| member.node == FOUNDER),
+            "the response to node {id} must list the voter"
+        );
     }
 }
 
@@ -208,7 +211,7 @@ async fn a_valid_token_admits_one_node_which_may_retry() {
     assert_eq!(spki_pin(&first.certificate).unwrap(), member.spki);
     let met: Vec<_> = first.members.iter().map(|member| (member.node, member.peer_addresses.clone())).collect();
     assert_eq!(met, [(FOUNDER, vec!["n1.example:7000".into()]), (NEWCOMER, vec!["n2.example:7000".into()])]);
-    assert_eq!(first.keys, world.keyring.export(), "what it needs to open secrets");
+    assert_eq!(first.keys, world.keyring.export(), "the new node must get the cluster's keys");
     assert_eq!(world.token_uses(b"secret"), 0);
     // The node repeats its request, as it would if the response had been lost.
     let second = admitted(world.join(&key, b"secret").await);
@@ -237,7 +240,7 @@ async fn unknown_mismatched_and_expired_tokens_are_refused() {
     world.add_token(b"network", |token| JoinToken { network: Some("192.0.2.0/24".into()), ..token }).await;
     for secret in [b"name".as_slice(), b"network"] {
         assert_eq!(world.join(&key, secret).await, EnrolAnswer::Refused(Refusal::JoinTokenOfAnother));
-        assert_eq!(world.token_uses(secret), 1, "nothing is used up by a stranger");
+        assert_eq!(world.token_uses(secret), 1, "a refused join must not use up the token");
     }
     world.add_token(b"late", |token| token).await;
     world.clock.fetch_add(31 * 60 * 1000, Ordering::Relaxed);
@@ -287,7 +290,7 @@ async fn a_node_that_needs_approval_waits_until_an_operator_approves() {
     let node = approve(&world.authorities, permit(&caller), request.clone()).await.unwrap();
     assert_eq!(node.record.name, "n2");
     let answer = admitted(world.join(&key, b"ask").await);
-    assert_eq!(answer.node, node.id(), "the id that it takes");
+    assert_eq!(answer.node, node.id(), "the node must get the id under which it was approved");
     assert_eq!(identity(key, &answer).node, node.id());
 }
 
@@ -361,7 +364,7 @@ async fn a_lost_node_can_return_only_through_a_node_that_lists_it_as_lost() {
     }));
     let proven = ProvenIdentity { node: Some(NEWCOMER), spki: key.pin() };
     let elsewhere = world.enrolment.enrol(FROM.parse().unwrap(), proven, request.encode().unwrap()).await.unwrap_err();
-    assert_eq!(elsewhere.kind, FaultKind::Busy, "another node may count it as lost");
+    assert_eq!(elsewhere.kind, FaultKind::Busy, "the node must be told to retry, as another node may list it as lost");
     let lost = Op::SetNodeState { node: NEWCOMER, state: NodeState::Lost };
     world.consensus.propose(&PrincipalArn::system(), None, lost).await.unwrap();
     assert_eq!(admitted(world.enrol(&request, proven).await).node, NodeId(9));
@@ -393,7 +396,7 @@ async fn a_promotion_notice_needs_a_valid_signature_a_later_epoch_and_a_known_se
     assert_eq!(
         world.enrol(&request, non_member(&key)).await,
         EnrolAnswer::Unproven,
-        "the authority's key may be stolen"
+        "a signed promotion from a non-member must be refused"
     );
     assert_eq!(world.consensus.restart_reason(), None);
     assert_eq!(world.enrol(&request, known).await, EnrolAnswer::LeftBehind);
@@ -409,7 +412,11 @@ async fn the_new_authority_issues_certificates_while_the_old_one_stays_trusted()
     assert_eq!(world.authorities.create().await.unwrap(), 2);
     let key = NodeKey::generate().unwrap();
     let credentials = world.authorities.certify(FOUNDER, &key.request().unwrap()).await.unwrap();
-    assert_eq!((credentials.authorities.len(), &credentials.authorities[1]), (2, &before[0]), "the newest first");
+    assert_eq!(
+        (credentials.authorities.len(), &credentials.authorities[1]),
+        (2, &before[0]),
+        "the newest authority must come first"
+    );
     assert_eq!(world.node(FOUNDER).member.unwrap().authority, 2);
     let only_new = NodeIdentity::new(Arc::new(key), &credentials.certificate, &credentials.authorities[..1]);
     assert!(only_new.is_ok());

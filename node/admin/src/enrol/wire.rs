@@ -105,7 +105,6 @@ pub struct Admitted {
     pub cluster: ClusterId,
     /// The id that the node must use.
     pub node: NodeId,
-    /// The current version of the cluster's state format.
     pub level: u16,
     pub account_id: String,
     pub home_region: String,

@@ -64,11 +64,11 @@ mod tests {
         let take = |client: &str| client_connections.try_acquire(client.parse().unwrap(), 2);
         let (first, _second) = (take("192.0.2.1").unwrap(), take("::ffff:192.0.2.1").unwrap());
         assert!(take("192.0.2.1").is_none());
-        assert!(take("192.0.2.2").is_some(), "another client");
+        assert!(take("192.0.2.2").is_some(), "another client must have its own limit");
         drop(first);
         let _third = take("192.0.2.1").unwrap();
         let _v6 = (take("2001:db8::1").unwrap(), take("2001:db8::ffff").unwrap());
-        assert!(take("2001:db8::2").is_none(), "the same /64");
+        assert!(take("2001:db8::2").is_none(), "addresses in one /64 must share a limit");
         assert!(take("2001:db8:0:1::1").is_some());
     }
 

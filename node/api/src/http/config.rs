@@ -106,13 +106,13 @@ pub struct ListenersConfig {
     pub admin: AdminConfig,
 }
 
-const MAX_CONNECTIONS: NonZeroU32 = NonZeroU32::new(4096).expect("it is not zero");
+const MAX_CONNECTIONS: NonZeroU32 = NonZeroU32::new(4096).expect("the default is not zero");
 /// Default connection limit per client address. It is high, because many machines can share one address through NAT,
 /// and each opens a few connections.
-const MAX_CONNECTIONS_PER_CLIENT: NonZeroU32 = NonZeroU32::new(1024).expect("it is not zero");
-const WRITE_STALL_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("it is not zero");
-const HEADER_READ_TIMEOUT: NonZeroU64 = NonZeroU64::new(10).expect("it is not zero");
-const IDLE_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("it is not zero");
+const MAX_CONNECTIONS_PER_CLIENT: NonZeroU32 = NonZeroU32::new(1024).expect("the default is not zero");
+const WRITE_STALL_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("the default is not zero");
+const HEADER_READ_TIMEOUT: NonZeroU64 = NonZeroU64::new(10).expect("the default is not zero");
+const IDLE_TIMEOUT: NonZeroU64 = NonZeroU64::new(60).expect("the default is not zero");
 
 impl Default for HttpConfig {
     fn default() -> Self {

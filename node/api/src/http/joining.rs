@@ -108,7 +108,7 @@ mod tests {
             }
         };
         tokio::select! {
-            () = bound.serve_while_joining() => unreachable!("it waits for ever"),
+            () = bound.serve_while_joining() => unreachable!("the server must run until it is dropped"),
             () = asked => {}
         }
     }

@@ -428,7 +428,7 @@ mod tests {
             let host = parse_authority(name).unwrap();
             assert!(policy.admit(&host, local).is_ok() && policy.is_own_name(&host, &node, local), "{name}");
             let url = policy.public_url(Some(&host), local, true, ListenerKind::Registry);
-            assert_eq!(url.authority, name, "the realm stays where the client is");
+            assert_eq!(url.authority, name, "the URL must keep the host that the client used");
         }
         for (region, host) in [("eu-west-1", first), ("us-east-1", second), ("us-east", first), ("", first)] {
             assert_eq!(policy.ecr_hosts.of_region(region).unwrap().to_string(), format!("https://{host}"), "{region}");

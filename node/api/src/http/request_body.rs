@@ -304,8 +304,12 @@ mod tests {
             }
             Ok(received)
         };
-        assert_eq!(received(&every_nine_seconds(CHUNK)).await, Ok(20), "for three minutes");
-        assert_eq!(received(&every_nine_seconds(b"a")).await, Err(7), "a byte at a time, for one");
+        assert_eq!(received(&every_nine_seconds(CHUNK)).await, Ok(20), "a steady body must be read for three minutes");
+        assert_eq!(
+            received(&every_nine_seconds(b"a")).await,
+            Err(7),
+            "a trickling body must be cut off after a minute"
+        );
         let silent = StreamingBody::new(body(stream::iter([&b"a"[..]]).chain(stream::pending())));
         let start = Instant::now();
         assert_eq!(received(&silent).await, Err(1));

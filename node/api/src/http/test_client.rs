@@ -55,7 +55,7 @@ pub(crate) async fn get(to: SocketAddr, target: &str, lines: &[&str]) -> Reply {
 pub(crate) async fn read(mut stream: TcpStream) -> Reply {
     let mut bytes = Vec::new();
     stream.read_to_end(&mut bytes).await.unwrap();
-    let split = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("a whole head");
+    let split = bytes.windows(4).position(|w| w == b"\r\n\r\n").expect("the response must have a complete head");
     let head = std::str::from_utf8(&bytes[..split]).unwrap();
     let mut lines = head.split("\r\n");
     let status = lines.next().unwrap().split(' ').nth(1).unwrap().parse().unwrap();

@@ -250,8 +250,8 @@ mod tests {
         fs::rename(&other.cert_file, &files.cert_file).unwrap();
         let before = seen();
         certificates.reload_if_changed(&host).await;
-        assert_eq!(serving(), first, "half of a renewal is not served");
-        assert_ne!(seen(), before, "and told once");
+        assert_eq!(serving(), first, "a new certificate must not be served without its key");
+        assert_ne!(seen(), before, "the failed reload must be remembered, so that it is logged once");
         fs::rename(&other.key_file, &files.key_file).unwrap();
         certificates.reload_if_changed(&host).await;
         assert_eq!(serving(), second);

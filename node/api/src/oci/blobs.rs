@@ -70,7 +70,7 @@ pub(super) async fn get(
 ) -> Result<Response<Body>, BlobFailure> {
     let etag = ETag::new(digest);
     if etag.matches_any(headers.get_all(header::IF_NONE_MATCH)) {
-        // The client already has the blob. Still check that it exists in this repository before answering 304.
+        // The client already has the blob. Still check that this repository may serve it before answering 304.
         app.services.pull.blob_len(permit, target, digest).await?;
         let response = reply::content(&etag, Freshness::Hit).status(StatusCode::NOT_MODIFIED);
         return Ok(reply::finish(response, Body::Empty));

@@ -81,7 +81,7 @@ async fn a_robot_pulls_its_repositories_and_does_nothing_else() {
     world.upstream.put_image("c/d", "v1", b"other");
     let login = ci.basic();
     assert_eq!(world.get("/v2/", &[&login]).await.status, 200);
-    assert_eq!(world.get(MANIFEST, &[&login]).await.status, 200, "an import of its own");
+    assert_eq!(world.get(MANIFEST, &[&login]).await.status, 200, "the robot must be able to import an image");
     assert_eq!(world.pull("/v2/quay/c/d/manifests/v1", &[]).await.status, 200);
     for target in ["/v2/quay/c/d/manifests/v1", "/v2/quay/c/d/tags/list", "/v2/quay/e/f/manifests/v1"] {
         let refused = world.get(target, &[&login]).await;
@@ -157,7 +157,7 @@ async fn tokens_are_revoked_with_their_key_or_robot() {
         "UnrecognizedClientException"
     );
     set_enabled(&world, &ci.id, true).await;
-    assert_eq!(statuses(&all).await, [200, 401, 401], "tokens of before stay dead");
+    assert_eq!(statuses(&all).await, [200, 401, 401], "enabling a key again must not revive its old tokens");
 
     let again = token(&world, scope, &[&all[0]]).await;
     let second = world.call::<CreateAccessKey>(&CreateAccessKeyInput { robot_name: Some("ci".into()) }).await.unwrap();
@@ -258,9 +258,13 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
         // The 404 shows that sign-in succeeded: a mirror has no catalog.
         for (path, status) in [("/v2/token?scope=repository:library/x:pull", 200), ("/v2/_catalog", 404)] {
             assert_eq!(world.get(path, &[at, login]).await.status, status, "{path}");
-            assert_eq!(world.get(path, &[login]).await.status, 401, "{path}: elsewhere it is wrong");
+            assert_eq!(
+                world.get(path, &[login]).await.status,
+                401,
+                "{path}: only the mirror may accept a foreign login"
+            );
         }
-        assert_eq!(world.get("/v2/", &[at, login]).await.status, 401, "as without it: where tokens are");
+        assert_eq!(world.get("/v2/", &[at, login]).await.status, 401, "a foreign login must still get the challenge");
     }
     let form_type = "Content-Type: application/x-www-form-urlencoded";
     let refresh = b"grant_type=refresh_token&refresh_token=x&service=y";
@@ -275,7 +279,11 @@ async fn a_mirrors_client_may_send_the_login_of_another_registry() {
     let ci = robot(&world, "ci", &[], None).await;
     assert_eq!(world.get("/v2/", &[at, &ci.basic()]).await.status, 200);
     set_enabled(&world, &ci.id, false).await;
-    assert_eq!(world.get("/v2/token", &[at, &ci.basic()]).await.status, 401, "a dead key of ours is no stranger's");
+    assert_eq!(
+        world.get("/v2/token", &[at, &ci.basic()]).await.status,
+        401,
+        "a disabled key must not pass as a foreign login"
+    );
     let metrics = world.get("/metrics", &[]).await;
     assert!(metrics.text().contains("flotilla_sign_ins_total{result=\"foreign\"} 7"), "{}", metrics.text());
 
@@ -301,7 +309,11 @@ async fn anonymous_callers_from_other_networks_get_a_basic_challenge() {
             let reply = world.get(target, &[&from]).await;
             assert_eq!(reply.status, 401, "{target}");
             assert!(reply.header("www-authenticate").starts_with("Basic realm="), "{target}");
-            assert_eq!(world.get(target, &[&from, &near]).await.status, 401, "a token from here is no use there");
+            assert_eq!(
+                world.get(target, &[&from, &near]).await.status,
+                401,
+                "an anonymous token must not work from another network"
+            );
         }
         assert_eq!(world.get("/v2/token", &[&from]).await.status, 401);
         assert_eq!(world.get(MANIFEST, &[&from, &basic(KEY_ID, SECRET)]).await.status, 200);
@@ -340,7 +352,7 @@ async fn anonymous_callers_can_be_limited_to_rules_and_to_existing_repositories(
         []
     );
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 200);
-    assert_eq!(world.get(MANIFEST, &[]).await.status, 200, "somebody has made it");
+    assert_eq!(world.get(MANIFEST, &[]).await.status, 200, "an anonymous pull must succeed once the repository exists");
 }
 
 /// Creates the cache rule `team` with an upstream credential, and imports `team/app:v1` through it.
@@ -442,7 +454,11 @@ async fn images_imported_with_a_credential_are_denied_to_anonymous_callers() {
         if prefix == "team" {
             propose(Op::DeleteCacheRule { prefix: "team".parse().unwrap() }).await;
             propose(Op::DeleteCacheRule { prefix: "team/app".parse().unwrap() }).await;
-            assert_eq!(world.get(private, &[]).await.status, 401, "no rule is left");
+            assert_eq!(
+                world.get(private, &[]).await.status,
+                401,
+                "an anonymous pull must be refused once no rule is left"
+            );
         }
         let input = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: prefix.into(),

@@ -72,7 +72,7 @@ async fn changes_denials_and_wrong_keys_are_audited_without_secrets() {
         let text = std::fs::read_to_string(file.path()).unwrap();
         assert!(![SECRET, key.1, wrong, "hush"].iter().any(|secret| text.contains(secret)), "{text}");
     }
-    assert_eq!(files, 2, "changes and refusals");
+    assert_eq!(files, 2, "there must be one file for changes and one for refusals");
 }
 
 #[tokio::test]

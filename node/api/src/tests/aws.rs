@@ -392,7 +392,11 @@ async fn a_signature_is_checked_before_anything_else() {
     assert_eq!(error(session), "UnrecognizedClientException");
     let large = vec![b' '; (1 << 20) + 1];
     let anybody = send(world.to, "POST", "/", &[&target], &large).await;
-    assert_eq!(error(anybody), "MissingAuthenticationTokenException", "nothing is collected for anybody");
+    assert_eq!(
+        error(anybody),
+        "MissingAuthenticationTokenException",
+        "an unsigned call must be refused before its body is read"
+    );
     let large = world.signed::<CreateRepository>(&large, SECRET, "ecr", &[]).await;
     assert_eq!(error(large), "RequestEntityTooLargeException");
 }

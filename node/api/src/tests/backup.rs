@@ -66,7 +66,7 @@ async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
     }
     let mut pushed: [Digest; 2] = [sha256(b"{}"), sha256(&layer)].map(|digest| digest.parse().unwrap());
     pushed.sort();
-    assert_eq!(blobs, pushed, "what came later is not in it");
+    assert_eq!(blobs, pushed, "the backup must not list blobs that were pushed after it began");
 
     let keys = made.keys.unwrap().0;
     let passphrase = |text: &str| Secret::from(text.to_owned());

@@ -70,7 +70,7 @@ async fn a_blocked_image_is_denied_by_every_api_until_it_is_unblocked() {
     assert_eq!(world.call::<PutImage>(&put).await.unwrap_err().code, "AccessDeniedException");
     assert_eq!(world.call::<GetDownloadUrlForLayer>(&layer).await.unwrap_err().code, "AccessDeniedException");
     let target = &url[url.find("/v2/").unwrap()..];
-    assert_eq!(world.get(target, &[]).await.status, 403, "a signed URL opens no more than its signer may have");
+    assert_eq!(world.get(target, &[]).await.status, 403, "a signed URL must not serve a blocked image's layer");
     let question = ExplainImageInput { image: "own/copy:v1".into(), ..ExplainImageInput::default() };
     let explained = world.call::<ExplainImage>(&question).await.unwrap();
     assert_eq!(explained.failed_step, Some(PullStep::Decision));
@@ -120,7 +120,7 @@ async fn tags_and_repositories_can_be_blocked_but_not_by_robots() {
     let status = async |reference: &str| world.pull(&format!("/v2/own/app/manifests/{reference}"), &[]).await.status;
     world.call::<BlockImage>(&block(Some("v1"))).await.unwrap();
     assert_eq!((status("v1").await, status(&sha256(&image(1))).await, status("v2").await), (403, 403, 200));
-    assert_eq!(world.push_manifest("own/app", "v1", &image(3)).await.status, 403, "or it would be another image");
+    assert_eq!(world.push_manifest("own/app", "v1", &image(3)).await.status, 403, "a push must not move a blocked tag");
     world.call::<BlockImage>(&block(None)).await.unwrap();
     assert_eq!(status("v2").await, 403);
 }

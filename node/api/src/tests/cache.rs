@@ -30,7 +30,7 @@ pub(super) async fn warm(world: &World, image: &str, platforms: &[&str]) -> Resu
             }
         }
     };
-    tokio::time::timeout(DEADLINE, warmed).await.expect("the image to be held")
+    tokio::time::timeout(DEADLINE, warmed).await.expect("the image must be cached in time")
 }
 
 fn evict_all_input() -> EvictCacheInput {
@@ -50,7 +50,7 @@ pub(super) async fn evict(world: &World) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, evicted).await.expect("the blobs to go");
+    tokio::time::timeout(DEADLINE, evicted).await.expect("the blobs must be evicted in time");
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn a_warmed_image_is_cached_counted_evicted_and_fetched_again() {
 
     evict(&world).await;
     assert!(holds(0).await);
-    assert_eq!(world.pull(&layer_path, &[]).await.body, layer, "the next pull fetches it again");
+    assert_eq!(world.pull(&layer_path, &[]).await.body, layer, "the next pull must fetch the evicted layer again");
 
     let other = EvictCacheInput { ecr_repository_prefix: Some("other".into()), ..evict_all_input() };
     assert_eq!(world.call::<EvictCache>(&other).await.unwrap_err().code, "PullThroughCacheRuleNotFoundException");
@@ -107,7 +107,7 @@ async fn an_evicted_layer_is_fetched_again_for_a_push_that_references_it() {
     let pushed = world.push_manifest("quay/a/b", "own", &image).await;
     assert_eq!(pushed.status, 201, "{}", pushed.text());
     world.upstream.fail();
-    assert_eq!(world.pull(&layer_path, &[]).await.body, layer, "what was pushed is kept");
+    assert_eq!(world.pull(&layer_path, &[]).await.body, layer, "eviction must keep a pushed layer");
 }
 
 #[tokio::test]

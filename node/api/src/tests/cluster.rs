@@ -68,7 +68,7 @@ async fn maintenance_has_a_deadline_and_can_be_ended_early() {
     let until = begun.maintenance_until.unwrap();
     let left = until - world.host.clock.now().seconds();
     assert!((1700.0..=1800.0).contains(&left), "{left}");
-    assert_eq!(begun.state, NodeState::Active, "maintenance is no drain");
+    assert_eq!(begun.state, NodeState::Active, "a node in maintenance must stay active");
     let ended = world.call::<SetMaintenance>(&input(None)).await.unwrap().node;
     assert_eq!(ended.maintenance_until, None);
 }
@@ -188,7 +188,7 @@ async fn peer_certificate_expiry_is_exported_as_a_metric() {
         let name = "flotilla_certificate_expiry_seconds{purpose=\"peer\"} ";
         lines.find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok())
     };
-    assert_eq!(shown().await, None, "it has none");
+    assert_eq!(shown().await, None, "a node without a certificate must report no expiry");
     found_authority(&world).await;
     let node = world.admin.local.node().node;
     let ends_at =
@@ -245,7 +245,7 @@ async fn a_join_token_from_the_api_admits_a_node() {
     let listed = world.call::<ListJoinTokens>(&ListJoinTokensInput {}).await.unwrap().join_tokens;
     assert_eq!((listed[0].token_id.as_str(), listed[0].uses_left, listed[0].expired), (id.as_str(), 1, false));
     let left = listed[0].expires_at - world.host.clock.now().seconds();
-    assert!((1700.0..=1800.0).contains(&left), "half an hour: {left}");
+    assert!((1700.0..=1800.0).contains(&left), "the token must expire in half an hour, not in {left} s");
     let key = NodeKey::generate().unwrap();
     let answer = join(&world, &key, "n2", 8, &text).await;
     assert!(matches!(answer, EnrolAnswer::Admitted(_)), "{answer:?}");
@@ -286,7 +286,9 @@ async fn join_requests_are_approved_or_refused_by_fingerprint() {
     let refused =
         world.call::<RefuseJoinRequest>(&RefuseJoinRequestInput { fingerprint: digits(&keys[1]) }).await.unwrap();
     assert_eq!(refused.node_name, "w1");
-    let EnrolAnswer::Admitted(admitted) = join(&world, &keys[0], "w0", 20, &tokens[0]).await else { panic!("waits") };
+    let EnrolAnswer::Admitted(admitted) = join(&world, &keys[0], "w0", 20, &tokens[0]).await else {
+        panic!("the approved node must be admitted")
+    };
     assert_eq!(admitted.node.to_string(), approved.node_id);
     assert!(matches!(join(&world, &keys[1], "w1", 21, &tokens[1]).await, EnrolAnswer::Refused(_)));
     let input = ApproveJoinRequestInput { fingerprint: digits(&keys[1]) };
@@ -309,7 +311,7 @@ async fn rotating_the_cluster_key_revokes_tokens_but_keeps_access_keys_and_secre
     let done = world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();
     // Two values were re-encrypted: root's access key and the secret.
     assert_eq!((done.key_id > 1, done.resealed, done.nodes_without.len()), (true, 2, 0));
-    assert_eq!(world.get("/v2/", &[&before]).await.status, 401, "sealed under a key that is forgotten");
+    assert_eq!(world.get("/v2/", &[&before]).await.status, 401, "a token made with the old key must be refused");
     assert_eq!(world.get("/v2/", &[&login(&world).await]).await.status, 200);
     let value = GetSecretValueInput { secret_id: "ecr-pullthroughcache/x".into(), ..Default::default() };
     world.call::<GetSecretValue>(&value).await.unwrap();
@@ -387,7 +389,10 @@ async fn fenced_changes_fail_with_an_explanation_while_the_recovery_region_is_si
     let unforced = PutRecoverySettingsInput { force: false, ..operator.clone() };
     let failure = world.call::<PutRecoverySettings>(&unforced).await.unwrap_err();
     assert!(failure.message.contains("use --force"), "{}", failure.message);
-    assert!(!world.consensus.view().load().recovery().is_ending, "what could not be changed is as it was");
+    assert!(
+        !world.consensus.view().load().recovery().is_ending,
+        "a refused change must leave the recovery lease in force"
+    );
     world.call::<PutRecoverySettings>(&operator).await.unwrap();
     world.call::<CreateRepository>(&repository).await.unwrap();
 }

@@ -198,7 +198,10 @@ async fn below_level_10_keys_sign_in_and_links_are_refused() {
     let world = World::at_level(9, Host::system(), AccessConfig::default(), |listeners| listeners).await;
     let session = sign_in(&world, (KEY_ID, SECRET)).await.unwrap();
     assert!(resume(&world, &session).await.is_some());
-    assert!(!world.services.console.sign_out(&visitor("192.0.2.2"), &session).await.unwrap(), "nothing is recorded");
+    assert!(
+        !world.services.console.sign_out(&visitor("192.0.2.2"), &session).await.unwrap(),
+        "a sign-out must not be recorded below level 10"
+    );
     let refused = world.call::<CreateConsoleLink>(&NoInput {}).await.unwrap_err();
     assert!(refused.message.contains("flotilla upgrade finalize"), "{refused:?}");
 }

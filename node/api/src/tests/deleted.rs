@@ -58,7 +58,7 @@ async fn a_deleted_image_is_gone_until_it_is_restored() {
     let key = world.call::<CreateRobot>(&robot).await.unwrap().access_key;
     let key = (key.access_key_id.as_str(), key.secret_access_key.as_str());
     let denied = world.call_as::<RestoreImage>(key, &restore).await.unwrap_err();
-    assert_eq!(denied.code, "AccessDeniedException", "who may not push");
+    assert_eq!(denied.code, "AccessDeniedException", "a caller that may not push must not restore an image");
     let restored = world.call::<RestoreImage>(&restore).await.unwrap();
     assert_eq!((restored.image_tags, restored.restored_digests), (vec!["v1".to_owned()], vec![digest]));
     let layer = format!("blobs/{}", sha256(b"layer"));

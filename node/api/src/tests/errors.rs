@@ -323,5 +323,5 @@ async fn every_documented_error_is_provoked_or_listed_as_impossible() {
     assert!(open.is_empty(), "{open:#?}");
     let wrong: Vec<_> =
         IMPOSSIBLE_FOR_OPERATION.iter().filter(|(operation, error, _)| is_seen(operation, error)).collect();
-    assert!(wrong.is_empty(), "these happen all the same: {wrong:#?}");
+    assert!(wrong.is_empty(), "errors listed as impossible occurred: {wrong:#?}");
 }

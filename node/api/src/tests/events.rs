@@ -26,7 +26,11 @@ async fn an_event_rule_is_created_updated_tested_and_deleted() {
     assert_eq!(world.get("/v2/quay/x/y/manifests/v1", &[]).await.status, 200);
     let changed = PutEventRuleInput { enabled: Some(false), ..rule("https://127.0.0.1:9/hush") };
     let changed = world.call::<PutEventRule>(&changed).await.unwrap();
-    assert_eq!((changed.signing_secret, changed.event_rule.enabled), (None, false), "told once");
+    assert_eq!(
+        (changed.signing_secret, changed.event_rule.enabled),
+        (None, false),
+        "an update must not return the signing secret again"
+    );
     let listed = world.call::<ListEventRules>(&ListEventRulesInput {}).await.unwrap().event_rules;
     assert_eq!((listed.len(), listed[0].waiting), (1, 1));
 
@@ -36,7 +40,7 @@ async fn an_event_rule_is_created_updated_tested_and_deleted() {
     assert!(!tested.delivered && failure.contains("on this machine") && !failure.contains("hush"), "{failure}");
     world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();
     let again = world.call::<TestEventRule>(&test).await.unwrap().failure.unwrap();
-    assert_eq!(again, failure, "its secret opens with the new key, too");
+    assert_eq!(again, failure, "the rule's secret must still decrypt after a key rotation");
 
     let delete = DeleteEventRuleInput { rule_name: "ops".into() };
     world.call::<DeleteEventRule>(&delete).await.unwrap();

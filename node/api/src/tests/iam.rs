@@ -77,7 +77,11 @@ async fn a_user_is_created_given_keys_and_policies_and_deleted() {
     assert_eq!(code(world.call::<iam::DeleteUser>(&delete).await), "DeleteConflictException");
     world.call::<user::DeleteUserPolicy>(&named).await.unwrap();
     assert_eq!(code(world.call::<user::DeleteUserPolicy>(&named).await), "NoSuchEntityException");
-    assert_eq!(code(world.call::<iam::DeleteUser>(&delete).await), "DeleteConflictException", "it has keys");
+    assert_eq!(
+        code(world.call::<iam::DeleteUser>(&delete).await),
+        "DeleteConflictException",
+        "a user with access keys must not be deleted"
+    );
     for access_key_id in [id.clone(), second.0] {
         let input = iam::DeleteAccessKeyInput { user_name: Some("dev".into()), access_key_id };
         world.call::<iam::DeleteAccessKey>(&input).await.unwrap();

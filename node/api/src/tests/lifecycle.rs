@@ -108,7 +108,7 @@ async fn a_policy_is_stored_previewed_and_applied() {
     let next = world.call::<GetLifecyclePolicyPreview>(&next).await.unwrap();
     assert!(next.next_token.is_none() && next.preview_results.len() == 2);
     assert!(next.preview_results[0].image_digest > result.image_digest);
-    assert_eq!(listed(&world, None).await.len(), 5, "nothing was done");
+    assert_eq!(listed(&world, None).await.len(), 5, "a preview must not expire any image");
 
     let run = RunLifecycleInput { repository_name: REPOSITORY.into() };
     let ran = world.call::<RunLifecycle>(&run).await.unwrap();

@@ -62,7 +62,11 @@ async fn a_truncated_chunk_is_kept_but_overlapping_chunks_and_truncated_manifest
 
     let image = manifest(&[full], json!({}));
     world.send_truncated("PUT /v2/own/app/manifests/v1", image.len() + 1, std::str::from_utf8(&image).unwrap()).await;
-    assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.status, 404, "no part of a manifest is one");
+    assert_eq!(
+        world.pull("/v2/own/app/manifests/v1", &[]).await.status,
+        404,
+        "a truncated upload must not create a manifest"
+    );
 }
 
 #[tokio::test]
@@ -78,7 +82,11 @@ async fn a_push_over_the_quota_is_denied_and_existing_images_stay() {
         assert_eq!((refused.status, codes(&refused)), (403, vec!["DENIED".to_owned()]));
         assert!(refused.text().contains("at most 1 pushed images of a repository"), "{}", refused.text());
     }
-    assert_eq!(world.push_manifest("own/app", "v2", &held).await.status, 201, "it is no further image");
+    assert_eq!(
+        world.push_manifest("own/app", "v2", &held).await.status,
+        201,
+        "another tag of a stored image must not count against the quota"
+    );
     assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.body, held);
 }
 

@@ -101,7 +101,11 @@ async fn mirror_and_admin_listeners_serve_only_their_own_paths() {
         assert_eq!(get(plain, "/readyz?verbose", &[]).await.text(), "ready\n");
     }
     let call = &["X-Amz-Target: AmazonEC2ContainerRegistry_V20150921.DescribeRepositories"][..];
-    assert_eq!(send(registry, "POST", "/", call, b"{}").await.status, 400, "the AWS API answers");
+    assert_eq!(
+        send(registry, "POST", "/", call, b"{}").await.status,
+        400,
+        "the registry listener must serve the AWS API"
+    );
     for elsewhere in [mirror, admin] {
         assert_eq!(send(elsewhere, "POST", "/", call, b"{}").await.status, 404);
     }

@@ -91,9 +91,13 @@ async fn a_pull_only_policy_allows_cached_images_but_no_imports() {
     let denied = error(&world.get(MANIFEST, &[&login]).await);
     assert_eq!(denied, (404, "NAME_UNKNOWN".into(), json!("ecr:CreateRepository")));
     assert_eq!(world.pull(MANIFEST, &[]).await.status, 200);
-    assert_eq!(world.get(MANIFEST, &[&login]).await.status, 200, "it is here now");
+    assert_eq!(world.get(MANIFEST, &[&login]).await.status, 200, "a cached manifest must need no permission to import");
     let layer = format!("/v2/quay/a/b/blobs/{}", digest_of(b"layer"));
-    assert_eq!(world.get(&layer, &[&login]).await.status, 200, "and with it what it names");
+    assert_eq!(
+        world.get(&layer, &[&login]).await.status,
+        200,
+        "the layers of a cached manifest must need no permission to import"
+    );
     let denied = error(&world.get("/v2/quay/a/b/manifests/v2", &[&login]).await);
     assert_eq!(denied, (404, "MANIFEST_UNKNOWN".into(), json!("ecr:BatchImportUpstreamImage")));
     let denied = error(&world.get(&format!("/v2/quay/a/b/blobs/{}", digest_of(b"other")), &[&login]).await);
@@ -128,7 +132,7 @@ async fn a_registry_policy_limits_repository_creation_to_a_role_and_root_can_del
     let actions = r#"["ecr:CreateRepository","ecr:DeleteRepository"]"#;
     let may = format!(r#"{{"Effect":"Allow","Principal":{{"AWS":"{role}"}},"Action":{actions},"Resource":"*"}}"#);
     set_registry(&world, &may).await;
-    assert_eq!(create(&world, admin.pair(), "own/one").await, Ok(()), "an Allow restricts nobody");
+    assert_eq!(create(&world, admin.pair(), "own/one").await, Ok(()), "an Allow must not restrict other principals");
     let nobody_else = format!(
         r#"{{"Sid":"NobodyElse","Effect":"Deny","Principal":"*","Action":{actions},"Resource":"*","Condition":{{"ArnNotEquals":{{"aws:PrincipalArn":"{role}"}}}}}}"#
     );
@@ -193,7 +197,7 @@ async fn a_repository_policy_can_deny_all_users_but_one() {
     let input = on_repository("quay/a/b", &only_ci);
     let locked = world.call_as::<SetRepositoryPolicy>(other.pair(), &input).await.unwrap_err();
     assert_eq!(locked.code, "InvalidParameterException", "{}", locked.message);
-    assert_eq!(world.get(MANIFEST, &[&other.basic()]).await.status, 200, "nothing was set");
+    assert_eq!(world.get(MANIFEST, &[&other.basic()]).await.status, 200, "the refused policy must not take effect");
     let forced = SetRepositoryPolicyInput { force: true, ..input.clone() };
     let set = world.call_as::<SetRepositoryPolicy>(other.pair(), &forced).await.unwrap();
     assert_eq!(Some(set.policy_text), input.policy_text);

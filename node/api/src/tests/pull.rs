@@ -51,7 +51,7 @@ async fn a_blob_is_served_in_full_and_by_range() {
         assert_eq!((reply.status, reply.body == layer), (200, true));
         assert_eq!(reply.header("content-type"), "application/octet-stream");
         assert_eq!(reply.header("accept-ranges"), "bytes");
-        assert_eq!(reply.header("location"), path, "Ollama downloads from there");
+        assert_eq!(reply.header("location"), path, "the reply must have the location that Ollama follows");
     }
     let head = send(world.to, "HEAD", &path, &["Range: bytes=0-1"], b"").await;
     assert_eq!((head.status, head.header("content-length")), (200, layer.len().to_string().as_str()));
@@ -185,7 +185,7 @@ async fn an_image_is_pulled_through_a_rule_with_ecr_calls_only() {
     };
     let there = url(digest_of(&layer).to_string()).await.unwrap();
     let target = there.strip_prefix(&format!("http://{}", world.to)).unwrap();
-    assert!(world.get(target, &[]).await.body == layer, "without a login");
+    assert!(world.get(target, &[]).await.body == layer, "the signed URL must work without a login");
     assert_eq!(url(digest_of(b"of nobody").to_string()).await, Err("LayersNotFoundException".to_owned()));
 
     // Referrers known to the upstream are listed too.

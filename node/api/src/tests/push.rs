@@ -125,7 +125,11 @@ async fn an_image_is_pushed_in_every_way_and_pulled() {
     assert_eq!(world.pull("/v2/own/app/tags/list", &[]).await.text(), r#"{"name":"own/app","tags":["v1"]}"#);
 
     let blob = format!("/v2/own/app/blobs/{}", sha256(config));
-    assert_eq!(world.push("DELETE", &blob, &[], b"").await.status, 409, "an image names it");
+    assert_eq!(
+        world.push("DELETE", &blob, &[], b"").await.status,
+        409,
+        "a blob that an image uses must not be deleted"
+    );
     let target = format!("/v2/own/app/manifests/{}", sha256(&image));
     assert_eq!(world.push("DELETE", &target, &[], b"").await.status, 202);
     assert_eq!(world.push("DELETE", &target, &[], b"").await.status, 404);
@@ -239,7 +243,11 @@ async fn only_one_concurrent_push_wins_an_immutable_tag() {
         assert_eq!((reply.status, codes(reply)), (400, vec!["TAG_INVALID".to_owned()]));
     }
     assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.body, images[*won]);
-    assert_eq!(world.push_manifest("own/app", "v1", &images[*won]).await.status, 201, "the same again");
+    assert_eq!(
+        world.push_manifest("own/app", "v1", &images[*won]).await.status,
+        201,
+        "pushing the same image to an immutable tag must succeed"
+    );
 }
 
 #[tokio::test]
@@ -247,7 +255,7 @@ async fn a_blob_is_mounted_where_the_account_allows_it() {
     let world = World::for_pushes().await;
     let digest = world.push_blob("own/base", b"layer").await;
     let mount = format!("/v2/own/app/blobs/uploads/?mount={digest}&from=own/base");
-    assert_eq!(world.push("POST", &mount, &[], b"").await.status, 202, "off by default");
+    assert_eq!(world.push("POST", &mount, &[], b"").await.status, 202, "blob mounting must be off by default");
     let setting = PutAccountSettingInput { name: "BLOB_MOUNTING".into(), value: "ENABLED".into() };
     world.call::<PutAccountSetting>(&setting).await.unwrap();
     let elsewhere = format!("/v2/own/app/blobs/uploads/?mount={digest}&from=own/none");
@@ -258,7 +266,11 @@ async fn a_blob_is_mounted_where_the_account_allows_it() {
     let mounted = world.push("POST", &mount, &[], b"").await;
     assert_eq!((mounted.status, mounted.header("docker-content-digest")), (201, digest.as_str()));
     assert_eq!(world.pull(&format!("/v2/own/app/blobs/{digest}"), &[]).await.body, b"layer");
-    assert_eq!(world.push("POST", &nowhere, &[], b"").await.status, 201, "it is there already");
+    assert_eq!(
+        world.push("POST", &nowhere, &[], b"").await.status,
+        201,
+        "mounting a linked blob must succeed from any source"
+    );
 }
 
 #[tokio::test]
@@ -332,7 +344,11 @@ async fn an_image_is_pushed_layer_by_layer_through_the_aws_api() {
         assert_eq!(send(&upload, from, upto).await.unwrap().last_byte_received, upto as u64 - 1);
     }
     assert_eq!(complete(&upload).await.unwrap().layer_digest, sha256(&layer));
-    assert_eq!(complete(&upload).await.unwrap().layer_digest, sha256(&layer), "who did not hear the answer asks again");
+    assert_eq!(
+        complete(&upload).await.unwrap().layer_digest,
+        sha256(&layer),
+        "completing an upload again must return the same digest"
+    );
     let unknown = try_to_complete("none").await.unwrap_err();
     let text = format!(
         "Upload with id 'none' could not be found for the repository with name 'own/app' in the registry with id \
@@ -356,7 +372,7 @@ async fn an_image_is_pushed_layer_by_layer_through_the_aws_api() {
         GetDownloadUrlForLayerInput { repository_name: name(), layer_digest: sha256(&layer), ..Default::default() };
     let url = world.call::<GetDownloadUrlForLayer>(&url).await.unwrap().download_url;
     let target = url.strip_prefix(&format!("http://{}", world.to)).unwrap();
-    assert!(world.get(target, &[]).await.body == layer, "without a login");
+    assert!(world.get(target, &[]).await.body == layer, "the signed URL must work without a login");
     assert_eq!(world.get(&format!("{target}x"), &[]).await.status, 401);
 
     world.push_blob("own/app", b"{}").await;

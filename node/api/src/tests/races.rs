@@ -38,7 +38,11 @@ async fn a_deletion_breaks_neither_a_pull_nor_the_push_of_another_image_with_its
         );
         assert_eq!((deleted.status, pushed.status), (202, 201), "{}", pushed.text());
         assert_eq!(world.pull(&target, &[]).await.status, 404);
-        assert_eq!(world.pull("/v2/own/app/manifests/v1", &[]).await.body, new, "whichever came first");
+        assert_eq!(
+            world.pull("/v2/own/app/manifests/v1", &[]).await.body,
+            new,
+            "the tag must point to the pushed image in either order"
+        );
         old = new;
     }
 }

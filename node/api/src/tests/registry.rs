@@ -102,7 +102,11 @@ async fn images_added_after_a_rule_are_queued_for_its_destinations() {
 
     let failed = |region: &str, code: &str| (region.to_owned(), "FAILED".to_owned(), Some(code.to_owned()));
     let foreign = failed("us-east-1", "DESTINATION_REGISTRY_NOT_SERVED");
-    assert_eq!(replication_statuses(&world, "v1").await, std::slice::from_ref(&foreign), "it came before the rule");
+    assert_eq!(
+        replication_statuses(&world, "v1").await,
+        std::slice::from_ref(&foreign),
+        "an image pushed before the rule must not be queued"
+    );
     world.upstream.put_image("x/y", "v2", b"another layer");
     assert_eq!(world.get(&format!("/v2/{REPOSITORY}/manifests/v2"), &[]).await.status, 200);
     let lost = failed("eu-west-1", "DESTINATION_REGION_WITHOUT_NODES");
@@ -112,7 +116,7 @@ async fn images_added_after_a_rule_are_queued_for_its_destinations() {
     let waiting: Vec<_> = backlog.iter().map(|region| (region.region.as_str(), region.waiting_images)).collect();
     assert_eq!(waiting, [(NODE_REGION, 1), ("eu-west-1", 1)]);
     let recovery = async || world.call::<GetRecoveryStatus>(&GetRecoveryStatusInput {}).await.unwrap();
-    assert!(recovery().await.regions[0].oldest_at.is_some(), "it is on its way there");
+    assert!(recovery().await.regions[0].oldest_at.is_some(), "the region must report its oldest waiting image");
     mark_replicated(&world, NODE_REGION).await;
     assert_eq!(recovery().await.regions[0].oldest_at, None);
     let complete = (NODE_REGION.to_owned(), "COMPLETE".to_owned(), None);
@@ -133,10 +137,10 @@ async fn a_backfill_replicates_existing_images() {
         StartReplicationBackfillInput { destination: Some(destination), registry_id: None }
     };
     let refused = failure::<StartReplicationBackfill>(&world, &start(NODE_REGION)).await;
-    assert_eq!(refused.code, "InvalidParameterException", "no rule names it");
+    assert_eq!(refused.code, "InvalidParameterException", "a backfill to a region without a rule must be refused");
     world.call::<PutReplicationConfiguration>(&rules(&[(NODE_REGION, ACCOUNT), ("eu-west-1", ACCOUNT)])).await.unwrap();
     let refused = failure::<StartReplicationBackfill>(&world, &start("eu-west-1")).await;
-    assert_eq!(refused.code, "InvalidParameterException", "it has no nodes");
+    assert_eq!(refused.code, "InvalidParameterException", "a backfill to a region without nodes must be refused");
 
     let started = world.call::<StartReplicationBackfill>(&start(NODE_REGION)).await.unwrap();
     assert_eq!((started.status.as_str(), started.destination.region.as_str()), ("PREPARING", NODE_REGION));
@@ -174,7 +178,7 @@ async fn a_backfill_replicates_existing_images() {
     assert_eq!(unknown.code, "ReplicationBackfillNotFoundException");
     let second = world.call::<StartReplicationBackfill>(&start(NODE_REGION)).await.unwrap();
     let stopped = world.call::<StopReplicationBackfill>(&stop(&second.replication_backfill_id)).await.unwrap();
-    assert_eq!(stopped.status, "STOPPED", "it had found nothing yet");
+    assert_eq!(stopped.status, "STOPPED", "a backfill that has found nothing must stop at once");
     let page = |next_token| ListReplicationBackfillsInput { max_results: Some(1), next_token, registry_id: None };
     let newest = world.call::<ListReplicationBackfills>(&page(None)).await.unwrap();
     assert_eq!(newest.backfills[0].replication_backfill_id, second.replication_backfill_id);
@@ -205,7 +209,11 @@ async fn scanning_is_configurable_but_scans_are_reported_as_failed() {
     let got = world.call::<GetRegistryScanningConfiguration>(&NoInput {}).await.unwrap();
     assert_eq!(got.scanning_configuration, put.registry_scanning_configuration);
     let found = world.call::<DescribeImageScanFindings>(&findings).await.unwrap();
-    assert_eq!(found.image_scan_status.status.as_deref(), Some("FAILED"), "a waiter ends");
+    assert_eq!(
+        found.image_scan_status.status.as_deref(),
+        Some("FAILED"),
+        "the scan must report a final status, so that waiters end"
+    );
     assert!(found.image_scan_findings.is_none());
 
     let names =

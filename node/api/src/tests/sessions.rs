@@ -94,7 +94,7 @@ async fn only_trusted_principals_can_assume_a_role() {
     assert_eq!((refused.code.as_str(), refused.message), ("AccessDeniedException", text));
     let absent = AssumeRoleInput { role_arn: format!("{}x", role.arn), ..assume(&role) };
     let absent = world.call_as::<AssumeRole>((&eve.0, &eve.1), &absent).await.unwrap_err();
-    assert_eq!(absent.code, "AccessDeniedException", "that there is none is told to nobody");
+    assert_eq!(absent.code, "AccessDeniedException", "the refusal must not reveal that the role is missing");
 
     let external =
         trust(&format!(r#"{{"AWS":"{ACCOUNT}"}}"#), "sts:AssumeRole", r#"{"StringEquals":{"sts:ExternalId":"x1"}}"#);
@@ -104,12 +104,15 @@ async fn only_trusted_principals_can_assume_a_role() {
     let with = AssumeRoleInput { external_id: Some("x1".into()), ..assume(&partner) };
     assert!(world.call::<AssumeRole>(&with).await.is_ok());
     let by_account = world.call_as::<AssumeRole>((&eve.0, &eve.1), &with).await.unwrap_err();
-    assert_eq!(by_account.code, "AccessDeniedException", "an account that is trusted asks its own policies too");
+    assert_eq!(
+        by_account.code, "AccessDeniedException",
+        "a user of a trusted account must also need its own permission"
+    );
 
     let long = AssumeRoleInput { duration_seconds: Some(7200), ..assume(&role) };
     assert_eq!(world.call_with::<AssumeRole>(&keys, &long).await.unwrap_err().code, "AccessDeniedException");
     let status = world.call_with::<GetStatus>(&keys, &GetStatusInput::default()).await.unwrap_err();
-    assert_eq!(status.code, "AccessDeniedException", "a role without a policy may nothing");
+    assert_eq!(status.code, "AccessDeniedException", "a role without a policy must be denied");
 }
 
 #[tokio::test]
@@ -120,7 +123,7 @@ async fn a_session_is_revoked_with_its_key_or_role() {
     let own = keys_of(&own.credentials);
     assert_eq!(caller_arn(&world, &own).await, Ok(format!("arn:aws:iam::{ACCOUNT}:user/dev")));
     let again = world.call_with::<GetSessionToken>(&own, &GetSessionTokenInput::default()).await.unwrap_err();
-    assert_eq!(again.code, "AccessDeniedException", "a session has no sessions of its own");
+    assert_eq!(again.code, "AccessDeniedException", "a session must not create another session");
 
     let gone = || Err("UnrecognizedClientException".to_owned());
     let update = iam::UpdateAccessKeyInput {
@@ -132,14 +135,18 @@ async fn a_session_is_revoked_with_its_key_or_role() {
     assert_eq!((caller_arn(&world, &keys).await, caller_arn(&world, &own).await), (gone(), gone()));
 
     let assumed_role = world.call::<AssumeRole>(&AssumeRoleInput { ..assume(&role) }).await;
-    assert_eq!(assumed_role.unwrap_err().code, "AccessDeniedException", "root is not whom it trusts");
+    assert_eq!(
+        assumed_role.unwrap_err().code,
+        "AccessDeniedException",
+        "root must not assume a role that does not trust it"
+    );
     let open = self::role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
     let assumed_role = keys_of(&world.call::<AssumeRole>(&assume(&open)).await.unwrap().credentials);
     assert!(caller_arn(&world, &assumed_role).await.is_ok());
     world.call::<iam::DeleteRole>(&iam::RoleInput { role_name: "open".into() }).await.unwrap();
     assert_eq!(caller_arn(&world, &assumed_role).await, gone());
     self::role(&world, "open", trust(r#""*""#, "sts:AssumeRole", "{}")).await;
-    assert_eq!(caller_arn(&world, &assumed_role).await, gone(), "one that is made again is another role");
+    assert_eq!(caller_arn(&world, &assumed_role).await, gone(), "recreating a role must not revive its sessions");
 }
 
 #[tokio::test]

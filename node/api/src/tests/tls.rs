@@ -71,7 +71,7 @@ async fn until_served(to: SocketAddr, name: &str, authority: &str) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(DEADLINE, served).await.expect("a certificate for this name");
+    tokio::time::timeout(DEADLINE, served).await.expect("the node must serve a certificate for this name");
 }
 
 #[tokio::test]
@@ -79,7 +79,7 @@ async fn the_internal_certificate_is_valid_for_every_name_of_the_node() {
     let world = World::new(false).await;
     let (to, server) = open(&world, "registry.example").await;
     let authority = export(&world).await;
-    assert_eq!(authority.matches("-----BEGIN ").count(), 1, "nothing but the certificate");
+    assert_eq!(authority.matches("-----BEGIN ").count(), 1, "the export must hold only the certificate");
     until_served(to, "registry.example", &authority).await;
     for (name, served) in [("registry.example", true), ("localhost", true), ("127.0.0.1", true), ("new.example", false)]
     {
@@ -94,7 +94,7 @@ async fn the_http_authority_survives_cluster_key_rotation() {
     let world = World::new(false).await;
     let before = export(&world).await;
     let done = world.call::<RotateClusterKey>(&RotateClusterKeyInput {}).await.unwrap();
-    assert_eq!(done.resealed, 2, "root's key and the authority's");
+    assert_eq!(done.resealed, 2, "root's key and the authority's key must be re-encrypted");
     assert_eq!(export(&world).await, before);
     let (to, _server) = open(&world, "registry.example").await;
     until_served(to, "registry.example", &before).await;

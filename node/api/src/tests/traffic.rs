@@ -87,7 +87,7 @@ async fn counts_wait_for_the_upgrade_and_an_idle_node_proposes_nothing() {
             return;
         }
     }
-    panic!("every flush writes to the log");
+    panic!("a flush without new traffic must not write to the log");
 }
 
 #[tokio::test]

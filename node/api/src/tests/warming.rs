@@ -53,12 +53,12 @@ async fn a_warming_job_completes_in_the_background() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let ended = tokio::time::timeout(DEADLINE, ended).await.expect("the job to end");
+    let ended = tokio::time::timeout(DEADLINE, ended).await.expect("the warming must end in time");
     assert_eq!((ended.status, ended.held_image_count), (WarmingStatus::Complete, 2));
     assert!(ended.held_bytes > 0 && ended.failed_images.is_empty(), "{ended:?}");
     let cache = world.call::<DescribeCache>(&DescribeCacheInput::default()).await.unwrap();
-    assert_eq!(cache.nodes[0].replicas.blobs, 3, "two layers and a config that both images have");
-    assert_eq!(cancel(&world, &started.warming_id).await, ended, "it has ended already");
+    assert_eq!(cache.nodes[0].replicas.blobs, 3, "the cache must hold two layers and the shared config");
+    assert_eq!(cancel(&world, &started.warming_id).await, ended, "cancelling a finished warming must change nothing");
 }
 
 /// A new denial takes effect immediately, even for a job that was started earlier (invariant 10).
@@ -77,7 +77,10 @@ async fn a_warming_job_uses_its_requesters_current_permissions() {
 
     world.services.warmings.work().await.unwrap();
     let view = world.consensus.view().load();
-    assert!(view.tables().repository(&"quay/a/b".parse().unwrap()).unwrap().is_none(), "nothing came");
+    assert!(
+        view.tables().repository(&"quay/a/b".parse().unwrap()).unwrap().is_none(),
+        "the warming must not have imported anything"
+    );
     let record = view.tables().document(&DocumentId::of::<document::Warming>(&*started.warming_id)).unwrap().unwrap();
     assert_eq!(document::Warming::of(&record.document).unwrap().waiting[0].failures, 1);
 

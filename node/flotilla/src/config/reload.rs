@@ -167,7 +167,7 @@ mod tests {
         assert_eq!(
             reloader.record_applied(keys(both)),
             outcome(&[], &["http.max_headers"]),
-            "it still runs with the former"
+            "a key that needs a restart must be reported at every reload"
         );
         // Writing a default value explicitly does not count as a change.
         let back = "[http]\nmax_headers = 100\n[log]\nlevel = \"debug\"\n[upstream.hosts.\"r:5\"]\nconcurrency = 3\n";

@@ -35,7 +35,7 @@ pub(crate) struct MembershipUpkeep {
 
 impl MembershipUpkeep {
     /// Spawns a task that updates this node's record in the replicated state, if it is out of date. The update covers
-    /// the node's addresses, and the highest cluster version that it supports. The task runs until the node stops.
+    /// the node's addresses, and the highest level that it supports. The task runs until the node stops.
     pub(crate) fn announce(&self, addresses: Addresses) {
         let Self { host, node, consensus } = self;
         let (node, consensus, drain) = (*node, consensus.clone(), host.tasks.drain());

@@ -15,8 +15,8 @@ use crate::{
     member::{self, SeedPeer},
 };
 
-/// How long shutdown waits to save what recent pulls have recorded: usage counters, and which repository has which
-/// blob. If these writes are lost, the next pull recreates them.
+/// How long shutdown waits to save what recent pulls have recorded: usage counters, and links. If these writes are
+/// lost, the next pull recreates them.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of each shutdown step when this node restarts for a promotion or after a disk error.
 ///
@@ -107,8 +107,8 @@ pub(super) async fn shut_down(
 ) -> bool {
     let is_urgent = matches!(consensus.restart_reason(), Some(RestartReason::Promoted | RestartReason::DiskError));
     let step_timeout = if is_urgent { FAST_RESTART_TIMEOUT } else { TASKS_DEADLINE };
-    // Ask all tasks to finish. This ends the blob downloads that no client is reading. Consensus keeps running for now,
-    // because recent pulls may still have to be recorded in the replicated state.
+    // Ask all tasks to finish. This ends the fills that no client is reading. Consensus keeps running for now, because
+    // recent pulls may still have to be recorded in the replicated state.
     host.tasks.begin_drain();
     // Use a timeout, because without a majority the pending writes can never be committed.
     let _ = tokio::time::timeout(FLUSH_TIMEOUT.min(step_timeout), services.pull.finish_pending_writes()).await;
@@ -116,7 +116,7 @@ pub(super) async fn shut_down(
     consensus.stop().await;
     services.audit.flush().await;
     if let Some(port) = port {
-        // Give other nodes time to finish reading blobs from this node, including blobs that it is still downloading.
+        // Give other nodes time to finish reading blobs from this node, including those of running fills.
         let _ = tokio::time::timeout(step_timeout, services.pull.until_free()).await;
         port.close().await;
     }

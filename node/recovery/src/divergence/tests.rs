@@ -33,7 +33,7 @@ async fn create(consensus: &Consensus, name: &str) {
     let _ = consensus.propose(&ci(), None, op).await;
     let is_there = |view: &View| view.tables().repository(&name).unwrap().is_some();
     let there = tokio::time::timeout(Duration::from_secs(60), consensus.view().wait_until(is_there)).await;
-    there.expect("it is agreed on some time").unwrap();
+    there.expect("the repository must be created in time").unwrap();
 }
 
 fn push(tag: &str, digest: &str) -> Op {
@@ -119,7 +119,10 @@ async fn changes_logged_after_the_promotion_are_reported() {
     let early = read(None);
     assert_eq!((early.reason, early.changes.len()), (SetAsideReason::NotJoinedYet, 0));
     let all = read(Some(0));
-    assert!(all.changes.iter().any(|change| change.resource == "repository/own/early"), "who asks may know better");
+    assert!(
+        all.changes.iter().any(|change| change.resource == "repository/own/early"),
+        "an explicit start index must be honoured"
+    );
 
     let found = RejoinedCluster { epoch: Epoch(2), promotion: Some(promotion) };
     divergence_point::complete(&host, dir.path(), &found).unwrap();
@@ -166,7 +169,11 @@ fn a_folder_without_a_former_log_gives_an_empty_report() {
     assert!(read_divergence(&dir.path().join("none"), None).is_err());
     fs::create_dir(dir.path().join("raft.former-1")).unwrap();
     let log = read_divergence(dir.path(), None).unwrap().logs.remove(0);
-    assert!(log.text().contains("promotion.lastIndex"), "as an earlier program left it: {}", log.text());
+    assert!(
+        log.text().contains("promotion.lastIndex"),
+        "a log without a divergence point must say how to find it: {}",
+        log.text()
+    );
 }
 
 #[tokio::test]
@@ -185,7 +192,11 @@ async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
         found.check_replayable(&client).await;
         found.logs[0].changes.iter().filter_map(|change| change.replay).collect::<Vec<_>>()
     };
-    assert_eq!(replay_statuses().await, [ReplayStatus::Unknown; 2], "no node runs");
+    assert_eq!(
+        replay_statuses().await,
+        [ReplayStatus::Unknown; 2],
+        "the replay status must be unknown while no node runs"
+    );
     drop(with_layer(&host, dir.path()).await);
     let node = restart_in_new_cluster(&host, dir.path()).await;
     let consensus = &node.consensus;
@@ -196,7 +207,10 @@ async fn replay_needs_no_layer_upload_and_overwrites_a_tag_only_if_forced() {
         let options = DivergenceOptions { replay, to, force, ..DivergenceOptions::default() };
         execute(dir.path(), &options, &ClientOptions::default()).await.map(|answer| answer.text)
     };
-    assert!(matches!(replay("own/app:v1", None, false).await, Err(DivergenceError::Node(_))), "no such repository");
+    assert!(
+        matches!(replay("own/app:v1", None, false).await, Err(DivergenceError::Node(_))),
+        "a replay into a missing repository must fail"
+    );
     create(consensus, "own/app").await;
     let [(_, first), (_, second)] = IMAGES;
     // If a busy disk makes a call time out, the command retries and then finds the image present. So only check the
@@ -233,7 +247,7 @@ async fn the_layers_of_void_images_are_kept_for_a_week() {
         retain_replayable_layers(&host, dir.path(), &blobs).await;
         blobs.is_retained(&LAYER.parse().unwrap())
     };
-    assert!(stays().await, "what is void is not known yet");
+    assert!(stays().await, "the layer must be retained while the divergence point is unknown");
     divergence_point::complete(&host, dir.path(), &RejoinedCluster { epoch: Epoch(2), promotion: Some(promotion) })
         .unwrap();
     assert!(stays().await);

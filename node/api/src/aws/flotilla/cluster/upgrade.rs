@@ -1,4 +1,4 @@
-//! Reporting and raising the cluster's level, the version of the replicated state's format.
+//! Reporting and raising the cluster's level.
 
 use flotilla_admin::SupportedLevel;
 use flotilla_aws::{
