@@ -8,7 +8,7 @@ use flotilla_base::{LogIndex, NodeId, causes};
 use flotilla_peer::{Health as PeersHealth, Peers};
 use flotilla_registry::{Refusal, access::PrincipalArn};
 use flotilla_runtime::{Blocking, BoxFuture, Clock, Host, Published, Publisher};
-use flotilla_state::{Founding, IdempotencyKey, MAX_LEVEL, Op, OpProperties, Outcome, View};
+use flotilla_state::{Founding, IdempotencyKey, MAX_LEVEL, Op, OpProperties, Outcome, Survives, View, WaitsFor};
 use openraft::{
     EmptyNode,
     error::{InitializeError, RaftError},
@@ -219,8 +219,8 @@ impl Consensus {
     ) -> BoxFuture<'a, Result<Outcome, ProposeError>> {
         // Boxed, so that this code is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
-            let OpProperties { level: needed, waits_for_all_nodes, must_survive_region_loss } = op.properties();
-            if must_survive_region_loss {
+            let OpProperties { level: needed, waits_for, survives } = op.properties();
+            if survives == Survives::Disaster {
                 self.lease.ensure_held().await.map_err(|error| self.count_unacknowledged(error))?;
             }
             let queue = self.queue.lock().clone();
@@ -247,10 +247,10 @@ impl Consensus {
                 Ok(Err(_)) => return Err(ProposeError::Stopped),
                 Err(_) => return Err(unavailable().into()),
             };
-            if waits_for_all_nodes {
+            if waits_for == WaitsFor::AllNodes {
                 self.wait_until_applied_everywhere().await;
             }
-            if must_survive_region_loss {
+            if survives == Survives::Disaster {
                 self.wait_for_recovery_regions().await.map_err(|error| self.count_unacknowledged(error))?;
                 // Check the disaster recovery lease again as the very last step. It may have expired since the first
                 // check, for example while the process was suspended.

@@ -22,7 +22,7 @@ use flotilla_base::{
     store::{Store, StoreError},
 };
 use flotilla_runtime::{Blocking, Disk, Publisher, write_file};
-use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, apply_at_level};
+use flotilla_state::{ApplyError, CommandBatch, Overlay, Tables, View, WaitsFor, apply_at_level};
 use openraft::{EntryPayload, OptionalSend, storage::RaftStateMachine};
 use parking_lot::{Mutex, MutexGuard};
 
@@ -160,7 +160,8 @@ impl StateMachineInner {
 fn is_obeyed_at_once(entry: &Entry) -> bool {
     let EntryPayload::Normal(proposal) = &entry.payload else { return false };
     let batch = CommandBatch::decode(&proposal.0);
-    batch.is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().waits_for_all_nodes))
+    batch
+        .is_ok_and(|batch| batch.commands.iter().any(|command| command.op.properties().waits_for == WaitsFor::AllNodes))
 }
 
 /// Loads a snapshot into a new state store, and syncs that store to disk. `number` identifies the new store. The node

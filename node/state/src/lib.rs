@@ -47,7 +47,7 @@ pub use format::{BOOKKEEPING, TABLES, decode_error};
 pub use hash::StateHash;
 pub use known_row::BackupRow;
 pub use meta::{MAX_LEVEL, Meta};
-pub use op::OpProperties;
+pub use op::{OpProperties, Survives, WaitsFor};
 pub use overlay::{Changes, Overlay};
 pub use payloads::{
     images::{ImageDeletion, ImportImage, LinkBlob, PushBlob, PushImage, TagUpdate, UsageReport},

@@ -88,6 +88,6 @@ fn operations_that_revoke_something_wait_for_all_nodes() {
         (Op::Tick, false),
         (Op::Condemn(vec![]), false),
     ] {
-        assert_eq!(op.properties().waits_for_all_nodes, expected, "{op:?}");
+        assert_eq!(op.properties().waits_for == crate::WaitsFor::AllNodes, expected, "{op:?}");
     }
 }
