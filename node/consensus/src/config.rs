@@ -16,8 +16,7 @@ pub struct ConsensusConfig {
     pub max_pending: usize,
     /// Seconds after which an unresponsive node is declared lost, unless it is in maintenance. Default: 900.
     pub lost_after_seconds: u64,
-    /// Seconds for which all nodes must support a newer cluster version before the cluster switches to it. Default:
-    /// 600.
+    /// Seconds for which all nodes must support a higher level before the cluster switches to it. Default: 600.
     pub upgrade_after_seconds: u64,
 }
 

@@ -63,7 +63,7 @@ pub struct ConsensusParts {
     pub connect: Box<dyn FnOnce(Published<View>) -> Peers + Send>,
     /// The health of the other nodes, as the failure detector sees it.
     pub health: Published<PeersHealth>,
-    /// The highest cluster version (the version of the state's format and rules) that this build supports.
+    /// The highest level that this build supports.
     pub max_level: u16,
     /// Whether a sudden change of the clock may be a fault. A test moves a simulated clock to let time pass.
     pub clock_may_jump: bool,
@@ -145,8 +145,8 @@ impl Consensus {
         self.heartbeat
     }
 
-    /// Returns the highest cluster version that this build supports. The node should report this value in its record in
-    /// the replicated state.
+    /// Returns the highest level that this build supports. The node should report this value in its record in the
+    /// replicated state.
     pub fn max_level(&self) -> u16 {
         self.state.max_level
     }
@@ -227,8 +227,7 @@ impl Consensus {
             let queue = queue.filter(|_| self.halt.reason().is_none()).ok_or(ProposeError::Stopped)?;
             let view = self.view.load();
             let cluster = view.meta.level;
-            // The cluster version never decreases, so an operation that passes this check is also allowed on the
-            // leader.
+            // The level never decreases, so an operation that passes this check is also allowed on the leader.
             if view.is_founded() && needed > cluster {
                 return Err(ProposeError::Level { needed, cluster });
             }

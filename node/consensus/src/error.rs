@@ -42,7 +42,7 @@ pub enum StartError {
     )]
     Forked { marker: PathBuf },
     #[error(
-        "the state was written at cluster version {state}, but this build supports only up to {program}: \
+        "the state was written at level {state}, but this build supports only up to {program}: \
          run a newer flotilla"
     )]
     Downgrade { state: u16, program: u16 },
@@ -65,8 +65,8 @@ pub enum ProposeError {
     Unavailable(#[from] Unavailable),
     #[error(transparent)]
     DisasterRecovery(#[from] DisasterRecoveryError),
-    /// The operation needs a higher cluster version than the current one.
-    #[error("this needs cluster version {needed}, the cluster is at {cluster}: upgrade all nodes first")]
+    /// The operation needs a higher level than the current one.
+    #[error("this needs level {needed}, the cluster is at {cluster}: upgrade all nodes first")]
     Level { needed: u16, cluster: u16 },
     /// The node is stopping or has halted. [`crate::ConsensusStatus`] gives the reason.
     #[error("this node no longer accepts changes")]
@@ -107,7 +107,7 @@ pub enum SnapshotError {
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
     #[error(
-        "the state is at cluster version {state}, but this build supports only up to {program}: run a newer \
+        "the state is at level {state}, but this build supports only up to {program}: run a newer \
          flotilla"
     )]
     Newer { state: u16, program: u16 },

@@ -63,7 +63,7 @@ pub(crate) struct MembershipManager {
 /// The state that the leader tracks during its current term of leadership.
 struct LeaderState {
     since: Instant,
-    /// The time since which all nodes have supported a newer cluster version than the current one.
+    /// The time since which all nodes have supported a higher level than the current one.
     upgradable_since: Option<Instant>,
     last_hand_over: Option<Instant>,
     /// How long each unresponsive member has been silent. Only time during which this node was checking counts.

@@ -197,7 +197,7 @@ fn verify_hash(tables: &Tables<'_>) -> Result<(), StoreError> {
 }
 
 fn read_state(generation: Arc<Generation>, max_level: u16) -> Result<OpenedState, StartError> {
-    // Check the version first, because data from a newer build could look like damage.
+    // Check the level first, because data from a newer build could look like damage.
     let state = Tables::of(&*generation).meta()?.level;
     if state > max_level {
         return Err(StartError::Downgrade { state, program: max_level });

@@ -74,7 +74,7 @@ pub(crate) struct StateMachineInner {
     pub hashes: HashHistory,
     pub history: LogHistory,
     pub builder_context: SnapshotBuilderContext,
-    /// The highest cluster version (the version of the state's format and rules) that this build supports.
+    /// The highest level that this build supports.
     pub max_level: u16,
 }
 
@@ -133,8 +133,8 @@ impl StateMachineInner {
     fn install(&self, meta: &SnapshotMeta, file: &SnapshotFile) -> Result<(), SnapshotError> {
         let mut applied = self.applied();
         let generation = restore(&self.store_factory, applied.generation.number().saturating_add(1), file, Some(meta))?;
-        // Refuse a state with a newer cluster version, because this build would apply later entries differently from
-        // the other nodes.
+        // Refuse a state with a higher level, because this build would apply later entries differently from the other
+        // nodes.
         let state = Tables::of(&*generation).meta()?.level;
         if state > self.max_level {
             return Err(SnapshotError::Newer { state, program: self.max_level });

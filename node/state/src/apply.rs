@@ -66,8 +66,7 @@ pub fn apply(overlay: &mut Overlay<'_>, entry: &[u8]) -> Result<Vec<Reply>, Appl
     apply_at_level(overlay, entry, MAX_LEVEL)
 }
 
-/// Like [`apply()`], but behaves like an older program that supports cluster versions (levels) only up to
-/// `supported_level`.
+/// Like [`apply()`], but behaves like an older program that supports levels only up to `supported_level`.
 ///
 /// # Errors
 /// Same as [`apply()`].
@@ -95,8 +94,8 @@ pub fn apply_at_level(overlay: &mut Overlay<'_>, entry: &[u8], supported_level: 
     Ok(replies)
 }
 
-/// Fails, and so stops the node, if this program does not support the cluster version `level`. Merely refusing the
-/// operation would be wrong: newer nodes apply it, so this node's state would diverge from theirs.
+/// Fails, and so stops the node, if this program does not support `level`. Merely refusing the operation would be
+/// wrong: newer nodes apply it, so this node's state would diverge from theirs.
 fn check_level(level: u16, supported_level: u16) -> Result<(), ApplyError> {
     if level > supported_level {
         return Err(ApplyError::Unknown(u8::try_from(level).unwrap_or(u8::MAX)));
@@ -123,7 +122,7 @@ struct Applier<'o, 'b> {
     overlay: &'o mut Overlay<'b>,
     meta: Meta,
     counters: Counters,
-    /// The highest cluster version that this program supports.
+    /// The highest level that this program supports.
     supported_level: u16,
 }
 

@@ -230,7 +230,7 @@ pub enum Op {
         serial: u64,
         not_after: Timestamp,
     },
-    /// Updates a node's addresses and the highest cluster version that it supports. Sent when the node starts.
+    /// Updates a node's addresses and the highest level that it supports. Sent when the node starts.
     Announce {
         node: NodeId,
         peer_addresses: Vec<String>,
@@ -336,11 +336,11 @@ pub enum Op {
     },
     /// Records the last use of up to [`MAX_KEY_USES`] access keys. Each node proposes this at most once a minute.
     RecordKeyUses(Vec<(String, KeyUse)>),
-    /// Removes up to [`MAX_BLOBS`] blobs from their repositories, unless an image refers to them.
+    /// Removes up to [`MAX_BLOBS`] links, except those of blobs that an image refers to.
     UnlinkBlobs {
         links: Vec<(Name, Digest)>,
-        /// Remove only blobs that have been in the repository for at least this long. A newer blob may belong to a push
-        /// whose manifest has not arrived yet.
+        /// Remove only links that are at least this old. A newer one may belong to a push whose manifest has not
+        /// arrived yet.
         older_than: Duration,
     },
     /// Records the results of replicating queued images to a region. Takes at most [`crate::MAX_REPLICATIONS`] reports.
@@ -367,7 +367,7 @@ pub enum Op {
     /// Adds more child images of a manifest list to a region's replication queue. The list itself is already queued.
     ReplicateListed(Box<ListedImages>),
 
-    // The following operations need cluster version 6.
+    // The following operations need level 6.
     /// Deletes a tag. If it was the image's last tag, the image is deleted too.
     ///
     /// An image that an index lists is not deleted, and stays without tags. [`Op::DeleteImages`] would refuse to delete
@@ -378,7 +378,7 @@ pub enum Op {
     },
     RecordReferrers(Box<RecordReferrers>),
 
-    // The following operations need cluster version 8.
+    // The following operations need level 8.
     /// Requests the scan of an image, or of the children of an index.
     StartScan {
         repository: Name,
@@ -403,11 +403,11 @@ pub enum Op {
         scan_on_push: bool,
     },
 
-    // The following operations need cluster version 9.
+    // The following operations need level 9.
     /// Adds up to [`crate::MAX_PULL_COUNTS`] counts, each a repository, an hour since 1970 and a number of pulls.
     CountPulls(Vec<(Name, u64, u64)>),
 
-    // The following operations need cluster version 10.
+    // The following operations need level 10.
     /// Records a token as used up until it expires. Refused with [`Refusal::Moved`] if it is recorded already, or
     /// expired so long ago that its record may be gone.
     UseToken {

@@ -126,8 +126,7 @@ pub(crate) const DELETED_IMAGES: Table = Table(45);
 pub(crate) const DELETED_MANIFESTS: Table = Table(46);
 /// time, name, digest → nothing. Indexes [`DELETED_IMAGES`] by deletion time.
 pub(crate) const DELETED_BY_TIME: Table = Table(47);
-/// digest, host → nothing. A row records that an upstream host has proved that it has a blob, by sending its bytes.
-/// Well-known public registries have no rows, because they need no such proof.
+/// digest, host → nothing. A row records an operator-added host's proof for a blob.
 pub(crate) const BLOB_HOSTS: Table = Table(48);
 /// name, subject's digest → `ReferrerList`
 pub(crate) const REFERRER_LISTS: Table = Table(49);
@@ -154,7 +153,8 @@ pub(crate) const USED_TOKENS: Table = Table(58);
 pub(crate) const USED_TOKEN_COUNTS: Table = Table(59);
 /// bucket's number → `Traffic`
 pub(crate) const TRAFFIC: Table = Table(60);
-/// name, layer's digest, image's digest → nothing. A row marks a foreign layer that the image's repository lacks.
+/// name, layer's digest, image's digest → nothing. A row marks a foreign layer to which the image's repository has no
+/// link.
 pub(crate) const ABSENT_LAYERS: Table = Table(61);
 /// name, image's digest, layer's digest → nothing. A row marks a foreign layer that is kept for a deleted image.
 pub(crate) const RETAINED_LAYERS: Table = Table(62);

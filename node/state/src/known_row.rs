@@ -19,11 +19,10 @@ pub enum BackupRow {
     /// A manifest's digest and exact bytes.
     Manifest(Digest, Bytes),
     Blob(Digest, BlobRecord),
-    /// The record that a repository contains a blob.
     Link(Name, Digest),
     /// The document of a key that encrypts blobs.
     Key(Box<DocumentRecord>),
-    /// The keys of the repositories that have a blob.
+    /// The keys of the repositories that have a link to a blob.
     KeyShares(Digest, Vec<KeyShare>),
     /// Any other row.
     Other,

@@ -7,7 +7,7 @@
 //! `consensus` crate.
 //!
 //! Invariants:
-//! - Nodes with the same applied index and cluster version have the same [`StateHash`] (invariant 9).
+//! - Nodes with the same applied index and level have the same [`StateHash`] (invariant 9).
 //! - An immutable tag never moves (invariant 5).
 //! - An import moves a tag only from the version that it read (invariant 14).
 //! - A command that this program does not understand stops the node (invariant 18).

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 ///
 /// A level is a version of the replicated state's format and rules. A cluster has one level, [`Meta::level`]. It starts
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
-/// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not support.
+/// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
+/// support.
 pub const MAX_LEVEL: u16 = 12;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
@@ -31,11 +32,9 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// Whether the strict rules apply for checking that an upstream has a blob. A repository may serve a stored blob
-    /// only after such a check. The strict rules are:
+    /// Whether the strict rules for proofs apply:
     /// - The upstream must answer with 2xx. A redirect alone is not enough.
-    /// - Nodes record which upstream hosts have sent each blob. Well-known public registries need no record, because
-    ///   they are trusted.
+    /// - Nodes record which operator-added hosts have sent each blob.
     pub fn has_strict_proofs(&self) -> bool {
         self.level >= 6
     }
@@ -47,7 +46,7 @@ impl Meta {
     }
 
     /// Whether the state may store an upstream's list of referrers, the artifacts (such as signatures) that refer to an
-    /// image. Releases before cluster version 6 cannot store these lists.
+    /// image. Releases before level 6 cannot store these lists.
     pub fn stores_referrer_lists(&self) -> bool {
         self.level >= 6
     }
@@ -70,7 +69,7 @@ impl Meta {
     }
 
     /// Whether new upload ids become invalid when their repository is deleted and created again. Such ids have a format
-    /// that nodes below cluster version 6 cannot read.
+    /// that nodes below level 6 cannot read.
     pub fn binds_uploads(&self) -> bool {
         self.level >= 6
     }
@@ -100,7 +99,7 @@ impl Meta {
         self.level >= 10
     }
 
-    /// Whether an image counts as a reference to each of its foreign layers that its repository has.
+    /// Whether an image counts as a reference to each of its linked foreign layers.
     pub fn counts_foreign_layers(&self) -> bool {
         self.level >= 11
     }

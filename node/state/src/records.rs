@@ -38,11 +38,11 @@ pub const MIN_BLOB_GRACE: Duration = Duration::from_secs(10);
 /// A blob's metadata: size, reference counts and placement.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRecord {
-    /// The blob's size, or `None` until a repository contains the blob. The size that a manifest states is not used,
-    /// because it is unverified.
+    /// The blob's size, or `None` until its first link. The size that a manifest states is not used, because it is
+    /// unverified.
     pub size: Option<ByteLen>,
-    /// Number of repositories that have the blob. Each deleted image that uses the blob also counts as one, as long as
-    /// it can be restored, and so does each scan whose SBOM or report it is.
+    /// Number of links to the blob. Each deleted image that uses the blob also counts as one, as long as it can be
+    /// restored, and so does each scan whose SBOM or report it is.
     pub links: u64,
     /// Number of cached images that refer to the blob. Pushed images are counted separately, in `pushed_references`.
     pub cached_references: u64,
@@ -65,7 +65,12 @@ pub enum Placement {
     Placed,
 }
 
-/// The record that a repository contains a blob. Without it, the repository does not serve the blob.
+/// A *link*: the record that a repository has a blob.
+///
+/// A blob is stored once for all repositories, so links decide where it can be pulled from. Without a link, a
+/// repository does not serve the blob, even from disk. A push or a mount creates the link, and so does a proof from the
+/// repository's own upstream. A manifest that lists the blob does not, because it can list any digest (invariant 6 in
+/// `docs/invariants.md`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkRecord {
     pub size: ByteLen,
@@ -155,7 +160,7 @@ impl BlobRecord {
         }
     }
 
-    /// Returns whether a repository is linked to the blob, or an image refers to it.
+    /// Returns whether the blob has a link, or an image refers to it.
     pub fn is_referenced(&self) -> bool {
         self.links > 0 || self.cached_references > 0 || self.pushed_references > 0
     }

@@ -45,7 +45,8 @@ impl Refounding {
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS | SCANNERS => None,
-            // A token names its cluster, so none of the old ones works in the new cluster.
+            // Drop the records of used tokens. A token names its cluster, so those of the old cluster are invalid
+            // anyway.
             USED_TOKENS | USED_TOKEN_COUNTS => None,
             ACCESS_KEYS | KEY_USES if keys_are_lost => None,
             // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. A new

@@ -26,7 +26,7 @@ pub(crate) struct MembershipSnapshot {
     /// Whether too many changes of the hash ring are unfinished, because their blobs are still being moved. Joining
     /// nodes must then wait, since activating one would change the ring again.
     pub is_ring_busy: bool,
-    /// The cluster version to upgrade to. It is set once all nodes have supported that version for long enough.
+    /// The level to rise to. It is set once all nodes have supported it for long enough.
     pub raise_to: Option<u16>,
 }
 
@@ -74,7 +74,7 @@ pub(crate) enum MembershipStep {
     ChangeVoters(BTreeSet<NodeId>),
     /// Remove these nodes from the Raft group.
     RemoveMembers(BTreeSet<NodeId>),
-    /// Raise the cluster version.
+    /// Raise the level.
     RaiseLevel(u16),
 }
 

@@ -91,9 +91,10 @@ impl InFlight {
     /// Handles openraft's retry of an append whose entries have already been sent. Sends a heartbeat instead of sending
     /// them again. The answer to the heartbeat shows which entries the other node has. Cancel safe.
     async fn follow_up(&mut self, network: &Network, target: NodeId, request: Request, allowed: Duration) -> Outcome {
+        // The attempt must end within `allowed`. The wait for the entries gets a quarter of that time, because the
+        // heartbeat that follows may need half.
         let arrived = match self.prev {
-            // Give the entries some time to arrive, so that heartbeats are not sent too often. `allowed` is the time
-            // limit of this call. Spend only a quarter of it here, because the heartbeat below may need half.
+            // Give the entries some time to arrive, so that heartbeats are not sent too often.
             Some(_) => timeout(allowed / 4, self.outcome(target)).await.ok(),
             // These are the first entries of the log, so wait without a timeout until they have arrived. After a
             // heartbeat, this function must report the last entry that the member has. So far the member has none, and

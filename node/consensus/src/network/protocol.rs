@@ -95,7 +95,7 @@ protocol!(
 
 protocol!(
     /// Asks whether the receiver would vote for a candidate whose log ends with this id, without starting an election
-    /// (Raft's pre-vote). Only nodes that support cluster version 7 or later understand this message.
+    /// (Raft's pre-vote). Only nodes that support level 7 or later understand this message.
     PreVote = 0x0110, Raft, Duration::from_secs(1), Option<LogId> => bool, after_seen false
 );
 

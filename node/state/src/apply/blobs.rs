@@ -1,4 +1,4 @@
-//! Links blobs to repositories. A repository serves a blob only if it has a link to it.
+//! Links blobs to repositories.
 
 use flotilla_base::NodeId;
 use flotilla_registry::{Refusal, upstream::is_built_in};
@@ -53,11 +53,10 @@ impl Applier<'_, '_> {
             let record = LinkRecord { size, linked_at: self.meta.time };
             self.put(LINKS, key, &record)?;
         }
-        // Record that this upstream host has really sent the blob. From now on, the host is believed when it answers a
-        // HEAD request for this blob. The first time, nodes propose this operation only after downloading the blob from
-        // the host, so the record is accurate.
+        // Record the host's proof, so that its answer to a HEAD request for this blob is enough from now on. The first
+        // time, nodes propose this operation only after the host has sent the blob, so the record is accurate.
         //
-        // Well-known public registries need no such record, because they are always believed.
+        // Only operator-added hosts need such a record.
         if let Some(rule) = rule.filter(|rule| self.meta.has_strict_proofs() && !is_built_in(&rule.upstream_host)) {
             self.overlay.write(BLOB_HOSTS, blob_host_key(&digest, &rule.upstream_host), Some(empty_row()))?;
         }

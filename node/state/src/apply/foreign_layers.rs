@@ -24,7 +24,7 @@ impl Applier<'_, '_> {
         Ok(distinct(&self.tables().blobs_of(name, manifest)?))
     }
 
-    /// Counts a new image as a reference to the foreign layers that its repository has, and marks the others as absent.
+    /// Counts a new image as a reference to its linked foreign layers, and marks the others as absent.
     pub(super) fn add_foreign_layers(
         &mut self,
         name: &Name,
@@ -67,7 +67,7 @@ impl Applier<'_, '_> {
         Ok(())
     }
 
-    /// Keeps the foreign layers that the repository has, so that a deleted image can be restored with them.
+    /// Keeps the linked foreign layers, so that a deleted image can be restored with them.
     pub(super) fn retain_foreign_layers(
         &mut self,
         name: &Name,

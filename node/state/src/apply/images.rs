@@ -134,11 +134,11 @@ impl Applier<'_, '_> {
         Manifest::parse(Some(&image.media_type.0), &bytes).map_err(|error| corrupt(MANIFEST_BYTES, error))
     }
 
-    /// Removes a blob from repository `name` if no image uses it any more. Images in other repositories count too,
+    /// Unlinks a blob from repository `name` if no image uses it any more. Images in other repositories count too,
     /// because the state does not count references per repository.
     ///
-    /// A blob that was pushed is not removed yet, because a running push may need it. Instead, its timestamp is reset
-    /// as if it had just been added. Garbage collection removes it later, unless a new image uses it by then.
+    /// A blob that was pushed is not unlinked yet, because a running push may need it. Instead, its link's timestamp is
+    /// renewed. Garbage collection unlinks it later, unless a new image uses it by then.
     fn unlink_if_unreferenced(&mut self, name: &Name, digest: &Digest) -> Result<(), StoreError> {
         let is_referenced = |blob: &BlobRecord| blob.cached_references > 0 || blob.pushed_references > 0;
         let blob = self.tables().blob(digest)?.filter(|blob| !is_referenced(blob));

@@ -48,8 +48,8 @@ impl Applier<'_, '_> {
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }
         let is_new = self.tables().link(&name, &digest)?.is_none();
-        // Record that the repository has the blob. Do so even if a record exists, to renew its timestamp. Garbage
-        // collection could remove an old record before the client has pushed the manifest.
+        // Write the link even if it exists, to renew its timestamp. Garbage collection could remove an old link before
+        // the client has pushed the manifest.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
             if std::mem::take(&mut blob.condemned) {

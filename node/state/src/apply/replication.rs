@@ -331,8 +331,8 @@ impl Applier<'_, '_> {
 
     /// Returns the tag to show in a replication event.
     ///
-    /// From cluster version 6 on, adding a tag starts a replication, so this is the image's newest tag. In older
-    /// versions it is the first tag in sort order.
+    /// From level 6 on, adding a tag starts a replication, so this is the image's newest tag. At level 5 it is the
+    /// first tag in sort order.
     fn event_tag(&self, name: &Name, digest: &Digest) -> Result<Option<Tag>, StoreError> {
         let tags = self.tables().tags_of(name, digest)?;
         if !self.meta.replicates_new_tags() {

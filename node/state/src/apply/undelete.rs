@@ -176,12 +176,10 @@ impl Applier<'_, '_> {
         self.scan_on_push(name, digest)
     }
 
-    /// Adds a restored image's blobs to the repository again, so that they can be pulled. Deleting the image may have
-    /// removed them from the repository.
+    /// Links a restored image's blobs again, because deleting the image may have unlinked them.
     fn relink_blobs(&mut self, name: &Name, blobs: BTreeSet<Digest>) -> Result<(), StoreError> {
         for blob in blobs {
-            // Skip a blob whose size is unknown. No repository has ever had such a blob, so there is nothing to
-            // restore.
+            // Skip a blob whose size is unknown. Such a blob has never had a link, so there is nothing to restore.
             let size = self.tables().blob(&blob)?.and_then(|blob| blob.size);
             if let Some(size) = size
                 && self.tables().link(name, &blob)?.is_none()

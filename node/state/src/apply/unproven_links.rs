@@ -1,9 +1,8 @@
-//! The migration to cluster version 6, which removes blob links that may be wrong. A *link* is the record that lets a
-//! repository serve a blob.
+//! The migration to level 6, which removes links that may be wrong.
 //!
-//! Before version 6, a node created a link when the upstream answered a blob request with a redirect. But some
-//! registries redirect every request, even for blobs that they lack. A client could exploit this to read any blob of
-//! the cluster, even a private one, through a pull-through repository.
+//! At level 5, a node created a link when the upstream answered a blob request with a redirect. But some registries
+//! redirect every request, even for blobs that they lack. A client could exploit this to read any blob of the cluster,
+//! even a private one, through a pull-through repository.
 //!
 //! Wrong links look the same as correct ones. So the migration removes every link that may have been created this way,
 //! and the next pull asks the upstream again. One exception: a link stays if an image of its repository refers to the
@@ -56,10 +55,10 @@ impl Applier<'_, '_> {
 }
 
 impl Tables<'_> {
-    /// Returns whether the blob may have been added to this repository without proof that the upstream has it.
+    /// Returns whether the blob may have been linked to this repository without a proof.
     ///
-    /// That is possible in a pull-through repository below cluster version 6. Nodes there accept a redirect from the
-    /// upstream as proof. But an upstream can redirect for a blob that it does not have.
+    /// That is possible in a pull-through repository below level 6. Nodes there accept a redirect from the upstream as
+    /// proof. But an upstream can redirect for a blob that it does not have.
     ///
     /// Returns `false` for other repositories. Also returns `false` if a client uploaded the blob to the repository,
     /// even if the image's manifest has not arrived yet.
@@ -70,7 +69,7 @@ impl Tables<'_> {
         let content = content.as_ref().and_then(|record| CacheRuleContent::of(&record.document));
         let takes_pushes = !is_cached || content.is_some_and(|content| content.allow_push);
         // Find out whether a client uploaded the blob to this repository. A non-empty `homes` shows that the blob was
-        // pushed somewhere. `links == 1` shows that no other repository has it, so it was pushed here.
+        // pushed somewhere. `links == 1` shows that no other repository has a link to it, so it was pushed here.
         let is_upload = self.blob(digest)?.is_some_and(|blob| blob.links == 1 && !blob.homes.is_empty());
         Ok(!(takes_pushes && is_upload))
     }

@@ -36,8 +36,7 @@ pub struct TagUpdate {
     pub expect_version: u64,
 }
 
-/// Links a blob to a repository, which lets the repository serve it. The repository's upstream must have sent the blob,
-/// or confirmed that it has it. Being listed in a manifest is not enough (invariant 6 in `docs/invariants.md`).
+/// Creates a [link](crate::LinkRecord). The proposer must have a proof from the repository's upstream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkBlob {
     pub repository: Name,

@@ -62,8 +62,8 @@ pub struct ReplicationReport {
 pub enum ReplicationOutcome {
     Complete,
     Failed(ReplicationFailure),
-    /// The attempt must be repeated later, because a node was unreachable or the image is still being downloaded from
-    /// its upstream.
+    /// The attempt must be repeated later, because a node was unreachable or the image's fills from its upstream are
+    /// still running.
     NotYet,
     /// The image no longer has to be copied to the region. Neither a replication rule nor a backfill (a job that copies
     /// existing images) requires it. The state machine checks this again before it removes the image from the queue.

@@ -15,7 +15,7 @@ pub const MAX_SCANNED_IMAGES: usize = 64;
 /// Maximum length in bytes of the reason in a [`ScanFailure`].
 const MAX_REASON_BYTES: usize = 500;
 
-/// A failed scan is repeated until it has failed this often, because a busy node may be the cause of any failure.
+/// Maximum number of attempts per scan. Every kind of failure is retried, because overload can cause any of them.
 const MAX_FAILURES: u8 = 3;
 
 /// The scan of one manifest, shared by all repositories that have it.
@@ -75,7 +75,7 @@ pub struct ScanFiles {
 /// A manifest that was deleted behind a gate, and its counts in the order of [`ScanType::ALL`].
 pub(crate) type FormerCounts = (Digest, [SeverityCounts; 2]);
 
-/// A blob that a scan wrote. No repository is linked to it, so it cannot be pulled.
+/// A blob that a scan wrote. No repository has a link to it, so it cannot be pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScanBlob {
     pub digest: Digest,

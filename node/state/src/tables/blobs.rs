@@ -22,8 +22,8 @@ impl Tables<'_> {
         rows.iter().map(|(key, row)| Ok((read_digest(BLOBS, key)?, decode_row(BLOBS, row)?))).collect()
     }
 
-    /// Returns a page of the links between repositories and blobs, starting after the key `after`. `limit` is capped at
-    /// 1,000, and a shorter page is the last one.
+    /// Returns a page of all links, starting after the key `after`. `limit` is capped at 1,000, and a shorter page is
+    /// the last one.
     #[expect(clippy::type_complexity, reason = "a page is a list of rows with their keys")]
     pub fn links_page(
         &self,
@@ -55,10 +55,9 @@ impl Tables<'_> {
         Ok(referrers)
     }
 
-    /// Returns whether the upstream `host` has proved that it has the blob, by sending its bytes to any node.
+    /// Returns whether `host` has sent the blob to any node, as its proof.
     ///
-    /// Only hosts that the operator added need this proof. Nothing is recorded for well-known registries such as Docker
-    /// Hub.
+    /// Only the proofs of operator-added hosts are recorded.
     pub fn was_delivered_by(&self, digest: &Digest, host: &str) -> Result<bool, StoreError> {
         Ok(self.0.get(BLOB_HOSTS, &blob_host_key(digest, host))?.is_some())
     }
@@ -69,8 +68,8 @@ impl Tables<'_> {
         Ok(bytes.and_then(|bytes| Manifest::parse(Some(&image.media_type.0), &bytes).ok()))
     }
 
-    /// Returns the blobs of an image in `repository`: its config, the foreign layers that the repository has, and its
-    /// other layers. Use this wherever a stored image is copied, checked or described.
+    /// Returns the blobs of an image in `repository`: its config, its linked foreign layers, and its other layers. Use
+    /// this wherever a stored image is copied, checked or described.
     pub fn blobs_of(&self, repository: &Name, manifest: &Manifest) -> Result<Vec<Descriptor>, StoreError> {
         let mut required = manifest.blobs.iter().cloned();
         let mut blobs = Vec::from_iter(required.next());
@@ -117,8 +116,8 @@ impl Tables<'_> {
     /// Finds the images that contain each of `blobs`, as `name:tag` or `name@digest`. Returns up to `limit`
     /// repositories per blob, and up to `limit` images per repository.
     ///
-    /// There is no index from blobs to images, so this reads every link between a repository and a blob, and then all
-    /// manifests of the repositories found.
+    /// There is no index from blobs to images, so this reads every link, and then all manifests of the repositories
+    /// found.
     pub fn images_with_blobs(
         &self,
         blobs: &BTreeSet<Digest>,

@@ -1,4 +1,4 @@
-//! Tests that a layer with `urls` belongs to its image exactly while the repository has it.
+//! Tests that a layer with `urls` belongs to its image exactly while it is linked.
 
 use std::time::Duration;
 

@@ -298,7 +298,7 @@ fn replication_records(fixtures: &mut Fixtures) {
 
 const TRAFFIC_SAMPLE: Traffic = Traffic { pulls: 1, hits: 2, misses: 3, served_bytes: 4, upstream_bytes: 300 };
 
-/// Returns the operations that cluster version 10 added.
+/// Returns the operations that level 10 added.
 fn console_ops() -> Vec<Op> {
     let use_token = Op::UseToken { id: 7, expires_at: Timestamp(300), owner: "a".into() };
     vec![use_token, Op::CountTraffic(vec![(5, TRAFFIC_SAMPLE)])]

@@ -135,7 +135,7 @@ pub(crate) fn check(replica: &Replica) {
     assert_eq!(tables.hash().unwrap(), rehash(replica));
 }
 
-/// Returns the blobs that an image requires, and the foreign layers that its repository has.
+/// Returns the blobs that an image requires, and its linked foreign layers.
 fn referenced(replica: &Replica, name: &Name, manifest: &Manifest) -> BTreeSet<Digest> {
     let is_linked = |layer: &&Descriptor| replica.tables().link(name, &layer.digest).unwrap().is_some();
     manifest.blobs.iter().chain(manifest.foreign_layers.iter().filter(is_linked)).map(|blob| blob.digest).collect()

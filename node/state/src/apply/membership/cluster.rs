@@ -1,4 +1,4 @@
-//! Cluster-wide operations: founding, the cluster version, node records, access keys and account settings.
+//! Cluster-wide operations: founding, the level, node records, access keys and account settings.
 
 use flotilla_base::Epoch;
 use flotilla_registry::{
@@ -42,8 +42,7 @@ impl Applier<'_, '_> {
         self.put_node(&node)
     }
 
-    /// Raises the cluster version to `to`. Refused unless every node supports that version. Removed and lost nodes are
-    /// ignored.
+    /// Raises the level to `to`. Refused unless every node supports it. Removed and lost nodes are ignored.
     pub(in crate::apply) fn raise_level(&mut self, to: u16) -> Result<Outcome, OpError> {
         let nodes = self.tables().nodes()?;
         if nodes.iter().any(|node| !node.state.is_gone() && node.max_level < to) {
@@ -92,8 +91,8 @@ impl Applier<'_, '_> {
             ("PULL_THROUGH_REPOSITORY_CREATION", "TEMPLATE_REQUIRED") => {
                 settings.repository_creation = RepositoryCreation::TemplateRequired;
             }
-            // Without the cluster's key, the setting would claim what is not true. No such key exists below cluster
-            // version 9, so the refusal is the same as on nodes that do not know the setting.
+            // Without the cluster's key, the setting would claim what is not true. No such key exists below level 9, so
+            // the refusal is the same as on nodes that do not know the setting.
             (Settings::AES256, "ENABLED") if self.tables().document(&cluster_key)?.is_some() => {
                 settings.account_settings.insert(name, value);
             }

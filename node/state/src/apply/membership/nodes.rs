@@ -169,7 +169,7 @@ impl Applier<'_, '_> {
         }))
     }
 
-    /// Checks that a node supports the cluster's current version, so that it can apply the log.
+    /// Checks that a node supports the cluster's level, so that it can apply the log.
     pub(in crate::apply) fn check_supported_level(&self, max_level: u16) -> Result<(), Refusal> {
         if max_level < self.meta.level {
             return Err(Refusal::BadSetting("cluster_version".into()));

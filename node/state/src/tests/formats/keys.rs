@@ -1,4 +1,4 @@
-//! Samples of the records and operations that cluster version 9 added.
+//! Samples of the records and operations that level 9 added.
 
 use flotilla_registry::{
     document::Document,

@@ -254,7 +254,7 @@ pub(crate) fn warming() -> Warming {
     }
 }
 
-/// Returns the remaining operations of cluster version 5, except those in [`replication_ops`].
+/// Returns the remaining operations of level 5, except those in [`replication_ops`].
 pub(crate) fn push_ops() -> Vec<Op> {
     let (repository, digest) = (|| name("a"), blob(1));
     vec![

@@ -1,4 +1,4 @@
-//! Samples of the records and operations that cluster version 8 added.
+//! Samples of the records and operations that level 8 added.
 
 use flotilla_base::NodeId;
 use flotilla_registry::{
