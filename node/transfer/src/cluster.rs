@@ -1,5 +1,4 @@
-//! Coordinates blob transfers with the other nodes. It finds the nodes that store a blob, and chooses the one to read
-//! from. It also grants leases: a lease is the right to ask an upstream on behalf of the cluster.
+//! Finds the nodes that store a blob, chooses the one to read from, and grants leases.
 
 pub(crate) mod failure_reason;
 pub(crate) mod frames;
@@ -45,8 +44,7 @@ use crate::LeaseKey;
 /// Number of copies of a cached blob per region. A region keeps copies only if its clients have requested the blob.
 pub const COPIES: usize = 2;
 
-/// Maximum number of nodes that are considered for fetching or storing one blob. They are the first ones that the hash
-/// ring lists for the blob.
+/// Maximum number of nodes, from the start of a blob's place on the ring, that may fetch or store it.
 pub(crate) const MAX_CANDIDATES: usize = 8;
 
 /// Each node beyond [`SMALL_CLUSTER_NODES`] lengthens the wait for a silent node by this much, up to
@@ -61,11 +59,8 @@ pub fn blob_key(digest: &Digest) -> RingKey {
     RingKey::of(&digest.hash())
 }
 
-/// Returns the position of a lease on the hash ring. A lease is the right to ask the upstream for something. The nodes
-/// at this position vote on who gets it.
-///
-/// A blob's lease has the same position as the blob itself. That position also determines which node downloads the
-/// blob, so the downloading node is one of the voters.
+/// Returns the position of a lease on the hash ring, where its members are. A fill's lease has the position of its
+/// blob, so the region head is one of them.
 pub(crate) fn ring_key(key: &LeaseKey) -> RingKey {
     match key {
         LeaseKey::Fill(digest) | LeaseKey::Delivery(_, digest) => blob_key(digest),
@@ -90,8 +85,8 @@ pub(crate) struct ClusterHandle {
     pub children: Children,
     /// The blob bytes that this node has received so far, from other nodes and from upstreams.
     pub received: Arc<AtomicU64>,
-    /// Number of live [`ShutdownGuard`]s. There is one for each response body that another node is reading, and for each
-    /// lease that this node has not released.
+    /// Number of live [`ShutdownGuard`]s. There is one for each response body that another node is reading, and for
+    /// each lease that this node has not released.
     shutdown_guards: watch::Sender<usize>,
 }
 
@@ -129,9 +124,7 @@ impl ClusterHandle {
         let _ = self.shutdown_guards.subscribe().wait_for(|shutdown_guards| *shutdown_guards == 0).await;
     }
 
-    /// Tells the lease table whenever the hash ring changes. Runs until the node stops.
-    ///
-    /// The ring determines which nodes vote on each lease. So a change can make this node a voter for different leases.
+    /// Tells the lease table whenever the ring changes, which can change a lease's members. Runs until the node stops.
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
@@ -152,7 +145,7 @@ impl ClusterHandle {
         self.lease_table.lock()
     }
 
-    /// Casts this node's vote on a request for a lease, which is the right to ask an upstream on behalf of the cluster.
+    /// Casts this node's vote on a claim.
     pub(crate) fn claim_locally(&self, request: &ClaimRequest) -> ClaimAnswer {
         let (nodes, now) = (self.nodes(), Instant::now());
         let mut members = self.lease_table();
@@ -203,7 +196,7 @@ impl ClusterHandle {
     /// first. Returns `None` if this node is the head, or if no node qualifies.
     ///
     /// The head is the first suitable node that the region's hash ring lists for the blob. A node is suitable if it is
-    /// alive, accepts new downloads and is not in `avoid`.
+    /// alive, accepts new fills and is not in `avoid`.
     pub(crate) fn region_head(&self, digest: &Digest, avoid: &[NodeId]) -> Option<NodeId> {
         self.candidates(digest).into_iter().find(|node| !avoid.contains(node)).filter(|head| *head != self.node)
     }
@@ -220,19 +213,18 @@ impl ClusterHandle {
         candidates.iter().filter(|node| takes_fills(*node)).collect()
     }
 
-    /// Returns the other nodes of this region that are alive and accept new downloads, in the order in which to try
-    /// them.
+    /// Returns the other nodes of this region that are alive and accept new fills, in the order in which to try them.
     pub(crate) fn other_candidates(&self, digest: &Digest) -> Vec<NodeId> {
         self.candidates(digest).into_iter().filter(|node| *node != self.node).collect()
     }
 
-    /// Returns the blob's owners in this region: the nodes that must keep a copy according to the hash ring.
+    /// Returns the blob's owners in this region.
     pub(crate) fn owners(&self, digest: &Digest) -> Vec<NodeId> {
         let nodes = self.nodes();
         nodes.map.owners(self.region(&nodes.map), blob_key(digest), COPIES).as_slice().to_vec()
     }
 
-    /// Returns whether the hash ring assigns the blob to this node, so that the cluster relies on its copy.
+    /// Returns whether this node is one of the blob's owners.
     pub(crate) fn is_owner(&self, digest: &Digest) -> bool {
         self.owners(digest).contains(&self.node)
     }
@@ -249,8 +241,7 @@ impl ClusterHandle {
         TIMEOUT_PER_NODE * crowd as u32
     }
 
-    /// Tells the other nodes that must keep the blob to copy it from this node. This node may still be downloading the
-    /// blob.
+    /// Tells the blob's other owners to copy it from this node, whose fill may still be running.
     pub(crate) fn notify_owners(&self, digest: &Digest, len: ByteLen) {
         let others: Vec<NodeId> =
             self.owners(digest).into_iter().filter(|node| *node != self.node && !self.is_suspect(*node)).collect();

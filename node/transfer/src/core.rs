@@ -25,11 +25,10 @@ use crate::{
     replicas::handover::Verifier,
 };
 
-/// If this node cannot store a blob, it asks other nodes to fetch it instead. This is how many it asks. If they all
-/// fail, it streams the blob directly from the upstream.
+/// Maximum number of nodes asked to fetch a blob that this node cannot store. After that, it asks the upstream.
 const MAX_PASS_THROUGH_NODES: usize = 2;
 
-/// The state shared by `Transfer`, its running downloads and its readers.
+/// The state shared by `Transfer`, its running fills and its readers.
 pub(crate) struct Core {
     pub host: Host,
     pub blobs: BlobStore,
@@ -40,10 +39,8 @@ pub(crate) struct Core {
     pub fills: SingleFlight<Digest, Arc<Fill>>,
     pub client_fills: ClientFills,
     pub failures: FailureCache,
-    /// Blobs that an untrusted upstream has just sent to this node in full, each with its upstream repository.
-    ///
-    /// Such a download proves that the upstream has the blob. Other nodes need that proof before they may copy the blob
-    /// from here. Recording it in the replicated state takes a moment, and this cache bridges the gap.
+    /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
+    /// replicated state has recorded them.
     pub delivered: TtlCache<(Digest, Origin), ()>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
@@ -54,7 +51,7 @@ pub(crate) struct Core {
 }
 
 impl Core {
-    /// Returns the running download of `digest`, if any.
+    /// Returns the running fill of `digest`, if any.
     pub(crate) fn fill_of(&self, digest: &Digest) -> Option<Arc<Fill>> {
         let flight = self.fills.follow(digest)?;
         let fill = flight.borrow();
@@ -68,8 +65,7 @@ impl Core {
         !origins.is_empty() && origins.iter().all(is_on_host)
     }
 
-    /// Registers another node as a reader of a download that runs on this node. Returns `None` if the download is about
-    /// to end.
+    /// Makes another node a follower of `fill`. Returns `None` if the fill is about to end.
     pub(crate) fn attach(&self, fill: Arc<Fill>, request: &WantRequest) -> Option<Follower> {
         Follower::attach(fill, &request.origins, request.priority, self.orphans.clone())
     }
@@ -117,8 +113,8 @@ impl Core {
 
     /// Streams a blob to a client without storing it, and verifies it on the way.
     ///
-    /// The bytes come from another node if possible, and otherwise from the upstream repository `origin`. If `reason`
-    /// is `Unproven`, other nodes are not asked, because the upstream must show that it has the blob by sending it.
+    /// The bytes come from another node if possible, and otherwise from `origin`. If `reason` is `Unproven`, other
+    /// nodes are not asked.
     ///
     /// `opened` is an unread response from `origin`, if the caller already has one.
     pub(crate) async fn pass_through(

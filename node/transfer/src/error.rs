@@ -7,7 +7,7 @@ use flotilla_upstream::UpstreamError;
 
 use crate::OriginError;
 
-/// An error from opening or fetching a blob. It is `Clone` because all readers of a shared download get the same error.
+/// An error from opening or fetching a blob. It is `Clone` because all followers of a fill get the same error.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TransferError {
     /// No node has the blob. Either there is no upstream to ask, or every upstream answered 404 or 410.
@@ -21,7 +21,7 @@ pub enum TransferError {
     Storage(#[source] Arc<StorageError>),
     #[error("the upstream request failed")]
     Upstream(#[source] Arc<UpstreamError>),
-    /// The node is already running its maximum number of downloads.
+    /// The node is already running its maximum number of fills.
     #[error("too many blobs are being fetched")]
     Busy,
     #[error("the node is stopping")]
@@ -29,10 +29,7 @@ pub enum TransferError {
     /// The blob is no longer cached and cannot be fetched again, because its repository's upstream is no longer known.
     #[error("blob {0} is no longer cached, and no cache rule says where it came from")]
     Lost(Digest),
-    /// The client read too slowly, and was cut off to free a download slot for other clients.
-    ///
-    /// This happens only if the blob is streamed without being stored. The client then occupies one of the upstream's
-    /// limited slots for as long as it reads.
+    /// The client of a pass-through download read too slowly, and was cut off to free its upstream slot for others.
     #[error("the client is reading blob {0} too slowly")]
     SlowClient(Digest),
 }
@@ -60,8 +57,8 @@ impl TransferError {
 
     /// Returns whether the upstream request was refused because caches were forwarding it to each other in a loop.
     ///
-    /// If several requests share the failed download, the loop may concern only the request that started it. A retry
-    /// can then succeed for the other requests.
+    /// If several requests share the failed fill, the loop may concern only the request that started it. A retry can
+    /// then succeed for the other requests.
     pub(crate) fn is_loop(&self) -> bool {
         matches!(self, Self::Upstream(error) if matches!(**error, UpstreamError::Loop { .. }))
     }

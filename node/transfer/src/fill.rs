@@ -1,6 +1,6 @@
-pub(crate) mod bound_origin;
 pub(crate) mod join;
 pub(crate) mod plan;
+pub(crate) mod proof_origin;
 pub(crate) mod source;
 pub(crate) mod source_body;
 pub(crate) mod supplier;
@@ -21,66 +21,62 @@ use tokio::sync::watch;
 use self::{plan::Origins, urgency::Urgency};
 use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
 
-/// How long a request from another node waits for a download to record its outcome.
+/// How long a request from another node waits for a fill to record its outcome.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a stopping node lets a download continue if it still has readers. A short time is enough: the node has
-/// already waited for its clients to finish, so any remaining download is nearly done or stuck.
+/// How long a stopping node lets a fill with followers continue. A short time is enough: the node has already waited
+/// for its clients, so any remaining fill is nearly done or stuck.
 const DRAIN_GRACE: Duration = Duration::from_secs(10);
 
-/// A download remembers which other nodes have part of its blob, so that it can copy from them. This is the maximum
-/// number of such nodes.
+/// Maximum number of nodes in [`Fill::offers`].
 const MAX_OFFERS: usize = 16;
 
-/// The shared state of a *fill*, which is a running download of a blob into the store.
+/// A *fill* is the download of one blob into this node's store, from other nodes or an upstream. A node runs at most
+/// one per digest. This type is the state that the fill's task shares with its followers.
 ///
-/// One task runs the download. Clients and other nodes can read the blob meanwhile, and are called *followers*. When a
-/// follower joins, it names the upstream repositories that it may use, its *origins*. The task tries these as sources.
+/// *Followers* are the clients and nodes that read the blob while it arrives. Each names the origins that it may use,
+/// and the task tries these as sources.
+///
+/// A *proof fill* takes every byte from one origin on an operator-added host, so that its completion is that origin's
+/// proof. `BlobProver` in `flotilla-service` defines proofs.
 ///
 /// Invariant: no follower can join after the fill has stopped trying sources (is *closed*). A late follower's origins
 /// would never be tried.
 pub(crate) struct Fill {
     pub digest: Digest,
-    /// The blob's length, if it was known when the download started, for example from the replicated state.
+    /// The blob's length, if it was known when the fill started, for example from the replicated state.
     pub len: Option<ByteLen>,
-    /// If set, every byte must come from this upstream repository. The upstream is not trusted, so it has to prove that
-    /// it has the blob by sending all of it. Even bytes from an earlier partial download are not reused.
-    pub bound_origin: Option<Origin>,
-    /// Limits how fast other nodes send the blob to this one, in bytes per second. It applies only while no client is
-    /// waiting for the blob.
+    /// Set for a proof fill. It does not even reuse the bytes of an earlier partial file.
+    pub proof_origin: Option<Origin>,
+    /// Limits how fast other nodes send the blob, in bytes per second, while no client waits for it.
     rate_limit: Option<ByteLen>,
-    /// The highest priority of any request that has joined this download so far.
+    /// The highest priority of any request that has joined so far.
     priority: watch::Sender<Priority>,
     urgency: watch::Sender<Urgency>,
     stage: watch::Sender<FillStage>,
     followers: watch::Sender<usize>,
     paused: watch::Sender<bool>,
-    /// Whether this download must stop relying on another node's download, and must ignore `rate_limit`.
-    ///
-    /// It is set in two cases:
-    /// - A request requires this node to do the fetching, for example because another node relies on it.
-    /// - The download is rate-limited, and someone has started to wait for it.
+    /// Whether the fill must stop relying on another node's fill, and ignore `rate_limit`. Set when a request needs
+    /// this node to do the fetching, or starts to wait for a rate-limited fill.
     taken_over: watch::Sender<bool>,
     lease_status: watch::Sender<FillLeaseStatus>,
-    /// Other nodes that already have the first part of this blob, each with the length of that part. A node reports its
-    /// part when it asks this node for the rest.
+    /// Other nodes that have the start of the blob, with its length. A node reports that when it asks for the rest.
     offers: Mutex<Vec<(NodeId, u64)>>,
-    /// Holds the upstream's response, with its body still unread, if the store has no room for the blob. One waiting
-    /// request can take it and stream it directly to its client. That request must be for the same upstream repository.
+    /// The upstream's unread response, if the store has no room. One follower of that origin can pass it through.
     unstored_download: Mutex<Option<(Origin, Download)>>,
     shared: Mutex<FillState>,
 }
 
-/// Whether a download holds the lease, which is the right to ask the upstream on behalf of the cluster.
+/// Whether a fill holds the lease.
 ///
-/// A node that fetches for its region may wait only for a download that holds the lease. Any other download may itself
-/// be waiting for that node, which would be a deadlock. The remaining nodes follow the ranks in `cluster::relay`.
+/// A region head may wait only for a fill that does. Any other fill may itself be waiting for that head, which would be
+/// a deadlock. The remaining nodes follow the ranks in `cluster::relay`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FillLeaseStatus {
     Undecided,
-    /// The download holds the lease. It asks the upstream itself, and never waits for a download on another node.
+    /// The fill asks the upstream itself, and never waits for a fill on another node.
     Holder,
-    /// The download gets its bytes from another node, without a lease.
+    /// The fill gets its bytes from another node, without a lease.
     Follower,
 }
 
@@ -91,15 +87,12 @@ pub(crate) enum FillStage {
     /// The store has a partial file of known length, which can be read while it grows.
     Streaming,
     Complete,
-    /// The blob cannot be stored. Each waiting request must fetch the blob itself, and stream it straight to its
-    /// client.
+    /// The blob cannot be stored. Each follower must fetch it and pass it through to its client.
     PassThrough(PassThroughReason),
-    /// The download failed:
-    /// - With `Some`, every waiting request gets that error.
-    /// - With `None`, all sources were tried without success. The waiting requests may use different upstreams, so each
-    ///   gets the error that its own upstream returned.
+    /// With `Some`, every follower gets that error. With `None`, all sources have failed, and each follower gets the
+    /// error of its own origin.
     Failed(Option<TransferError>),
-    /// The download was stopped early, usually because nobody was reading it. Its partial file is kept.
+    /// The fill was stopped early, usually because it had no followers. Its partial file is kept.
     Paused,
 }
 
@@ -114,7 +107,7 @@ struct FillState {
 
 enum OriginStatus {
     Untried,
-    /// This upstream repository took too long to answer. It is used again only after the untried ones.
+    /// The origin took too long to answer. It is used again only after the untried ones.
     Unresponsive,
     Confirmed,
     /// The origin is sending the blob, but too slowly to be the first choice.
@@ -122,18 +115,18 @@ enum OriginStatus {
     Failed(TransferError),
 }
 
-/// The reason why a download is stopped early.
+/// The reason why a fill is stopped early.
 pub(crate) enum StopReason {
     Paused,
     Draining,
 }
 
 impl Fill {
-    pub(crate) fn new(digest: Digest, len: Option<ByteLen>, bound_origin: Option<Origin>) -> Self {
+    pub(crate) fn new(digest: Digest, len: Option<ByteLen>, proof_origin: Option<Origin>) -> Self {
         Self {
             digest,
             len,
-            bound_origin,
+            proof_origin,
             rate_limit: None,
             priority: watch::Sender::new(Priority::Background),
             urgency: watch::Sender::new(Urgency::Nobody),
@@ -163,17 +156,14 @@ impl Fill {
         self.shared.lock()
     }
 
-    /// Registers a new reader of this download. Returns `false` if the download is about to end.
-    ///
-    /// `origins` are the upstream repositories that this reader may pull from. They become possible sources for the
-    /// download.
+    /// Adds a follower, whose `origins` become possible sources. Returns `false` if the fill is about to end.
     pub(crate) fn attach(&self, origins: &[Origin], priority: Priority) -> bool {
         let mut shared = self.lock();
         if shared.closed {
             return false;
         }
         for origin in origins {
-            if self.bound_origin.as_ref().is_none_or(|bound_origin| bound_origin == origin)
+            if self.proof_origin.as_ref().is_none_or(|proof_origin| proof_origin == origin)
                 && !shared.sources.iter().any(|(known, _)| known == origin)
             {
                 shared.sources.push((origin.clone(), OriginStatus::Untried));
@@ -207,8 +197,7 @@ impl Fill {
         *self.taken_over.borrow()
     }
 
-    /// Returns the download's rate limit in bytes per second, if it has one. The limit is lifted as soon as a client or
-    /// another node waits for the blob.
+    /// Returns the rate limit in bytes per second, if any. It is lifted once a client or another node waits.
     pub(crate) fn rate(&self) -> Option<ByteLen> {
         self.rate_limit.filter(|_| !self.taken_over())
     }
@@ -239,8 +228,7 @@ impl Fill {
         self.lock().rank = rank;
     }
 
-    /// Returns this node's rank in the blob's rollout. A download that was taken over has none, even if its task has
-    /// not noticed that yet.
+    /// Returns this node's rank in the rollout. A fill that was taken over has none, even before its task notices.
     pub(crate) fn rank(&self) -> Option<Rank> {
         self.lock().rank.filter(|_| !self.taken_over())
     }
@@ -253,7 +241,7 @@ impl Fill {
         *self.urgency.borrow()
     }
 
-    /// Resolves when the download is at least this urgent. Cancel safe.
+    /// Resolves when the fill is at least this urgent. Cancel safe.
     pub(crate) async fn wait_for_urgency(&self, least: Urgency) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.urgency.subscribe().wait_for(|urgency| *urgency >= least).await;
@@ -271,8 +259,7 @@ impl Fill {
         self.lease_status.subscribe()
     }
 
-    /// Returns up to `limit` upstream repositories from which the blob may be fetched. Those that have failed come
-    /// last.
+    /// Returns up to `limit` of the fill's origins. Those that have failed come last.
     pub(crate) fn origins(&self, limit: usize) -> Vec<Origin> {
         let shared = self.lock();
         let (failed, open): (Vec<_>, Vec<_>) =
@@ -288,14 +275,13 @@ impl Fill {
         *self.priority.borrow()
     }
 
-    /// Resolves when a client is waiting for the download, so that it is no longer just a prefetch. Cancel safe.
+    /// Resolves when a client is waiting for the fill, so that it is no longer just a prefetch. Cancel safe.
     pub(crate) async fn wait_for_client(&self) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.priority.subscribe().wait_for(|priority| *priority > Priority::Background).await;
     }
 
-    /// Returns the download's priority in the queue for the upstream. It rises when a request with a higher priority
-    /// joins.
+    /// Returns the fill's priority as a value that rises with it.
     pub(crate) fn shared_priority(&self) -> SharedPriority {
         SharedPriority::following(&self.priority)
     }
@@ -309,19 +295,19 @@ impl Fill {
         self.followers.send_modify(|followers| *followers += 1);
     }
 
-    /// Unregisters a reader. Returns `true` if the download is still running and now has no readers.
+    /// Removes a follower. Returns `true` if the fill is still running and now has none.
     pub(crate) fn detach(&self) -> bool {
         let shared = self.lock();
         self.followers.send_modify(|followers| *followers = followers.saturating_sub(1));
         !shared.closed && *self.followers.borrow() == 0
     }
 
-    /// Returns whether the download is running although nobody is reading it.
+    /// Returns whether the fill is running without followers.
     pub(crate) fn is_orphan(&self) -> bool {
         !self.lock().closed && *self.followers.borrow() == 0
     }
 
-    /// Asks a download without readers to stop. Returns `false` if it has a reader again or is already ending.
+    /// Asks a fill without followers to stop. Returns `false` if it has one again or is already ending.
     pub(crate) fn pause(&self) -> bool {
         let mut shared = self.lock();
         if shared.closed || *self.followers.borrow() > 0 {
@@ -332,12 +318,9 @@ impl Fill {
         true
     }
 
-    /// Stops this download so that another download of the same blob can start. The current readers switch to downloads
-    /// of their own.
+    /// Stops this fill so that another one of the same blob can start. Its followers switch to downloads of their own.
     ///
-    /// Use this when a new request cannot join the download, because the bytes come from an untrusted upstream that the
-    /// request does not pull from. The request cannot simply start a second download, because a blob has only one
-    /// shared download at a time.
+    /// Use this when a request cannot join a proof fill, because it does not pull from that host.
     pub(crate) fn preempt(&self) {
         let mut shared = self.lock();
         shared.closed = true;
@@ -349,13 +332,12 @@ impl Fill {
         self.lock().preempted
     }
 
-    /// Resolves when the download must stop early, because it was paused or the node is stopping. Cancel safe.
+    /// Resolves when the fill must stop early, because it was paused or the node is stopping. Cancel safe.
     pub(crate) async fn stopped(&self, drain: Drain) -> StopReason {
         let (mut paused, mut followers) = (self.paused.subscribe(), self.followers.subscribe());
         let drained = async {
             drain.begun().await;
-            // Give the readers time to finish. The result is ignored, because the download stops even if they have not
-            // finished by the timeout.
+            // Give the followers time to finish. The fill stops at the timeout even if they have not.
             let _ = tokio::time::timeout(DRAIN_GRACE, followers.wait_for(|followers| *followers == 0)).await;
         };
         tokio::select! {
@@ -409,8 +391,8 @@ impl Fill {
         self.set_origin_status(origin, OriginStatus::Confirmed);
     }
 
-    /// Marks the upstream repository `slow` as slow, so that the download switches to a repository that it has not
-    /// tried yet. If there is no such repository, changes nothing and returns `false`.
+    /// Marks `slow` as slow, so that the fill switches to an untried origin. Returns `false`, and changes nothing, if
+    /// there is none.
     pub(crate) fn demote_slow(&self, slow: &Origin) -> bool {
         let mut shared = self.lock();
         let other =
@@ -439,24 +421,20 @@ impl Fill {
         self.stage.send_replace(stage);
     }
 
-    /// Returns the reason that readers are given when the blob cannot be stored and must be streamed instead.
-    ///
-    /// This is normally `reason` itself. The exception is a download that must come from one particular untrusted
-    /// upstream. Its readers get `Unproven`, which tells them to accept bytes only from that upstream.
+    /// Returns the reason that followers are given when the blob must pass through. For a proof fill that is always
+    /// `Unproven`, which makes them accept bytes only from its origin.
     pub(crate) fn pass_through_reason(&self, reason: PassThroughReason) -> PassThroughReason {
-        if self.bound_origin.is_some() { PassThroughReason::Unproven } else { reason }
+        if self.proof_origin.is_some() { PassThroughReason::Unproven } else { reason }
     }
 
-    /// Returns whether this was a download from an untrusted upstream that ended without storing the blob.
-    ///
-    /// Such an upstream must send the blob to prove that it has it. So the readers must not fall back to a copy in the
-    /// local store. That copy came from elsewhere, and proves nothing.
+    /// Returns whether this is a proof fill that ended without storing the blob. Its followers must not fall back to a
+    /// copy in the store, which would prove nothing.
     pub(crate) fn is_abandoned_proof(&self) -> bool {
-        self.bound_origin.is_some()
+        self.proof_origin.is_some()
             && matches!(*self.stage.borrow(), FillStage::PassThrough(_) | FillStage::Failed(_) | FillStage::Paused)
     }
 
-    /// Sets the final stage, and keeps further requests from joining the download.
+    /// Sets the final stage, and keeps further requests from joining the fill.
     pub(crate) fn end(&self, stage: FillStage) {
         self.lock().closed = true;
         self.stage.send_replace(stage);
@@ -475,8 +453,8 @@ impl Fill {
         self.stage.subscribe()
     }
 
-    /// Waits until the download leaves [`FillStage::Deciding`] and returns the new stage. Returns `None` if the
-    /// download's task ends first, which closes the channel `flight`.
+    /// Waits until the fill leaves [`FillStage::Deciding`] and returns the new stage. Returns `None` if the fill's task
+    /// ends first, which closes the channel `flight`.
     pub(crate) async fn wait_until_decided(&self, mut flight: watch::Receiver<Option<Arc<Self>>>) -> Option<FillStage> {
         let mut stage = self.stage();
         let gone = async { while flight.changed().await.is_ok() {} };
@@ -487,19 +465,17 @@ impl Fill {
         }
     }
 
-    /// Waits until the download is no longer streaming, but at most for [`END_TIMEOUT`].
+    /// Waits until the fill is no longer streaming, but at most for [`END_TIMEOUT`].
     ///
-    /// The store completes or discards a blob shortly before the download records its outcome, so call this before
-    /// asking for that outcome. The wait is bounded because the download may start over from another source instead.
+    /// The store completes or discards a blob shortly before the fill records its outcome, so call this before asking
+    /// for that outcome. The wait is bounded because the fill may start over from another source instead.
     pub(crate) async fn wait_for_outcome(&self) {
         let mut stage = self.stage();
         let _ = tokio::time::timeout(END_TIMEOUT, stage.wait_for(|stage| !matches!(stage, FillStage::Streaming))).await;
     }
 
-    /// Returns the error that this failed download got from the upstream repository `origin`. Without an `origin`, the
-    /// error is `NotFound`.
-    ///
-    /// Returns `None` if the download never tried `origin`. The caller should then retry.
+    /// Returns the error that this failed fill got from `origin`, or `NotFound` without an `origin`. Returns `None` if
+    /// the fill never tried it, and the caller should retry.
     pub(crate) fn failure_for(&self, origin: Option<&Origin>) -> Option<TransferError> {
         let Some(origin) = origin else { return Some(TransferError::NotFound(self.digest)) };
         self.lock().sources.iter().find_map(|(known, status)| match status {
@@ -509,14 +485,14 @@ impl Fill {
     }
 }
 
-/// A guard that registers a client or another node as a reader of a running download (a fill).
+/// A guard that makes a client or another node a follower of a fill.
 pub(crate) struct Follower {
     fill: Arc<Fill>,
     orphans: Arc<OrphanedFills>,
 }
 
 impl Follower {
-    /// Registers a reader of the download. Returns `None` if the download is about to end.
+    /// Returns `None` if the fill is about to end.
     pub(crate) fn attach(
         fill: Arc<Fill>,
         origins: &[Origin],
@@ -546,8 +522,8 @@ impl Drop for Follower {
     }
 }
 
-/// The downloads that are running although nobody is reading them. They continue because the blob may be requested
-/// again soon, but their number is limited so that they do not crowd out other work.
+/// The fills without followers. They continue because the blob may be requested again soon, but their number is limited
+/// so that they do not crowd out other work.
 pub(crate) struct OrphanedFills {
     limit: usize,
     fills: Mutex<Vec<Arc<Fill>>>,
@@ -559,7 +535,7 @@ impl OrphanedFills {
         Self { limit, fills: Mutex::default(), paused }
     }
 
-    /// Adds a download that has lost its last reader, and pauses the oldest one if there are too many.
+    /// Adds a fill that has lost its last follower, and pauses the oldest one if there are too many.
     fn add(&self, fill: &Arc<Fill>) {
         let mut fills = self.fills.lock();
         fills.retain(|known| !Arc::ptr_eq(known, fill) && known.is_orphan());

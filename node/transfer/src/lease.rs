@@ -5,7 +5,7 @@ use flotilla_oci::{Digest, Name, Tag};
 use flotilla_runtime::BoxFuture;
 use serde::{Deserialize, Serialize};
 
-/// A piece of work that only one node of the cluster does at a time. See `docs/protocols.md#fills`.
+/// The work that a [`Lease`] covers.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LeaseKey {
     /// Fetching a blob.
@@ -14,8 +14,7 @@ pub enum LeaseKey {
     Tag(Name, Tag),
     /// Importing a manifest by its digest.
     Manifest(Name, Digest),
-    /// Downloading a blob from an untrusted host, to verify that the host really has it. Only nodes that support
-    /// cluster version 6 or later can decode this variant.
+    /// Getting a proof from this operator-added host. Needs level 6.
     Delivery(String, Digest),
 }
 
@@ -30,14 +29,18 @@ impl fmt::Display for LeaseKey {
     }
 }
 
-/// A cluster-wide lock that keeps several nodes from fetching the same thing from an upstream.
+/// A *lease* is the right to ask an upstream for one blob, tag or manifest on behalf of the cluster. It expires unless
+/// its holder renews it. See `docs/protocols.md#fills`.
 ///
-/// The lock only saves work. If two nodes fetch anyway, the result is still correct, because blob digests and tag
+/// For each [`LeaseKey`], the hash ring picks a few nodes, the lease's *members*. A *claim* asks for their votes, and
+/// wins with a majority.
+///
+/// A lease only saves work. If two nodes fetch anyway, the result is still correct, because blob digests and tag
 /// versions are checked separately.
 pub trait Lease: Send + Sync + 'static {
     /// Tries to acquire the lease for `key`. Returns a guard on success, or [`HeldBy`] if another node holds the lease.
     ///
-    /// Cancel safe: dropping the future withdraws the request from the nodes that have already granted it.
+    /// Cancel safe: dropping the future withdraws the request from the members that have already granted it.
     fn claim<'a>(&'a self, key: &'a LeaseKey) -> BoxFuture<'a, Result<Box<dyn LeaseGuard>, HeldBy>>;
 }
 
@@ -49,20 +52,17 @@ pub trait LeaseGuard: Send + Sync {
     /// suspended for too long thus notices that it has lost the lease, and stops.
     fn is_valid(&self) -> bool;
 
-    /// Returns whether a majority of the voting nodes granted the lease. When no majority is available, a node does the
-    /// work anyway, with a guard for which this returns `false`.
+    /// Returns whether a majority of the members granted the lease. Without one, a node does the work anyway.
     fn has_majority(&self) -> bool {
         true
     }
 
-    /// Returns the previous holder of this lease, if it is another node and has recently finished the work. The result
-    /// can then be fetched from that node.
+    /// Returns the previous holder, if it is another node that has recently finished the work and so has the result.
     fn last_holder(&self) -> Option<NodeId> {
         None
     }
 
-    /// Marks the work under this lease as finished, so that other nodes need not repeat it. The next node that gets the
-    /// lease is told that it can fetch the result from this node.
+    /// Marks the work as finished, so that the next holder fetches the result from this node.
     fn mark_done(&self) {}
 }
 

@@ -44,7 +44,7 @@ pub(crate) enum LeaseResult {
     Lost,
 }
 
-/// The reason why a blob is streamed to the client without being stored.
+/// The reason why a blob passes through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PassThroughReason {
     DiskFull,
@@ -53,8 +53,7 @@ pub(crate) enum PassThroughReason {
     /// The store failed after the client had already received part of the blob. The cause is a full disk, a disk error
     /// or corrupt data.
     StoreFailedMidRead,
-    /// The blob must come from the upstream, even if it is already stored. The upstream is not trusted, so it has to
-    /// prove that it has the blob by sending it.
+    /// The bytes are needed as a proof, so they must come from the origin even if the blob is stored.
     Unproven,
 }
 

@@ -19,10 +19,8 @@ use flotilla_upstream::{Upstream, Upstreams};
 
 use crate::origins::credentials::{CredentialCache, CredentialError};
 
-/// Provides the upstream client for an *origin*: a cache rule together with a repository name at its upstream.
-///
-/// Blob downloads and manifest requests both get their client here. They therefore share its rate limit and its token
-/// cache.
+/// Provides the upstream client for an origin. Blob and manifest requests both get it here, and so share its rate limit
+/// and its token cache.
 pub struct Origins {
     view: Published<View>,
     upstreams: Upstreams,
@@ -49,8 +47,7 @@ pub struct ResolvedOrigin {
     pub upstream: Arc<Upstream>,
     pub name: Name,
     pub rule_version: u64,
-    /// Whether a successful HEAD request is enough to prove that the host has a blob. This is true for the well-known
-    /// public registries that Flotilla allows by default.
+    /// Whether a successful HEAD request is enough as a proof. It is not for an operator-added host.
     pub trust_head: bool,
 }
 

@@ -70,7 +70,7 @@ pub(crate) struct RangeRequest {
 }
 
 /// Identifies a shared range. It includes the sources, so that unverified bytes from one origin never reach a client of
-/// another, and a stored copy never reaches a client of an unproven origin (invariant 6).
+/// another, and a stored copy never reaches a client that needs a proof (invariant 6).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct BlobRange {
     pub digest: Digest,
@@ -89,7 +89,7 @@ pub(crate) enum Sources {
     Nodes,
     /// From the store of any node, or else from this origin.
     NodesOrOrigin(Origin),
-    /// Only from this untrusted origin, which has not proved yet that it has the blob.
+    /// Only from this origin, whose proof is still missing.
     OnlyOrigin(Origin),
 }
 
@@ -234,10 +234,10 @@ impl Core {
             Sources::OnlyOrigin(origin) => Some(origin),
             _ => None,
         };
-        // A partial file is used only if its fill is bound to the same origin as the request, or neither is bound. The
+        // A partial file is used only if its fill has the same proof origin as the request, or neither has one. The
         // fill must be streaming before and after the lookup, or the file could belong to another fill.
         let fill =
-            self.fill_of(&wanted.digest).filter(|fill| fill.bound_origin.as_ref() == only && fill.is_streaming());
+            self.fill_of(&wanted.digest).filter(|fill| fill.proof_origin.as_ref() == only && fill.is_streaming());
         let reader = match self.blobs.peek(&wanted.digest).await.ok()? {
             BlobLookup::Complete(reader) if only.is_none() => reader,
             BlobLookup::Partial(reader) if fill.is_some_and(|fill| fill.is_streaming()) => reader,

@@ -27,11 +27,11 @@ use crate::{
     },
 };
 
-/// Reads a blob on this node, like [`BlobReader`], but survives disk problems. The blob may still be downloading.
+/// Reads a blob on this node, like [`BlobReader`], but survives disk problems. Its fill may still be running.
 ///
 /// - If a complete blob turns out to be damaged, the reader gets the remaining bytes from another copy (see the
 ///   `resume` module).
-/// - If the disk fills up or fails during the download, the entire blob is downloaded and verified again. The reader
+/// - If the disk becomes full or fails during the fill, the entire blob is downloaded and verified again. The reader
 ///   continues from that new download.
 pub struct Reader {
     digest: Digest,
@@ -42,10 +42,9 @@ pub struct Reader {
     position: u64,
     end: u64,
     fallback: ReadFallback,
-    /// Tells the blob's running download that it has a reader, for as long as this value exists. `None` if the blob was
-    /// already complete.
+    /// Makes this reader a follower of the blob's fill. `None` if the blob was already complete.
     follow: Option<Follower>,
-    /// Supplies the bytes from `position` on until the download gets there. See [`Reader::range_ahead`].
+    /// Supplies the bytes from `position` on until the fill gets there. See [`Reader::range_ahead`].
     ahead: Option<ByteStream>,
 }
 
@@ -58,8 +57,7 @@ enum ReadSource {
         damaged: BlobReader,
     },
     Opening(BoxFuture<'static, Result<ByteStream, TransferError>>),
-    /// The blob is streamed without being stored. `body` starts at the blob's first byte, so the bytes that this reader
-    /// has already returned are skipped.
+    /// `body` starts at the blob's first byte, so the bytes that this reader has already returned are skipped.
     PassThrough {
         body: ByteStream,
         passed: u64,
@@ -67,16 +65,15 @@ enum ReadSource {
     Ended,
 }
 
-/// A handle for awaiting the end of a download. Holding it does not count as reading, so it does not keep the download
-/// running.
+/// A handle for awaiting the end of a fill. It is no follower, so it does not keep the fill running.
 pub struct FillCompletion {
     matched: Option<BoxFuture<'static, bool>>,
     stage: watch::Receiver<FillStage>,
 }
 
 impl FillCompletion {
-    /// Waits for this download, and returns whether its bytes matched the digest. Returns `false` if this download
-    /// fails, even if a later one would succeed.
+    /// Waits for this fill, and returns whether its bytes matched the digest. Returns `false` if this fill fails, even
+    /// if a later one would succeed.
     ///
     /// `true` does not mean that the blob is stored, because writing it to disk can still fail.
     pub async fn matched(mut self) -> bool {
@@ -85,8 +82,8 @@ impl FillCompletion {
         {
             return true;
         }
-        // The digest has not matched so far, but the download may still succeed, so wait for its end. For example, a
-        // download that combined bytes from several sources starts over after a mismatch.
+        // The digest has not matched so far, but the fill may still succeed, so wait for its end. For example, a fill
+        // that combined bytes from several sources starts over after a mismatch.
         let ended = self.stage.wait_for(|stage| !matches!(stage, FillStage::Deciding | FillStage::Streaming)).await;
         ended.is_ok_and(|stage| matches!(*stage, FillStage::Complete))
     }
@@ -101,7 +98,7 @@ pub(crate) struct ReadFallback {
     pub reason: PassThroughReason,
     /// Whether the reader continues from another copy if the local copy is damaged.
     pub resumes: bool,
-    /// Is told how many bytes the reader requests ahead of the download.
+    /// Is told how many bytes the reader requests ahead of the fill.
     pub on_ahead: Option<Arc<dyn Fn(ByteLen) + Send + Sync>>,
 }
 
@@ -124,7 +121,7 @@ impl Reader {
         &self.digest
     }
 
-    /// Returns a handle for awaiting the end of the blob's download, or `None` if the blob was already complete.
+    /// Returns a handle for awaiting the end of the blob's fill, or `None` if the blob was already complete.
     pub fn completion(&self) -> Option<FillCompletion> {
         let stage = self.follow.as_ref()?.fill().stage();
         let matched = match &self.source {
@@ -134,13 +131,12 @@ impl Reader {
         Some(FillCompletion { matched, stage })
     }
 
-    /// Returns where the blob's download gets its bytes, or `None` if the blob was already complete.
+    /// Returns where the blob's fill gets its bytes, or `None` if the blob was already complete.
     pub fn supplier(&self) -> Option<Supplier> {
         self.follow.as_ref().map(|follow| follow.fill().supplier())
     }
 
-    /// Returns whether the remaining bytes are streamed without being stored. This happens after storing the blob has
-    /// failed.
+    /// Returns whether the remaining bytes pass through, because storing the blob has failed.
     pub fn is_pass_through(&self) -> bool {
         matches!(self.source, ReadSource::Opening(_) | ReadSource::PassThrough { .. })
     }
@@ -166,8 +162,8 @@ impl Reader {
         self
     }
 
-    /// Like [`Reader::range`], but does not wait for a download that is still far from the range. The bytes then come
-    /// from another node or the upstream, until the download has caught up or that source fails.
+    /// Like [`Reader::range`], but does not wait for a fill that is still far from the range. The bytes then come from
+    /// another node or the upstream, until the fill has caught up or that source fails.
     ///
     /// Bytes from an upstream are not verified, because a digest covers only the whole blob.
     #[must_use]
@@ -202,7 +198,7 @@ impl Reader {
         if let Some(bytes) = self.poll_ahead(cx) {
             return Poll::Ready(Some(Ok(bytes)));
         }
-        // The download is awaited at the same time, so a slow source of ranges never delays the client.
+        // The fill is awaited at the same time, so a slow source of ranges never delays the client.
         let polled = self.poll_source(cx);
         if polled.is_ready() || !matches!(self.source, ReadSource::Store(_)) {
             self.ahead = None;
@@ -210,7 +206,7 @@ impl Reader {
         polled
     }
 
-    /// Returns the next bytes that have arrived ahead of the download, if any, and moves the store's reader past them.
+    /// Returns the next bytes that have arrived ahead of the fill, if any, and moves the store's reader past them.
     fn poll_ahead(&mut self, cx: &mut Context<'_>) -> Option<Bytes> {
         let (Some(ahead), ReadSource::Store(reader)) = (&mut self.ahead, &mut self.source) else { return None };
         if reader.readable().0 <= self.position {
@@ -242,9 +238,8 @@ impl Reader {
                         self.source = self.fallback.open(origin, self.digest, self.len, unverified);
                     }
                     (Some(Err(StorageError::Abandoned { .. })), Some(origin))
-                        // The download was stopped because another request needs the blob from a different source.
-                        // Switch to a new download, but only if this reader has returned no bytes yet. Otherwise the
-                        // client would get a mix of unverified bytes from two downloads.
+                        // The fill was preempted. Switch to a new download, but only if this reader has returned no
+                        // bytes yet. Otherwise the client would get a mix of unverified bytes from two sources.
                         if reader.position() == self.position
                             && self.follow.as_ref().is_some_and(|follow| follow.fill().is_preempted()) =>
                     {
@@ -291,8 +286,8 @@ impl Reader {
 
     fn fail(&mut self, error: TransferError) -> Poll<Option<Result<Bytes, TransferError>>> {
         self.source = ReadSource::Ended;
-        // If the blob's download failed, the store reports only that the blob was abandoned. Return the download's own
-        // error instead, because it gives the cause.
+        // If the blob's fill failed, the store reports only that the blob was abandoned. Return the fill's own error
+        // instead, because it gives the cause.
         let why = self.follow.as_ref().and_then(|follow| match (&error, &self.fallback.origin) {
             (TransferError::Storage(gone), Some(origin)) if matches!(**gone, StorageError::Abandoned { .. }) => {
                 follow.fill().failure_for(Some(origin))
@@ -349,10 +344,8 @@ impl ReadFallback {
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
     }
 
-    /// Starts a second download of the blob, which is streamed to the client without being stored.
-    ///
-    /// `unverified` describes what the client has already received from the first download. The second download fails
-    /// if its bytes differ from those.
+    /// Starts a pass-through download of the blob. It fails if its bytes differ from `unverified`, which the client has
+    /// already received from the fill.
     fn open(&self, origin: &Origin, digest: Digest, len: ByteLen, unverified: Option<UnverifiedBytes>) -> ReadSource {
         let (origin, Self { core, priority, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();

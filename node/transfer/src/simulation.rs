@@ -31,11 +31,9 @@ pub struct SimulatedParts {
 /// A lease rule that the simulator makes a node break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
-    /// A node votes to grant a lease right after it has started, or has become responsible for that lease. A correct
-    /// node waits first, because an earlier lease that it knows nothing about may still be valid.
+    /// A node grants a lease without warming up, right after it has started or become a member.
     NoWarming,
-    /// A node claims a lease with an id that it has used before. It should use a new id once a lease has been released
-    /// or has expired.
+    /// A node reuses the id of a claim that was released or has expired.
     ReusedFillId,
 }
 

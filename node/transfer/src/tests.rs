@@ -72,7 +72,7 @@ async fn concurrent_requests_share_one_fetch() {
     assert_eq!(bench.fetch.opened(), [("a".to_owned(), 0)]);
     assert!(bench.transfer.wait_for_fill(&wanted.digest).await);
     let again = expect_local(bench.transfer.open(&wanted).await.unwrap());
-    assert!(again.completion().is_none(), "what is sealed is served without a fill");
+    assert!(again.completion().is_none(), "a complete blob must be served without a fill");
     assert_eq!(read_all(again.range(ByteRange { start: 5, end: 9 })).await.unwrap(), bytes.slice(5..9));
 }
 
@@ -83,7 +83,7 @@ async fn an_authenticated_caller_raises_the_priority_of_an_anonymous_fill() {
     let gate = bench.fetch.script_gated("a", Reply::body(&bytes));
     let signed_in = wanted(&bytes, "a");
     let anonymous = BlobRequest { priority: Priority::Anonymous, ..signed_in.clone() };
-    assert!(bench.transfer.open_if_started(&anonymous).await.unwrap().is_none(), "nothing is begun for it");
+    assert!(bench.transfer.open_if_started(&anonymous).await.unwrap().is_none(), "the call must not start a fill");
     assert!(bench.fetch.opened().is_empty());
     let first = tokio::spawn({
         let (transfer, wanted) = (bench.transfer.clone(), anonymous.clone());
@@ -100,7 +100,7 @@ async fn an_authenticated_caller_raises_the_priority_of_an_anonymous_fill() {
     gate.send(()).unwrap();
     assert_eq!((first.await.unwrap(), second.await.unwrap()), (bytes.clone(), bytes));
     assert_eq!(bench.fetch.opened().len(), 1);
-    assert!(bench.transfer.open_if_started(&anonymous).await.unwrap().is_some(), "it is here");
+    assert!(bench.transfer.open_if_started(&anonymous).await.unwrap().is_some(), "a stored blob must be opened");
 }
 
 #[tokio::test(start_paused = true)]
@@ -119,7 +119,10 @@ async fn anonymous_callers_cannot_take_all_fill_slots() {
     }
     bench.fetch.wait_for_request_count(MAX_ANONYMOUS_FILLS).await;
     let one_more = BlobRequest { priority: Priority::Anonymous, ..wanted(&blob_of(1000, 10), "c") };
-    assert!(matches!(bench.transfer.open(&one_more).await, Err(TransferError::Busy)), "of all fills");
+    assert!(
+        matches!(bench.transfer.open(&one_more).await, Err(TransferError::Busy)),
+        "the limit on anonymous fills must apply across upstreams"
+    );
     // Anonymous callers have also used up their quota for upstream `a`. Authenticated callers can still start fills
     // there and elsewhere.
     for (more, rule) in [(0, "a"), (1, "c")] {
@@ -161,7 +164,10 @@ async fn an_interrupted_fill_resumes_where_it_stopped() {
     bench.fetch.script("a", [Reply::truncated(&bytes, 2 << 20), Reply::body(&bytes), Reply::body(&bytes)]);
     let wanted = wanted(&bytes, "a");
     let reader = expect_local(bench.transfer.open(&wanted).await.unwrap());
-    assert!(matches!(read_all(reader).await, Err(TransferError::Upstream(_))), "the client is told why");
+    assert!(
+        matches!(read_all(reader).await, Err(TransferError::Upstream(_))),
+        "the client must get the upstream's error"
+    );
     assert!(!bench.transfer.wait_for_fill(&wanted.digest).await);
     assert_eq!(pull_blob(&bench.transfer, &wanted).await, bytes);
     let opened = bench.fetch.opened();
@@ -219,7 +225,7 @@ async fn a_mismatching_blob_from_several_sources_is_fetched_again_from_one() {
     let second = bench.transfer.open(&wanted(&bytes, "b")).await.unwrap();
     feed.send(Ok(other.slice(..1_000_000))).await.unwrap();
     feed.send(Err(fake::cut())).await.unwrap();
-    assert!(read_all(first).await.is_err(), "who got wrong bytes is cut");
+    assert!(read_all(first).await.is_err(), "a reader that got wrong bytes must fail");
     drop(second);
     assert!(bench.transfer.wait_for_fill(&wanted(&bytes, "b").digest).await);
     assert_eq!(bench.fetch.opened().last(), Some(&("b".to_owned(), 0)));
@@ -237,7 +243,7 @@ async fn not_found_is_returned_only_if_the_callers_source_lacks_the_blob() {
         let busy = bench.transfer.open(&wanted(&bytes, "busy")).await;
         assert!(matches!(busy, Err(TransferError::Upstream(_))));
     }
-    assert_eq!(bench.fetch.opened().len(), 2, "both answers are remembered");
+    assert_eq!(bench.fetch.opened().len(), 2, "both origins' answers must be cached");
     let none = BlobRequest { origin: None, ..wanted(&bytes, "gone") };
     assert!(matches!(bench.transfer.open(&none).await, Err(TransferError::NotFound(_))));
 }
@@ -265,7 +271,10 @@ async fn a_source_without_the_blob_does_not_fail_callers_whose_source_has_it() {
     gate.send(()).unwrap();
     assert_eq!(read_all(expect_local(second.await.unwrap().unwrap())).await.unwrap(), bytes);
     let unproven = unproven.await.unwrap();
-    assert!(matches!(unproven, Err(TransferError::NotFound(_))), "it proved nothing, and gets nothing (6)");
+    assert!(
+        matches!(unproven, Err(TransferError::NotFound(_))),
+        "an origin without a proof must not get the blob (invariant 6)"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -279,7 +288,7 @@ async fn a_slow_source_is_abandoned_for_an_untried_one() {
     let first = expect_local(bench.transfer.open(&wanted(&bytes, "a")).await.unwrap());
     feed.send(Ok(bytes.slice(..1_000))).await.unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
-    assert_eq!(bench.fetch.opened().len(), 1, "without another it goes on");
+    assert_eq!(bench.fetch.opened().len(), 1, "a slow origin must be kept while there is no other");
     let second = expect_local(bench.transfer.open(&wanted(&bytes, "b")).await.unwrap());
     let begun = tokio::time::Instant::now();
     assert_eq!(read_all(second).await.unwrap(), bytes);
@@ -305,7 +314,7 @@ async fn a_pass_through_stream_is_verified_and_reports_a_matching_digest() {
         if rule == "right" {
             assert_eq!(got.unwrap(), bytes);
         } else {
-            assert!(got.unwrap_err() <= LEN - (1 << 20), "the last piece is held back (2)");
+            assert!(got.unwrap_err() <= LEN - (1 << 20), "the last piece must be held back (invariant 2)");
         }
     }
     drop(sender);
@@ -345,7 +354,10 @@ async fn too_many_fills_without_a_client_pause_the_oldest_and_its_part_is_kept()
         reader.chunk().await.unwrap().unwrap();
         feeds.push(feed);
     }
-    assert!(!bench.transfer.wait_for_fill(&wanted(&oldest, "r0").digest).await, "the oldest has ended");
+    assert!(
+        !bench.transfer.wait_for_fill(&wanted(&oldest, "r0").digest).await,
+        "the oldest fill must have been paused"
+    );
     assert_eq!(bench.transfer.fills_in_flight(), crate::transfer::MAX_ORPHANED_FILLS as u64);
     assert_eq!(pull_blob(&bench.transfer, &wanted(&oldest, "r0")).await, oldest);
     let resumed = bench.fetch.opened().into_iter().any(|(rule, from)| rule == "r0" && from >= 1 << 20);
@@ -363,7 +375,7 @@ async fn a_stopping_node_ends_fills_without_followers_and_keeps_their_partial_fi
     feed.send(Ok(bytes.slice(..1_500_000))).await.unwrap();
     reader.chunk().await.unwrap().unwrap();
     drop(reader);
-    assert!(bench.host.tasks.finish(Duration::from_secs(5)).await, "every fill has ended");
+    assert!(bench.host.tasks.finish(Duration::from_secs(5)).await, "every fill must have ended");
     let writer = bench.blobs.begin(&wanted.digest, ByteLen(LEN as u64)).await.unwrap();
     assert!(writer.resume_at() >= 1 << 20);
     assert!(matches!(bench.transfer.open(&wanted).await, Err(TransferError::Stopping)));

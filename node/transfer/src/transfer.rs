@@ -22,8 +22,8 @@ use crate::{
     core::Core,
     fill::{
         FillStage, Follower, OrphanedFills,
-        bound_origin::FillOrigin,
         join::{JoinedFill, MAX_FILLS_PER_UPSTREAM},
+        proof_origin::FillOrigin,
         urgency::{ClientFills, Urgency},
     },
     metrics::{Metrics, PassThroughReason},
@@ -40,22 +40,20 @@ use crate::{
     },
 };
 
-/// Maximum number of downloads that keep running although no client is reading them.
+/// Maximum number of fills that keep running without followers.
 pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
-/// Maximum number of entries in the `delivered` cache. Each entry records that an untrusted upstream recently proved
-/// that it has a blob, by sending all of it.
+/// Maximum number of entries in `Core::delivered`.
 const MAX_DELIVERED: usize = 4_096;
 
-/// Maximum attempts to share a blob's running download. An attempt fails if that download happens to end at the same
-/// moment, and the request then starts over.
+/// Maximum attempts to join a fill. An attempt fails if the fill is ending at that moment.
 pub(crate) const MAX_JOIN_ATTEMPTS: usize = 8;
 
 /// How much of a blob this node stores.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Presence {
     Complete,
-    /// The blob is being downloaded into the store.
+    /// The blob's fill is running.
     Growing,
     Absent,
 }
@@ -92,15 +90,14 @@ impl Blob {
     }
 }
 
-/// A callback for a blob that is streamed without being stored. It is called with the blob's length once the digest has
-/// matched.
+/// A callback for a blob that passes through. It gets the blob's length once the digest has matched.
 pub type OnDelivered = Arc<dyn Fn(ByteLen) + Send + Sync>;
 
 /// An upstream's confirmation that it has a blob.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proof {
     pub len: Option<ByteLen>,
-    /// Whether the upstream's word is enough. If `false`, the upstream must also send the blob to prove that it has it.
+    /// Whether this is enough as a proof. If `false`, the upstream must also send the blob.
     pub trusted: bool,
 }
 
@@ -187,17 +184,16 @@ impl Transfer {
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
-    /// Returns the source of leases. A lease is a cluster-wide lock that lets only one node ask an upstream for a given
-    /// blob, tag or manifest.
+    /// Returns the source of leases.
     pub fn lease(&self) -> &Arc<dyn Lease> {
         &self.core.lease
     }
 
-    /// Opens a blob. If it is not stored here, starts its download or joins the running one. Returns as soon as the
-    /// length is known. Cancel safe.
+    /// Opens a blob. If it is not stored here, starts or joins its fill. Returns as soon as the length is known. Cancel
+    /// safe.
     ///
-    /// The download is a separate task, so dropping the returned `Blob` does not stop it. If the disk is full, the blob
-    /// is streamed without being stored.
+    /// The fill is a separate task, so dropping the returned `Blob` does not stop it. If the disk is full, the blob
+    /// passes through.
     ///
     /// # Errors
     /// Fails if the blob cannot be read or fetched. If `wanted` names an upstream, the error is
@@ -241,28 +237,24 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Returns whether a download of the blob is running that the request `wanted` can share.
-    ///
-    /// Some downloads accept bytes from only one upstream repository. A request for another repository cannot share
-    /// such a download. The download would have to start over for it.
+    /// Returns whether a fill is running that `wanted` can join. A proof fill would have to start over for another
+    /// origin.
     fn has_joinable_fill(&self, wanted: &BlobRequest) -> bool {
         self.core.fills.follow(&wanted.digest).is_some_and(|flight| {
             let fill = flight.borrow();
-            let only = fill.as_ref().and_then(|fill| fill.bound_origin.as_ref());
+            let only = fill.as_ref().and_then(|fill| fill.proof_origin.as_ref());
             only.is_none_or(|only| wanted.origin.as_ref() == Some(only))
         })
     }
 
-    /// Opens a blob, and uses its download to verify that the upstream `wanted.origin` has it. Cancel safe.
-    ///
-    /// An untrusted upstream must send the bytes itself. A trusted one only has to confirm that it has the blob, and
-    /// the bytes may come from anywhere.
+    /// Opens a blob, and gets the proof of `wanted.origin` from its fill. For an operator-added host that is a proof
+    /// fill. Any other host only has to confirm the blob, and the bytes may come from anywhere. Cancel safe.
     ///
     /// Returns `None` if the blob is already stored, is being fetched from another source, or cannot be stored. The
-    /// caller must then verify the upstream with [`Transfer::prove`].
+    /// caller must then use [`Transfer::prove`].
     ///
-    /// If the blob is streamed without being stored, `done` is called once the digest has matched. Other requests may
-    /// raise `shared_priority` during this call.
+    /// If the blob passes through, `done` is called once the digest has matched. Other requests may raise
+    /// `shared_priority` during this call.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -281,7 +273,7 @@ impl Transfer {
             let Some(joined) = self.join(wanted, (!trusted).then_some(origin), Some(shared_priority)).await? else {
                 continue;
             };
-            let is_bound_to_origin = joined.follow.fill().bound_origin.as_ref() == Some(origin);
+            let is_bound_to_origin = joined.follow.fill().proof_origin.as_ref() == Some(origin);
             if !trusted && !is_bound_to_origin {
                 return Ok(None);
             }
@@ -299,9 +291,8 @@ impl Transfer {
                 };
             }
             drop(fill);
-            // The blob cannot be stored on this node, so the waiting clients cannot share one download. They would all
-            // download it from the untrusted upstream at once. To prevent that, return `None`. The caller then lets one
-            // client go first.
+            // The blob cannot be stored, so all waiting clients would download it from the operator-added host at once.
+            // After `None`, the caller lets one client go first.
             if !trusted && matches!(outcome, FollowOutcome::PassThrough { opened: None, .. }) {
                 return Ok(None);
             }
@@ -310,11 +301,8 @@ impl Transfer {
         Err(TransferError::Busy)
     }
 
-    /// Streams the blob from the upstream `wanted.origin`, even if a copy is already stored. Calls `done` once the
-    /// digest has matched.
-    ///
-    /// This lets an untrusted upstream prove that it has the blob. Without that proof, a client of this upstream could
-    /// read a stored copy that came from someone else.
+    /// Streams the blob from `wanted.origin` as a proof, even if a copy is stored. Calls `done` once the digest has
+    /// matched.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -327,8 +315,7 @@ impl Transfer {
         self.pass_through(wanted, PassThroughReason::Unproven, None, done).await
     }
 
-    /// Opens the blob only if it is complete on this node. This starts no download, and does not affect the eviction
-    /// order.
+    /// Opens the blob only if it is complete on this node. This starts no fill, and does not affect the eviction order.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -352,8 +339,8 @@ impl Transfer {
         })
     }
 
-    /// Raises the priority of the running download of `digest`, if any. Use this when a request will need the blob but
-    /// is not reading from the download yet.
+    /// Raises the priority of the fill of `digest`, if any, for a request that will need the blob but is no follower
+    /// yet.
     pub fn raise_priority(&self, digest: &Digest, priority: Priority) {
         if let Some(flight) = self.core.fills.follow(digest)
             && let Some(fill) = &*flight.borrow()
@@ -362,10 +349,10 @@ impl Transfer {
         }
     }
 
-    /// Makes the running download of `digest`, if there is one, proceed without a rate limit or a pause.
+    /// Makes the fill of `digest`, if any, proceed without a rate limit or a pause.
     ///
-    /// Call this before waiting for a download that you do not read from, or the wait could be long. For example, an
-    /// upload cannot finish until a download of the same blob has ended.
+    /// Call this before waiting for a fill without following it. For example, an upload cannot finish until a fill of
+    /// the same blob has ended.
     pub fn lift_rate_limit(&self, digest: &Digest) {
         let Some(fill) = self.core.fill_of(digest) else { return };
         fill.raise_urgency(Urgency::Cluster);
@@ -374,40 +361,30 @@ impl Transfer {
         }
     }
 
-    /// Waits until no other node depends on this one, so that it can shut down. Cancel safe.
+    /// Waits until this node has released its leases, and other nodes have finished reading from it, except for
+    /// rate-limited copies. It can then shut down. Cancel safe.
     ///
-    /// It waits for two things:
-    /// - Other nodes have finished their downloads from this node, except for rate-limited ones.
-    /// - This node has released all its leases (its exclusive rights to fetch something from an upstream).
-    ///
-    /// Meanwhile this node starts no new downloads. Its running downloads continue for a while if they have readers.
+    /// Meanwhile it starts no fills. Running fills continue for a while if they have followers.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_shutdown_guards().await;
     }
 
-    /// Returns the number of running downloads.
+    /// Returns the number of running fills.
     pub fn fills_in_flight(&self) -> u64 {
         self.core.fills.len() as u64
     }
 
-    /// Waits until the running download of `digest`, if any, has ended. Returns whether the blob is then complete on
-    /// this node.
+    /// Waits until the fill of `digest`, if any, has ended. Returns whether the blob is then complete on this node.
     pub async fn wait_for_fill(&self, digest: &Digest) -> bool {
         if let Some(mut flight) = self.core.fills.follow(digest) {
-            // Wait until the channel closes, which happens when the download's task ends. Ignore any values that it
-            // sends before that.
+            // The channel closes when the fill's task ends. Ignore any values before that.
             while flight.changed().await.is_ok() {}
         }
         matches!(self.core.blobs.peek(digest).await, Ok(BlobLookup::Complete(_)))
     }
 
-    /// Returns whether to believe the upstream when it says that it has the blob. An upstream that is not believed must
-    /// prove its claim by sending the blob.
-    ///
-    /// The proof stops an upstream from gaining access to a cached blob just by naming its digest. Two kinds of
-    /// upstream need no proof:
-    /// - A well-known public registry from this program's built-in list.
-    /// - A host that has sent this blob before, and so already knows its content.
+    /// Returns whether the upstream's word is enough as a proof. That is so for a built-in public registry, and for an
+    /// operator-added host that has sent this blob before, and so already knows its content.
     pub fn is_trusted(&self, origin: &Origin, digest: &Digest) -> bool {
         let view = self.core.cluster.view.load();
         let has_delivered =
@@ -415,7 +392,7 @@ impl Transfer {
         self.core.fetch.is_trusted(origin) || view.rules.get(&origin.rule).is_some_and(has_delivered)
     }
 
-    /// Asks the upstream repository `origin` whether it has the blob, normally with a HEAD request.
+    /// Asks `origin` whether it has the blob, normally with a HEAD request.
     ///
     /// # Errors
     /// As [`Transfer::open`].
@@ -465,8 +442,7 @@ impl Transfer {
         Ok(Blob::PassThrough { len, body })
     }
 
-    /// Waits until the joined download can serve the blob, and opens it. Returns `None` if the download cannot serve
-    /// this request, in which case the caller retries.
+    /// Waits until the joined fill can serve the blob, and opens it. Returns `None` if the caller should retry.
     async fn follow(&self, joined: JoinedFill, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
         match self.wait_for_outcome(joined, wanted).await? {
             Some(outcome) => self.open_outcome(outcome, wanted, &no_callback()).await.map(Some),
@@ -486,11 +462,10 @@ impl Transfer {
         }
     }
 
-    /// Waits until the download `joined` can serve the blob.
+    /// Waits until the joined fill can serve the blob.
     ///
-    /// If the blob cannot be stored, this only tells the caller so. [`Transfer::follow`] would go on to stream the
-    /// blob, possibly from another node. Use this function instead when the bytes must come from the upstream, as proof
-    /// that it has the blob.
+    /// If the blob cannot be stored, this only tells the caller so. [`Transfer::follow`] would pass it through,
+    /// possibly from another node, which would be no proof.
     async fn wait_for_outcome(
         &self,
         joined: JoinedFill,
@@ -506,9 +481,8 @@ impl Transfer {
                 }
                 BlobLookup::Absent => Ok(None),
             },
-            // Do not return `follow`, this request's handle on the shared download. The handle keeps that download
-            // alive, along with any open upstream response. The caller may wait a long time for its turn at the
-            // upstream, and should not hold on to these meanwhile.
+            // Do not return `follow`, which keeps the fill and any open upstream response alive. The caller may wait a
+            // long time for its turn at the upstream.
             Some(FillStage::PassThrough(reason)) => {
                 let opened = follow.fill().take_unstored_download(wanted.origin.as_ref());
                 Ok(Some(FollowOutcome::PassThrough { reason: follow.fill().pass_through_reason(reason), opened }))
@@ -523,14 +497,12 @@ impl Transfer {
     }
 }
 
-/// How a request gets the blob after it has waited for a shared download to start.
+/// How a request gets the blob after it has waited for a fill to start.
 #[expect(clippy::large_enum_variant, reason = "is converted to `Blob`, which is not boxed either")]
 enum FollowOutcome {
     Local(Reader),
-    /// The blob cannot be stored, so it is streamed straight to the client.
-    ///
-    /// The shared download may already have requested the blob from this client's upstream. `opened` then holds the
-    /// unread response, which saves a second request.
+    /// The blob cannot be stored. If the fill has already asked this client's origin, `opened` holds the unread
+    /// response, which saves a second request.
     PassThrough {
         reason: PassThroughReason,
         opened: Option<Download>,

@@ -6,7 +6,7 @@ use flotilla_registry::cache_rule::Origin;
 use flotilla_upstream::Priority;
 use serde::{Deserialize, Serialize};
 
-/// A request for a blob, with the upstream repository (`origin`) to fetch it from if no node has it.
+/// A request for a blob, with the origin to fetch it from if no node has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRequest {
     pub digest: Digest,

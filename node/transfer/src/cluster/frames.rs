@@ -35,7 +35,7 @@ const PLACE: u8 = 5;
 pub(crate) struct BlobHead {
     pub len: ByteLen,
     pub complete: bool,
-    /// The upstream repositories that confirmed having the blob, as indexes into the request's `origins`.
+    /// The origins that confirmed having the blob, as indexes into the request's `origins`.
     pub confirmed_origins: Vec<u16>,
 }
 
@@ -48,7 +48,7 @@ pub(crate) enum End {
     Incomplete,
     /// The sender has no part of the blob and will not fetch it.
     NotHere,
-    /// The blob could not be fetched from any of the upstream repositories in the request. Lists the reason for each.
+    /// Every origin in the request has failed, each for the reason given.
     Failed(Vec<(Origin, FailureReason)>),
     /// The sender cannot serve the request right now. The requester should try another node.
     Declined,

@@ -1,5 +1,4 @@
-//! Finds the nodes that store a blob by asking them. Which node stores which blob is not tracked in the replicated
-//! state.
+//! Finds the nodes that store a blob by asking them, because the replicated state does not track that.
 
 use std::time::Duration;
 
@@ -14,8 +13,7 @@ use super::{
     reports_disk_trouble,
 };
 
-/// How long a healthy node may need to check its disk for a blob. When this node asks other nodes for a blob, it allows
-/// them this time on top of the network delay.
+/// The time that a node is allowed, on top of the network delay, to check its disk for a blob.
 const EXPECTED_LOOKUP_TIME: Duration = Duration::from_millis(50);
 
 /// A node that has some or all of a blob.

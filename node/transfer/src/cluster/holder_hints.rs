@@ -22,8 +22,8 @@ use crate::{Transfer, cluster::have::Holder};
 const HINT_TTL: Duration = Duration::from_secs(60);
 const MAX_HINTS: usize = 16_384;
 
-/// Maximum number of advance lookups that run at once. Each finds out which nodes have the blobs of one image. At the
-/// limit, the lookup is skipped, and each blob is located only when a client asks for it.
+/// Maximum number of concurrent advance lookups, each for one image. At the limit, a lookup is skipped, and each blob
+/// is located only when a client asks for it.
 const MAX_CONCURRENT_LOOKUPS: usize = 16;
 
 #[derive(Clone)]
@@ -64,12 +64,10 @@ impl ClusterHandle {
         self.hints.holders.put(*digest, holder, HINT_TTL);
     }
 
-    /// Returns the nodes that probably have the blob. If a recent lookup found such a node, returns only that one.
-    /// Otherwise asks the other nodes with [`ClusterHandle::holders`].
+    /// Returns the hinted node if there is one, and otherwise the result of [`ClusterHandle::holders`].
     pub(crate) async fn likely_holders(&self, digest: &Digest) -> Vec<Holder> {
         match self.take_hint(digest) {
-            // A hint names only the node, so fill in zeros for the blob's length and BLAKE3 hash (`root`). That node
-            // sends the real values when it is asked for the blob.
+            // A hint names only the node, which sends the real length and `root` when it is asked for the blob.
             Some(node) => {
                 vec![Holder { node, held: Holding::Complete { len: flotilla_base::ByteLen(0), root: [0; 32] } }]
             }

@@ -1,14 +1,9 @@
-//! Acquires and renews leases. A lease is the right to ask an upstream for something on behalf of the cluster. See
-//! `docs/protocols.md#fills`.
+//! Acquires and renews [`Lease`]s. See `docs/protocols.md#fills`.
 //!
-//! For each lease, the hash ring picks a few nodes to vote on it, called its *members*. A node that wants the lease
-//! asks all members at once, which is called a *round*. It gets the lease if a majority says yes within one round.
+//! A claim asks all members at once, which is called a *round*, and wins if a majority agrees within one round. A
+//! background task then renews the lease until its guard is dropped.
 //!
-//! A background task then renews the lease until its guard is dropped. For safety, the holder lets the lease expire
-//! slightly earlier than the members do.
-//!
-//! Each attempt to get a lease is called a *claim*, and has its own id. Invariant: the id of a claim that has ended is
-//! never used again.
+//! Invariant: the id of a claim that has ended is never used again.
 //!
 //! In a single-node cluster, the node grants leases to itself. They stay valid even if it renews them late.
 
@@ -40,18 +35,16 @@ use crate::{
 
 /// How long a node may use a lease, counted from when it sent the request that won or renewed the lease.
 ///
-/// This is shorter than [`super::lease_table::LEASE_TTL`], after which the voting nodes may grant the lease to another
-/// node. So the old holder has stopped before a new one starts.
+/// This is shorter than [`super::lease_table::LEASE_TTL`], after which the members may grant the lease to another node.
+/// So the old holder has stopped before a new one starts.
 pub(crate) const HOLDER_VALIDITY: Duration = Duration::from_millis(2_700);
 const RENEW_EVERY: Duration = Duration::from_secs(1);
-/// The delay before asking for a lease again, for example when no node got a majority of the votes. A random delay of
-/// up to [`RETRY_JITTER`] is added.
+/// The delay before another round, for example after a split vote. Up to [`RETRY_JITTER`] is added at random.
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 const RETRY_JITTER: Duration = Duration::from_millis(200);
-/// How long to wait for this node to learn of a newer hash ring, after a voting node has reported one.
+/// How long to wait for this node to learn of a newer hash ring, after a member has reported one.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(500);
-/// How long to try to get a lease from a majority of the voting nodes. After that, this node goes ahead without the
-/// lease, so that a client is never blocked forever.
+/// How long a claim may take. After that, this node goes ahead without the lease, so that no client waits forever.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) struct MajorityLease {
@@ -61,22 +54,20 @@ pub(crate) struct MajorityLease {
     metrics: Metrics,
 }
 
-/// The result of asking each voting node for the lease once.
+/// The result of asking each member once.
 #[derive(Debug)]
 enum RoundResult {
     Granted {
         sent: Instant,
         last_holder: Option<NodeId>,
     },
-    /// A competing claim, with this id, has won the lease. Either it already has a majority of the votes, or neither
-    /// claim has a majority and its id is lower.
+    /// This competing claim has won: it has a majority, or neither claim has one and its id is lower.
     HeldBy(ClaimId),
     Split,
-    /// A voting node knows this newer version of the hash ring. The ring decides which nodes vote, so the votes that
-    /// were collected with the old ring do not count.
+    /// A member knows this newer ring epoch. The ring chooses the members, so the votes collected so far do not count.
     Stale(u64),
     IdExpired,
-    /// Fewer than a majority of the voting nodes answered.
+    /// Fewer than a majority of the members answered.
     NoQuorum,
 }
 
@@ -121,7 +112,7 @@ impl MajorityLease {
                     attempt.back_off().await;
                 }
                 // Wait and try again. `HeldBy` gets here only if the holder is this node itself. It has released its
-                // earlier lease, but the voters do not know that yet.
+                // earlier lease, but the members do not know that yet.
                 RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
@@ -134,13 +125,12 @@ impl Lease for MajorityLease {
     }
 }
 
-/// One attempt to get a lease. A few nodes vote on it, and a majority of them must agree. Dropping an unfinished
-/// attempt tells those nodes to release their votes.
+/// One claim. Dropping an unfinished one tells the members to release their votes.
 struct ClaimAttempt {
     cluster: ClusterHandle,
     key: LeaseKey,
     fill_id: ClaimId,
-    /// The voting nodes that may have received the claim, and so must be told when it is released.
+    /// The members that may have received the claim, and so must be told when it is released.
     contacted: Vec<NodeId>,
     done: bool,
     _shutdown_guard: ShutdownGuard,
@@ -165,7 +155,7 @@ impl ClaimAttempt {
         (nodes.map.epoch(), members)
     }
 
-    /// Returns how long to wait for the answers of `members`, the nodes that vote on the lease.
+    /// Returns how long to wait for the answers of `members`.
     fn response_timeout(&self, members: &[NodeId]) -> Duration {
         let health = self.cluster.health.load();
         let others = members.iter().filter(|member| **member != self.cluster.node);
@@ -175,7 +165,7 @@ impl ClaimAttempt {
         usual.max((usual + self.cluster.crowd_delay()).min(HOLDER_VALIDITY.saturating_sub(RENEW_EVERY)))
     }
 
-    /// Sends one request for the lease to each node that votes on it, and counts the votes.
+    /// Sends the claim to each member, and counts the votes.
     ///
     /// Cancel safe: votes that were already granted are released when `self` is dropped.
     async fn round(&mut self, renew: bool) -> RoundResult {
@@ -217,10 +207,10 @@ impl ClaimAttempt {
         self.tally(sent, renew, members.len(), &received)
     }
 
-    /// Counts the votes on a request for a lease. The lease is granted if a majority of the voters agree.
+    /// Counts the votes of one round.
     ///
-    /// A voter answers `IdExpired` if it considers this attempt to hold the lease to be over. For a new lease, one such
-    /// answer fails the round. For a renewal it is ignored, because that voter may just have missed an earlier renewal.
+    /// One `IdExpired` fails a new claim. A renewal ignores it, because that member may just have missed an earlier
+    /// renewal.
     fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
         let majority = members / 2 + 1;
         let mut granted = 0;
@@ -254,10 +244,8 @@ impl ClaimAttempt {
         }
     }
 
-    /// Returns whether to stop trying for the lease and continue without it. There are two cases:
-    /// - So many voters are unreachable that the rest are no majority.
-    /// - The attempt has taken too long, and a client must not wait forever. For example, voters keep refusing while
-    ///   their version of the hash ring differs from this node's.
+    /// Returns whether to go ahead without the lease, because the reachable members are no majority or the claim has
+    /// taken too long. For example, members keep refusing while their ring epoch differs from this node's.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
         let (_, members) = self.members();
         let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
@@ -279,10 +267,10 @@ impl ClaimAttempt {
         tokio::time::sleep(RETRY_DELAY + RETRY_JITTER.mul_f64(self.cluster.host.entropy.unit())).await;
     }
 
-    /// Returns the guard that holds the lease, and starts a task that keeps renewing the lease.
+    /// Returns the lease's guard, and starts the task that renews it.
     ///
-    /// `sent` is when this node asked for the lease. The lease's lifetime starts then. Pass `None` if no majority
-    /// granted the lease, and the work is going ahead without one.
+    /// The lease's lifetime starts at `sent`, when this node asked for it. Pass `None` if the work goes ahead without a
+    /// majority.
     fn into_guard(self, sent: Option<Instant>, last_holder: Option<NodeId>, metrics: Metrics) -> MajorityLeaseGuard {
         let state = Arc::new(LeaseState {
             cluster: self.cluster.clone(),
@@ -381,10 +369,8 @@ impl LeaseGuard for MajorityLeaseGuard {
     }
 }
 
-/// Renews the lease until the guard is dropped or the lease is lost.
-///
-/// The caller may have gone ahead without the lease, because too few nodes granted it. In that case this loop keeps
-/// trying to get the lease. It gives up if another node turns out to be the holder.
+/// Renews the lease until the guard is dropped or the lease is lost. If the caller went ahead without a majority, keeps
+/// claiming the lease until another node turns out to hold it.
 async fn renew_loop(
     mut attempt: ClaimAttempt,
     state: Arc<LeaseState>,
@@ -432,8 +418,7 @@ async fn renew_loop(
     metrics.record_lease(LeaseResult::Lost);
 }
 
-/// Records how a lease ended, after its guard was dropped. Sets `attempt.done` if the holder finished its work. If the
-/// lease expired with the work unfinished, counts it as lost in the metrics.
+/// Records how a lease ended: as done in `attempt`, or as lost in the metrics if it expired with the work unfinished.
 fn finish_attempt(attempt: &mut ClaimAttempt, state: &LeaseState, metrics: &Metrics) {
     attempt.done = state.done.load(Ordering::Acquire);
     if !attempt.done && !state.is_valid() {

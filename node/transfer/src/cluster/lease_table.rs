@@ -1,9 +1,6 @@
-//! The table of leases that this node has voted for. See `docs/protocols.md#fills`.
+//! This node's votes as a member of [`crate::Lease`]s. See `docs/protocols.md#fills`.
 //!
-//! A *lease* is the right to ask an upstream for something on behalf of the cluster. Its *key* says for what, such as a
-//! blob or a tag. A few nodes vote on each key, and are called its *members*. A request for their votes is a *claim*.
-//!
-//! The table exists only in this node's memory. Callers pass in the current time.
+//! The table exists only in memory. Callers pass in the current time.
 //!
 //! Invariants:
 //! - Each key has at most one lease at a time.
@@ -33,8 +30,8 @@ use crate::LeaseKey;
 pub(crate) const LEASE_TTL: Duration = Duration::from_secs(3);
 pub(crate) const WARM_UP: Duration = LEASE_TTL;
 
-/// How long the table remembers a lease that has ended: who held it, and the id of the request for it. This is longer
-/// than any network delay, so a late duplicate of that request is still recognised.
+/// How long the table remembers the holder and claim id of an ended lease. This is longer than any network delay, so a
+/// late duplicate of the claim is still recognised.
 const HISTORY_TTL: Duration = Duration::from_secs(60);
 /// Maximum number of expired claim ids remembered per key.
 const MAX_EXPIRED_IDS: usize = 4;
@@ -46,9 +43,8 @@ pub(crate) struct LeaseTable {
     me: NodeId,
     started: Instant,
     map: ClusterMap,
-    /// Recent versions of the cluster map, each with the time at which it was replaced. They are used to detect that
-    /// this node has only just become a voter for a key. It must then wait before it votes, because a lease granted by
-    /// the previous voters may still be valid.
+    /// Recent cluster maps, each with the time at which it was replaced. They show whether this node has only just
+    /// become a member for a key, and must warm up.
     previous_maps: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
@@ -64,16 +60,15 @@ pub(crate) struct LeaseRules {
 
 struct Slot {
     held: Option<(ClaimId, Instant)>,
-    /// The node that last completed a fetch under this lease, and the time at which this entry expires. The next node
-    /// to get the lease is told about it. It can then copy the result instead of asking the upstream again.
+    /// The node that last finished its work under this lease, and when that is forgotten. The next holder is told, so
+    /// that it can copy the result instead of asking the upstream again.
     last_holder: Option<(NodeId, Instant)>,
     expired_ids: VecDeque<ClaimId>,
     keep_until: Instant,
 }
 
 impl Slot {
-    /// Clears the parts of this slot that have expired by `now`: the current lease, the record of the previous holder,
-    /// and the ids of past requests.
+    /// Clears the lease, the last holder and the past claim ids if they have expired by `now`.
     fn expire(&mut self, now: Instant) {
         if let Some((fill_id, expires)) = self.held
             && expires <= now
@@ -134,12 +129,8 @@ impl LeaseTable {
         self.slots.len()
     }
 
-    /// Updates the hash ring, which decides which nodes vote on the lease for each key.
-    ///
-    /// This node may become a voter for additional keys. It does not know which leases the previous voters granted for
-    /// them. So it grants none for [`WARM_UP`], until any such lease has expired.
-    ///
-    /// The wait starts with this call, so call it soon after the ring changes.
+    /// Updates the ring. For keys of which this node becomes a member, [`WARM_UP`] starts with this call, so call it
+    /// soon after the ring changes.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
         if map.epoch() == self.map.epoch() {
             return;
@@ -164,9 +155,9 @@ impl LeaseTable {
         if let Some(slot) = self.slots.get_mut(&claim.key) {
             slot.expire(now);
             match slot.held {
-                // The voters changed only recently, so refuse a new claim even if this node voted for it before. The
-                // claim is not a renewal, so it has not won yet, and a rival may hold the lease. The new voters would
-                // not know about that rival. Together with this node, they could grant the lease to a second holder.
+                // The members changed only recently, so refuse a new claim even if this node voted for it before. It
+                // has not won yet, and a rival that the new members do not know may hold the lease. Together with this
+                // node, they could grant it to a second holder.
                 Some((held, _)) if held == claim.fill_id && is_warming_up => return ClaimAnswer::WarmingUp,
                 Some((held, _)) if held == claim.fill_id => {
                     slot.held = Some((held, now + LEASE_TTL));
@@ -187,11 +178,8 @@ impl LeaseTable {
         ClaimAnswer::Ok { last_holder: slot.last_holder() }
     }
 
-    /// Releases a lease. Also remembers the id of the request for that lease (the claim), so that the id is refused
-    /// from now on.
-    ///
-    /// The id is remembered even if no such claim has arrived yet, because the release may have overtaken it on the
-    /// network.
+    /// Releases a lease, and refuses its claim id from now on. That holds even if the claim has not arrived yet,
+    /// because the release may have overtaken it.
     pub(crate) fn release(&mut self, release: &ReleaseRequest, now: Instant) {
         let Some(slot) = self.slot(&release.key, now) else { return };
         slot.expire(now);
@@ -203,15 +191,12 @@ impl LeaseTable {
 
     fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
         let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
-        // A restarted node has forgotten which leases it granted, so it waits for them to expire before it grants new
-        // ones. The only node of a cluster need not wait. Its old leases belonged to its own previous process, which is
-        // gone.
+        // A restarted node has forgotten its votes, so it waits for them to expire. The only node of a cluster need
+        // not: its old leases belonged to its own previous process.
         let alone = self.map.nodes().len() <= 1;
         let count = |map: &ClusterMap| map.lease_members(ring_key(key), None).len();
-        // A change of the hash ring can require the same wait. The nodes that voted on this key before may have granted
-        // a lease that is still valid, and that this node does not know about. That is possible in two cases:
-        // - This node did not vote on the key before.
-        // - More nodes voted on the key before, so they could form a majority without this node.
+        // A ring change requires the same wait if the earlier members could have granted a lease without this node:
+        // either it was not a member, or there were enough others to form a majority.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
         let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
         became || (is_recent(self.started) && !alone)
@@ -235,8 +220,7 @@ impl LeaseTable {
     }
 }
 
-/// Returns whether `node` is one of the nodes that vote on the lease for `key`. Before the cluster is founded there are
-/// no voters, so each node grants its own leases.
+/// Returns whether `node` is a member for `key`. Before the cluster is founded, each node grants its own leases.
 fn is_member(map: &ClusterMap, node: NodeId, key: &LeaseKey) -> bool {
     let members = map.lease_members(ring_key(key), None);
     members.is_empty() || members.contains(node)

@@ -12,10 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseKey;
 
-/// Identifies one attempt to get and hold a lease, the right to ask an upstream on behalf of the cluster.
-///
-/// Nodes vote on who gets the lease. If two attempts split the votes so that neither has a majority, the lower id wins.
-/// An id is never reused after its lease has ended.
+/// Identifies one claim, and is never reused. If two claims split the votes, the lower id wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct ClaimId {
     /// A random number that decides between competing claims: the lower one wins. It is compared before `node`, so that
@@ -33,14 +30,13 @@ impl fmt::Display for ClaimId {
     }
 }
 
-/// Request to acquire or renew a lease (the right to ask an upstream on behalf of the cluster). It is sent to each node
-/// that votes on the lease.
+/// Asks a member to grant or renew a lease.
 pub(crate) struct Claim;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClaimRequest {
     pub key: LeaseKey,
-    /// The version of the requester's hash ring. The ring determines which nodes vote on this claim.
+    /// The requester's ring epoch, which determines the members.
     pub epoch: u64,
     pub fill_id: ClaimId,
     /// Whether the requester already holds the lease and is renewing it.
@@ -50,8 +46,7 @@ pub(crate) struct ClaimRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ClaimAnswer {
     Ok {
-        /// The previous holder of this lease, if it has recently finished its work. The requester can get the blob or
-        /// manifest from that node instead of asking the upstream.
+        /// See [`crate::LeaseGuard::last_holder`].
         last_holder: Option<NodeId>,
     },
     HeldBy {
@@ -64,8 +59,7 @@ pub(crate) enum ClaimAnswer {
     /// The answering node's hash ring is older than the requester's.
     Behind,
     NotMember,
-    /// The answering node cannot grant the lease yet. It has only just started, or only just become responsible for
-    /// this lease. So an earlier holder that it knows nothing about may still have the lease.
+    /// The member has only just started or become a member, so a holder that it does not know may still have the lease.
     WarmingUp,
     /// The claim id was released or has expired.
     IdExpired,
@@ -89,8 +83,7 @@ pub(crate) struct Release;
 pub(crate) struct ReleaseRequest {
     pub key: LeaseKey,
     pub fill_id: ClaimId,
-    /// Whether the node finished the work for which it held the lease. If so, other nodes can get the blob or manifest
-    /// from it.
+    /// See [`crate::LeaseGuard::mark_done`].
     pub done: bool,
 }
 
@@ -113,8 +106,7 @@ pub(crate) const MAX_HAVE_DIGESTS: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Holding {
     None,
-    /// The node has the first `prefix` bytes. `has_lease` says whether it currently has the cluster-wide right to
-    /// download the blob from an upstream.
+    /// The node has the first `prefix` bytes. `has_lease` says whether its fill holds the lease.
     Partial {
         prefix: u64,
         has_lease: bool,
@@ -144,18 +136,16 @@ pub(crate) struct Want;
 pub(crate) struct WantRequest {
     pub digest: Digest,
     pub len: Option<ByteLen>,
-    /// The upstream repositories that the requester's clients are allowed to fetch the blob from.
+    /// The origins that the requester's clients may fetch the blob from.
     pub origins: Vec<Origin>,
     pub priority: upstream::Priority,
     pub from: u64,
     pub mode: WantMode,
-    /// The requester's applied log index. Once the receiver has applied this index, it knows the cache rules that
-    /// `origins` refer to.
+    /// The requester's applied log index, from which on the receiver knows the cache rules of `origins`.
     pub seen: LogIndex,
 }
 
-/// Maximum number of origins (upstream repositories) in one `Want` request. A request lists the origins of everyone who
-/// is waiting for the blob on the requesting node.
+/// Maximum number of origins in one `Want` request, which lists those of all followers of the requester's fill.
 pub(crate) const MAX_ORIGINS: usize = 64;
 
 /// Says where the receiver of a `Want` request may get the blob that it is asked to send.
@@ -164,31 +154,21 @@ pub(crate) const MAX_ORIGINS: usize = 64;
 /// and each node may wait only for nodes that come earlier in that chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WantMode {
-    /// Send the blob, and fetch it from any source if necessary. The requester has chosen the receiver as the one node
-    /// that fetches this blob for the whole region.
+    /// Send the blob, and fetch it from any source if necessary. The requester has chosen the receiver as region head.
     Lead,
-    /// Send what is available, without starting a download. In order of preference:
+    /// Send what is available, without starting a fill. In order of preference:
     /// 1. The complete blob.
-    /// 2. The bytes of a running download, as they arrive. This applies only if the receiver is the node that fetches
-    ///    the blob for the whole cluster.
+    /// 2. The bytes of a running fill, as they arrive. This applies only if that fill holds the lease.
     /// 3. The bytes stored so far.
     Copy,
-    /// Send the complete blob. If it is still being downloaded, send its bytes as they arrive.
-    ///
-    /// A node that downloads a blob notifies the nodes that must keep a copy. They then request the blob in this mode.
+    /// Send the complete blob, or the bytes of its running fill as they arrive. Owners answer [`Attach`] with this
+    /// mode.
     Follow,
-    /// Like `Copy`, but rate-limited. Used when no client is waiting for the blob. Only nodes that support cluster
-    /// version 5 or later understand this mode.
+    /// Like `Copy`, but rate-limited. Used when no client is waiting for the blob.
     CopySlowly { bytes_per_second: ByteLen },
-    /// Send only bytes that came from the one upstream repository in `origins`. The requester needs proof that this
-    /// upstream has the blob, and a copy from another source would prove nothing.
-    ///
-    /// Only nodes that support version 6 of the state format know this mode.
+    /// Send only bytes that came from the one entry of `origins`, for a proof fill. Needs level 6.
     FromOrigin,
-    /// Like `FromOrigin`, the receiver must send only bytes that came from the one upstream repository in `origins`. In
-    /// addition, it downloads the blob from that repository if necessary.
-    ///
-    /// Nodes below cluster version 6 do not know this mode.
+    /// Like `FromOrigin`, but start a proof fill if necessary. Needs level 6.
     LeadFromOrigin,
 }
 
@@ -207,16 +187,14 @@ impl Protocol for Want {
     const KIND: Kind = Kind(0x0204);
     const CLASS: Class = Class::Bulk;
     const DEADLINE: Duration = Duration::from_secs(5);
-    // The receiver answers without first catching up with the Raft log, because sending a stored blob does not need
-    // that. Fetching a blob from an upstream does need the latest cache rules. In that case the receiver catches up
-    // later, and sends keep-alives meanwhile.
+    // Sending a stored blob needs no catching up with the log. Fetching one needs the latest cache rules, so the
+    // receiver then catches up later, and sends keep-alives meanwhile.
     const AFTER_SEEN: bool = false;
     type Request = WantRequest;
     type Response = ();
 }
 
-/// Asks the receiver to copy a blob from the sender, because the receiver is one of the nodes that must keep it. The
-/// sender has the blob or is still fetching it.
+/// Asks an owner to copy a blob from the sender, which has it or is still fetching it.
 pub(crate) struct Attach;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,7 +30,7 @@ pub(crate) const MAX_SKIPPED: usize = 32;
 /// The lead that [`Step::Probe`] asks for, as a multiple of the bytes that it gets.
 pub(crate) const PROBE_LEAD_FACTOR: u64 = 4;
 
-/// Asks another node for a blob like [`Want`], but lets that node name a better sender. Release `31b2020` does not know
+/// Asks another node for a blob like [`Want`], but lets that node name a better sender. Release 0.1.0 does not know
 /// this message.
 ///
 /// The response includes a growing blob's last piece before its digest has matched. Otherwise each node of a chain
@@ -59,7 +59,7 @@ pub(crate) enum Step {
     /// Opens the blob as `Want` does, and then places the requester in the blob's rollout. A requester that already has
     /// a `rank` keeps it.
     Join { rank: Option<Rank>, is_background: bool },
-    /// Makes the requester a child of the receiver. This starts no download.
+    /// Makes the requester a child of the receiver. This starts no fill.
     Attach(Rank),
     /// Sends a part of the blob for a speed test, but only if the receiver is at least `lead` bytes ahead of the
     /// requester.

@@ -7,9 +7,6 @@
 //! 3. Decide from that state whether the blob may go.
 //! 4. Delete the file.
 //!
-//! A *durable* blob is one that must be kept permanently. A blob's *owners* are the nodes to which the hash ring
-//! assigns it.
-//!
 //! Invariant: a copy that the cluster relies on is never deleted. If a repository refers to a blob, this node deletes
 //! its copy only if all of these hold:
 //! - The blob is durable.
@@ -79,7 +76,7 @@ pub enum Removal {
     /// The blob is being read or written.
     InUse,
     /// Nothing refers to the blob, but it is too early to delete it. Either it was stored or used recently, or it may
-    /// be needed to repeat a push that was lost in a disaster recovery.
+    /// be needed to repeat a push that a disaster recovery lost.
     TooRecent,
     /// The cluster relies on this copy.
     Needed,
@@ -112,9 +109,8 @@ impl Transfer {
         for digest in held {
             let placement = BlobPlacement::of(&view, cluster.node, &digest);
             let record = view.tables().blob(&digest)?;
-            // Skip the layers of pushes that were lost in a disaster recovery. They must be kept, so that those pushes
-            // can be repeated. An attempt to remove one would be refused, but would still hide it from readers for a
-            // moment.
+            // Skip the layers of pushes that a disaster recovery lost. Their removal would be refused, but would still
+            // hide them from readers for a moment.
             if self.is_guarded(&digest, record.as_ref()) {
                 continue;
             }
@@ -223,8 +219,7 @@ impl Transfer {
         Ok((leaving, decision))
     }
 
-    /// Returns whether the blob must be kept although the replicated state has no record of it. This is the case if its
-    /// push was lost in disaster recovery. The blob is needed to repeat that push.
+    /// Returns whether a blob without a record must be kept, to repeat a push that a disaster recovery lost.
     fn is_guarded(&self, digest: &Digest, record: Option<&BlobRecord>) -> bool {
         record.is_none() && self.core.blobs.is_retained(digest)
     }
@@ -288,8 +283,8 @@ impl<'a> BlobPlacement<'a> {
 
     fn decide(&self, record: Option<&BlobRecord>, is_recent: bool, is_state_current: bool) -> RemovalDecision {
         if !is_state_current {
-            // This node could not catch up with the leader, so its state may be outdated. To be safe, delete only spare
-            // copies: the blob is merely cached, and keeping it is the job of other nodes.
+            // This node could not catch up with the leader, so its state may be outdated. To be safe, delete only edge
+            // copies of cached blobs.
             let is_edge = record.is_some_and(|record| !record.is_durable()) && !self.owns(COPIES);
             return if is_edge { RemovalDecision::Delete } else { RemovalDecision::Keep(Removal::Unconfirmed) };
         }

@@ -1,6 +1,6 @@
 //! Pure functions that decide which regions must store copies of a blob.
 //!
-//! Invariant: a blob that is kept permanently must be stored on at least two nodes, if the cluster has two.
+//! Invariant: a durable blob must be stored on at least two nodes, if the cluster has two.
 //!
 //! Normally only a blob's *home regions* must store it. They are listed in the blob's record. But if they have fewer
 //! than two nodes in total, every region must store the blob.
@@ -12,14 +12,10 @@ use flotilla_state::{BlobRecord, Placement};
 
 use super::blob_key;
 
-/// Number of copies that a region stores of each blob that it must keep permanently. A region with fewer nodes stores
-/// one copy per node.
+/// Number of copies of a durable blob in each region that must keep it. A smaller region stores one per node.
 pub const DURABLE_COPIES: usize = 3;
 
-/// Minimum number of nodes that a permanent blob's home regions must have in total.
-///
-/// The *home* regions are normally the only ones that keep the blob. With fewer nodes than this, a single failure could
-/// lose it, so all regions keep it instead.
+/// Minimum number of nodes in all home regions of a durable blob. With fewer, a single failure could lose it.
 const MIN_HOME_NODES: usize = 2;
 
 /// Whether, and for how long, a region must store a blob.
@@ -74,13 +70,8 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
         && replica_requirement(map, region, record) != ReplicaRequirement::Durable
 }
 
-/// Returns whether `region` must keep the blob.
-///
-/// Normally only the blob's *home* regions must, which are listed in `record.homes`. If that list is empty, the regions
-/// of the blob's recorded copies count as its homes.
-///
-/// The homes may be too small: together they need at least `MIN_HOME_NODES` nodes that store blobs. With fewer, every
-/// region must keep the blob.
+/// Returns whether `region` must keep the blob: it is a home, or the homes have fewer than [`MIN_HOME_NODES`] nodes
+/// that store blobs. If `record.homes` is empty, the regions of the recorded copies count as homes.
 fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),
@@ -150,17 +141,29 @@ mod tests {
         assert_eq!(
             requirements_by_region(&map, &acknowledged),
             [Cached, Durable, Cached, Durable],
-            "no home is named: where it lies"
+            "without homes, the regions of the recorded copies must keep the blob"
         );
     }
 
     #[test]
     fn all_regions_keep_a_blob_whose_homes_have_fewer_than_two_nodes() {
         let all = [ReplicaRequirement::Durable; 4];
-        assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&["c"])), all, "one node");
-        assert_eq!(requirements_by_region(&map_without(&[2]), &pushed_to(&["a"])), all, "one node is left");
+        assert_eq!(
+            requirements_by_region(&map_without(&[]), &pushed_to(&["c"])),
+            all,
+            "a home with one node must not suffice"
+        );
+        assert_eq!(
+            requirements_by_region(&map_without(&[2]), &pushed_to(&["a"])),
+            all,
+            "a home with one node left must not suffice"
+        );
         assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&["gone"])), all);
-        assert_eq!(requirements_by_region(&map_without(&[]), &pushed_to(&[])), all, "nobody knows where");
+        assert_eq!(
+            requirements_by_region(&map_without(&[]), &pushed_to(&[])),
+            all,
+            "all regions must keep a homeless blob"
+        );
         let two = [
             ReplicaRequirement::Durable,
             ReplicaRequirement::Cached,
@@ -177,7 +180,7 @@ mod tests {
         let pushed = pushed_to(&["a"]);
         assert_eq!([1, 3, 5, 6].map(|node| on(node, &pushed)), [false, true, true, false]);
         let under_way = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(2)]), ..pushed.clone() };
-        assert!(!on(3, &under_way), "its keepers may not have it yet");
+        assert!(!on(3, &under_way), "a copy must stay until the keepers have the blob");
         let mut keepers = keepers(&map, &Digest::Sha256([3; 32]), &pushed);
         keepers.sort_unstable();
         assert_eq!(keepers, [1, 2, 6, 7].map(NodeId));
@@ -188,8 +191,8 @@ mod tests {
         let (lost, again) = (ring_without(&[1, 2]), ring_without(&[]));
         let pushed = pushed_to(&["a"]);
         let may_go = |epochs| is_kept_elsewhere(&ClusterMap::new(epochs), NodeId(3), &pushed);
-        assert!(!may_go(vec![(1, lost.clone())]), "it is one of those that keep it");
-        assert!(!may_go(vec![(1, lost), (2, again.clone())]), "nobody says that the new ones have it");
+        assert!(!may_go(vec![(1, lost.clone())]), "every region must keep a blob whose home is lost");
+        assert!(!may_go(vec![(1, lost), (2, again.clone())]), "a copy must stay until the new ring has settled");
         assert!(may_go(vec![(2, again)]));
     }
 }

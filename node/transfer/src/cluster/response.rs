@@ -30,10 +30,9 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct OpenedBlob {
     pub reader: BlobReader,
     pub head: BlobHead,
-    /// The running download whose bytes this response forwards, if the blob is not complete yet.
+    /// The fill whose bytes this response forwards, if the blob is not complete yet.
     pub follow: Option<Follower>,
-    /// Watches whether the forwarded download still has its lease, which is the right to ask the upstream. If the lease
-    /// is lost, this response ends early. `None` if the response does not depend on the lease.
+    /// Set if the response must end when the forwarded fill loses its lease.
     pub lease_watch: Option<watch::Receiver<FillLeaseStatus>>,
     /// The offset at which the response stops, if that is before the end of the blob.
     pub until: Option<u64>,
@@ -140,8 +139,7 @@ impl Response {
             self.ready.push_back(frames::head(&opened.head));
             return self.end(&End::Redirect(*parent));
         }
-        // Only a complete blob has hashes of its pieces to send. If the blob is still being downloaded, the requester
-        // verifies it by its digest at the end.
+        // Only a complete blob has piece hashes. The requester verifies a growing one by its digest at the end.
         self.ready.extend(opened.reader.pieces().and_then(frames::pieces));
         self.ready.push_back(frames::head(&opened.head));
         self.state = ResponseState::Open(Box::new(opened));
@@ -209,10 +207,10 @@ async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Opt
     chunk
 }
 
-/// Waits until this node loses its lease on a blob, which is the right to download it from the upstream. Cancel safe.
+/// Waits until the fill loses its lease. Cancel safe.
 ///
-/// When this returns, the caller must stop forwarding the download to another node. Without the lease, this node may
-/// try to copy the blob from that same node, and the two would wait for each other forever.
+/// The caller must then stop forwarding it. The fill may now copy from the requester, and the two would wait for each
+/// other forever.
 async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     if let Some(lease_status) = leased
         && lease_status.wait_for(|lease_status| *lease_status != FillLeaseStatus::Holder).await.is_ok()
@@ -222,9 +220,7 @@ async fn lease_lost(leased: &mut Option<watch::Receiver<FillLeaseStatus>>) {
     std::future::pending::<()>().await;
 }
 
-/// Returns why the download failed, with one reason for each upstream repository in `origins`.
-///
-/// Returns `None` unless the download has given up and all of those repositories have failed.
+/// Returns why each of `origins` failed, or `None` unless the fill has given up and all of them have failed.
 pub(super) fn failures(fill: &Fill, origins: &[Origin]) -> Option<Vec<(Origin, FailureReason)>> {
     if !matches!(*fill.stage().borrow(), FillStage::Failed(None)) {
         return None;

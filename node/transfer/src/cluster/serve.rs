@@ -28,15 +28,13 @@ use crate::{
     fill::{Fill, FillLeaseStatus, FillStage, Follower, join::FillRequest, plan::FillRole, task, urgency::Urgency},
 };
 
-/// How long a request from another node waits for the decision whether a download on this node may ask the upstream.
+/// How long another node's request waits to learn whether a fill on this node gets the lease.
 const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long this node waits to catch up with another node's position in the Raft log, when that node asks it to fetch a
-/// blob. If this node is still behind after that time, it declines the request.
+/// How long this node may take to catch up with a requester's log index, before it declines to fetch a blob.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum attempts to join the shared download of a blob. An attempt fails if that download is ending at the same
-/// moment.
+/// Maximum attempts to join a fill. An attempt fails if the fill is ending at that moment.
 const MAX_JOIN_ATTEMPTS: usize = 8;
 
 pub(super) fn malformed(message: &str) -> Fault {
@@ -94,9 +92,8 @@ impl Serve<Have> for Transfer {
                 },
                 BlobLookup::Partial(reader) => {
                     let fill = self.core.fill_of(digest);
-                    // This download comes from an untrusted upstream, so its bytes are not offered to other nodes
-                    // before the digest has matched.
-                    if fill.as_ref().is_some_and(|fill| fill.bound_origin.is_some()) {
+                    // A proof fill's bytes are not offered to other nodes before the digest has matched.
+                    if fill.as_ref().is_some_and(|fill| fill.proof_origin.is_some()) {
                         Holding::None
                     } else {
                         let leased = fill.is_some_and(|fill| *fill.lease_status().borrow() == FillLeaseStatus::Holder);
@@ -122,8 +119,8 @@ impl Serve<Attach> for Transfer {
         }
         if let flotilla_runtime::Flight::Lead(lead) = core.fills.claim(request.digest) {
             let fill = Arc::new(Fill::new(request.digest, Some(request.len), None));
-            // This copy is background work, but `Priority::Background` cannot be used. The priority is sent to other
-            // nodes, and older releases cannot decode that value.
+            // This copy is background work, but its priority is sent to other nodes, and `Priority::Background` needs
+            // level 6.
             fill.raise_priority(Priority::Anonymous);
             lead.publish(fill.clone());
             core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, FillRole::Attached(from.node), None));
@@ -159,26 +156,22 @@ pub(super) async fn open(transfer: Arc<Transfer>, from: Peer, request: WantReque
     }
 }
 
-/// Checks that this node's copy of the blob came from a source that `request` accepts.
-///
-/// Most requests accept any source. But a request may accept only bytes from one untrusted upstream repository, to
-/// verify that this repository really has the blob. The check then passes only if this node recently downloaded the
-/// blob from there.
+/// Checks that `request` accepts this node's copy of the blob. A request for a proof accepts it only if its origin has
+/// recently sent it to this node.
 pub(super) async fn check_source(transfer: &Transfer, request: &WantRequest) -> Result<(), End> {
-    let Some(origin) = bound_origin(request)? else { return Ok(()) };
-    // If a download from that repository is still running, wait for it to end. It adds its entry to `delivered` only
-    // shortly after the blob is complete, so the check below could miss that entry.
-    if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == Some(origin))
+    let Some(origin) = proof_origin(request)? else { return Ok(()) };
+    // Wait for a running proof fill, which adds its entry to `delivered` only shortly after the blob is complete.
+    if let Some(fill) = transfer.core.fill_of(&request.digest).filter(|fill| fill.proof_origin.as_ref() == Some(origin))
     {
         fill.wait_for_outcome().await;
     }
     transfer.core.delivered.get(&(request.digest, origin.clone())).ok_or(End::NotHere)
 }
 
-/// Returns the upstream repository that the blob must come from, or `None` if the requester accepts any source.
+/// Returns the origin that must send the blob, or `None` if the requester accepts any source.
 ///
-/// Fails if `request.mode` requires a particular upstream, but `request.origins` does not have exactly one entry.
-pub(super) fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
+/// Fails if `request.mode` asks for a proof, but `request.origins` does not have exactly one entry.
+pub(super) fn proof_origin(request: &WantRequest) -> Result<Option<&Origin>, End> {
     match request.origins.as_slice() {
         _ if !request.mode.is_bound_to_origin() => Ok(None),
         [origin] => Ok(Some(origin)),
@@ -186,14 +179,11 @@ pub(super) fn bound_origin(request: &WantRequest) -> Result<Option<&Origin>, End
     }
 }
 
-/// Serves another node that accepts the blob only if it came from one specific upstream repository. That upstream is
-/// untrusted, and only bytes that it sent prove that it has the blob.
-///
-/// So the blob is sent only if this node is downloading it from that repository, or did so recently.
+/// Serves another node's proof fill, but only from a running or recent proof fill of the same origin.
 async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<OpenedBlob, End> {
-    let (core, only) = (&transfer.core, bound_origin(&request)?);
+    let (core, only) = (&transfer.core, proof_origin(&request)?);
     if let Some(flight) = core.fills.follow(&request.digest)
-        && let Some(fill) = core.fill_of(&request.digest).filter(|fill| fill.bound_origin.as_ref() == only)
+        && let Some(fill) = core.fill_of(&request.digest).filter(|fill| fill.proof_origin.as_ref() == only)
         && let Some(opened) = follow_lease_holder(transfer, fill, flight, &request).await?
     {
         return Ok(opened);
@@ -205,12 +195,8 @@ async fn from_origin(transfer: &Transfer, request: WantRequest) -> Result<Opened
     }
 }
 
-/// Lets another node read a blob while this node is still downloading it.
-///
-/// This is allowed only if this node holds the blob's lease, which is the right to fetch it from the upstream. A node
-/// without the lease may itself be waiting for the requester, which would be a deadlock.
-///
-/// Returns `None` if this node does not hold the lease, or if the download is ending.
+/// Lets another node follow this node's fill. Returns `None` if the fill is ending or does not hold the lease; see
+/// [`FillLeaseStatus`].
 async fn follow_lease_holder(
     transfer: &Transfer,
     fill: Arc<Fill>,
@@ -235,8 +221,8 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
     let mut view = transfer.core.cluster.view.clone();
     let caught_up = timeout(CATCH_UP_TIMEOUT, view.wait_until(|view| view.applied >= request.seen)).await;
     caught_up.ok().flatten().ok_or(End::Declined)?;
-    let only = bound_origin(&request)?;
-    let is_of_other_source = |fill: &Fill| only.is_some() && fill.bound_origin.as_ref() != only;
+    let only = proof_origin(&request)?;
+    let is_of_other_source = |fill: &Fill| only.is_some() && fill.proof_origin.as_ref() != only;
     for _ in 0..MAX_JOIN_ATTEMPTS {
         if transfer.core.fill_of(&request.digest).is_some_and(|fill| is_of_other_source(&fill)) {
             return Err(End::NotHere);
@@ -252,7 +238,7 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
             len: request.len,
             origins: &request.origins,
             priority: request.priority,
-            bound_origin: only,
+            proof_origin: only,
             urgency: Urgency::Cluster,
             role: FillRole::Fetcher,
             rate_limit: None,
@@ -277,10 +263,8 @@ async fn lead(transfer: &Arc<Transfer>, from: Peer, request: WantRequest) -> Res
 
 type Flight = watch::Receiver<Option<Arc<Fill>>>;
 
-/// Opens a blob that this node is downloading, in order to send it to another node. First waits until the download has
-/// bytes or has failed.
-///
-/// Returns `None` if this download cannot serve the request. The caller may then retry.
+/// Opens the blob of a fill for another node, once the fill has bytes or has failed. Returns `None` if this fill cannot
+/// serve the request, and the caller may retry.
 async fn open_from_fill(
     transfer: &Transfer,
     follow: Follower,
@@ -293,8 +277,8 @@ async fn open_from_fill(
             match transfer.core.blobs.find(&request.digest).await.map_err(|_| End::Declined)? {
                 _ if follow.fill().is_abandoned_proof() => Ok(None),
                 BlobLookup::Absent => {
-                    // The blob was just discarded, and the download is about to say why. A retry before that would fail
-                    // in the same way, and the requester would turn to another node, which asks the upstream again.
+                    // The blob was just discarded, and the fill is about to say why. A retry before that would fail in
+                    // the same way, and the requester would turn to another node, which asks the upstream again.
                     follow.fill().wait_for_outcome().await;
                     Ok(None)
                 }
@@ -318,16 +302,13 @@ async fn open_from_fill(
     }
 }
 
-/// Sends another node a blob that is only partly stored here.
-///
-/// If this node is downloading the blob from the upstream for the cluster, it forwards the bytes as they arrive.
-/// Otherwise it sends only the bytes that it already has.
+/// Sends a partial blob: as it arrives if its fill holds the lease, and otherwise only the bytes stored so far.
 async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     if let Some(flight) = core.fills.follow(&request.digest)
         && let Some(fill) = core.fill_of(&request.digest)
     {
-        if fill.bound_origin.as_ref().is_some_and(|only| request.origins != std::slice::from_ref(only)) {
+        if fill.proof_origin.as_ref().is_some_and(|only| request.origins != std::slice::from_ref(only)) {
             fill.preempt();
             return Err(End::NotHere);
         }
@@ -352,7 +333,7 @@ async fn copy(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBl
 async fn follow(transfer: &Arc<Transfer>, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     let flight = core.fills.follow(&request.digest).ok_or(End::NotHere)?;
-    let fill = core.fill_of(&request.digest).filter(|fill| fill.bound_origin.is_none()).ok_or(End::NotHere)?;
+    let fill = core.fill_of(&request.digest).filter(|fill| fill.proof_origin.is_none()).ok_or(End::NotHere)?;
     let follow = core.attach(fill, &request).ok_or(End::NotHere)?;
     open_from_fill(transfer, follow, flight, &request).await?.ok_or(End::NotHere)
 }

@@ -1,4 +1,4 @@
-//! Joins the running download (fill) of a blob, or starts a new one.
+//! Joins the fill of a blob, or starts one.
 
 use std::sync::Arc;
 
@@ -14,14 +14,12 @@ use crate::{
     fill::{Fill, Follower, plan::FillRole, task, urgency::Urgency},
 };
 
-/// Maximum number of concurrent blob downloads. Each holds a few buffers and an open file. Further requests are told to
-/// retry.
+/// Maximum number of concurrent fills. Each holds a few buffers and an open file. Further requests are told to retry.
 const MAX_FILLS: usize = 256;
 
-/// An anonymous caller cannot start a download while this many are running. The remaining slots are for authenticated
-/// callers.
+/// An anonymous caller cannot start a fill while this many are running.
 pub(crate) const MAX_ANONYMOUS_FILLS: usize = MAX_FILLS / 4 * 3;
-/// Maximum number of concurrent downloads per upstream, so that a stalled upstream does not block the others. Anonymous
+/// Maximum number of concurrent fills per upstream, so that a stalled upstream does not block the others. Anonymous
 /// callers cannot use the last quarter of these slots.
 pub(crate) const MAX_FILLS_PER_UPSTREAM: usize = MAX_FILLS / 2;
 
@@ -31,34 +29,30 @@ pub(crate) struct FillRequest<'a> {
     pub len: Option<ByteLen>,
     pub origins: &'a [Origin],
     pub priority: Priority,
-    /// If set, the bytes must come from this upstream repository. This is used for an untrusted upstream, which must
-    /// send the whole blob to prove that it has it.
-    pub bound_origin: Option<&'a Origin>,
+    /// Set to ask for a proof fill from this origin.
+    pub proof_origin: Option<&'a Origin>,
     pub urgency: Urgency,
-    /// This node's role in the download, which decides where it gets the bytes. Ignored if the request joins a download
-    /// that is already running.
+    /// Ignored if the request joins a running fill.
     pub role: FillRole,
-    /// If set, other nodes send the blob at no more than this many bytes per second. The limit is lifted when a client
-    /// or another node starts to wait for the blob.
+    /// See [`Fill::rate`].
     pub rate_limit: Option<ByteLen>,
 }
 
-/// A request's handle on a download that all requests for the same blob share. The download might still be looking for
-/// a node or upstream to read from.
+/// A request's handle on a fill, which may still be looking for a source.
 pub(crate) struct JoinedFill {
     pub follow: Follower,
-    /// Whether this request started the download, rather than joining a running one.
+    /// Whether this request started the fill.
     pub started: bool,
-    /// A channel that closes when the download's task ends, for whatever reason.
+    /// A channel that closes when the fill's task ends, for whatever reason.
     pub flight: watch::Receiver<Option<Arc<Fill>>>,
 }
 
 impl Transfer {
-    /// Joins or starts the download of a blob for a client of this node.
+    /// Joins or starts the fill of a blob for a client of this node.
     pub(crate) async fn join(
         &self,
         wanted: &BlobRequest,
-        bound_origin: Option<&Origin>,
+        proof_origin: Option<&Origin>,
         shared_priority: Option<&SharedPriority>,
     ) -> Result<Option<JoinedFill>, TransferError> {
         let request = FillRequest {
@@ -66,7 +60,7 @@ impl Transfer {
             len: wanted.len,
             origins: wanted.origin.as_slice(),
             priority: wanted.priority,
-            bound_origin,
+            proof_origin,
             urgency: Urgency::of_pull(shared_priority.map_or(wanted.priority, SharedPriority::priority)),
             role: FillRole::Requester,
             rate_limit: None,
@@ -74,14 +68,13 @@ impl Transfer {
         self.join_or_start(&request, shared_priority).await
     }
 
-    /// Joins the running download of the blob, or starts one. Returns `None` if the running download was ending at that
-    /// moment, in which case the caller should retry.
+    /// Joins the fill of the blob, or starts one. Returns `None` if the fill was just ending; the caller should retry.
     pub(crate) fn join_or_start<'a>(
         &'a self,
         request: &'a FillRequest<'a>,
         shared_priority: Option<&'a SharedPriority>,
     ) -> BoxFuture<'a, Result<Option<JoinedFill>, TransferError>> {
-        // Boxed, so that the download task is compiled once and not again in each crate that awaits the future.
+        // Boxed, so that the fill task is compiled once and not again in each crate that awaits the future.
         Box::pin(async move {
             let core = &self.core;
             let priority = shared_priority.map_or(request.priority, SharedPriority::priority);
@@ -104,7 +97,7 @@ impl Transfer {
                         None => None,
                     };
                     let fill = Arc::new(
-                        Fill::new(request.digest, request.len, request.bound_origin.cloned())
+                        Fill::new(request.digest, request.len, request.proof_origin.cloned())
                             .rate_limit(request.rate_limit),
                     );
                     fill.raise_urgency(request.urgency);
@@ -114,9 +107,8 @@ impl Transfer {
                     else {
                         return Ok(None);
                     };
-                    // Apply the latest priority. A more urgent request may have started to wait for this blob while the
-                    // download was being set up. That request updated `shared_priority`, but had no download yet on
-                    // which to call `raise_priority`.
+                    // A request may have raised `shared_priority` meanwhile, when it had no fill yet on which to call
+                    // `raise_priority`.
                     fill.raise_priority(shared_priority.map_or(request.priority, SharedPriority::priority));
                     core.host.tasks.spawn("fill", task::run(core.clone(), fill, lead, request.role, share));
                     Ok(Some(JoinedFill { follow, started: true, flight }))
@@ -126,16 +118,14 @@ impl Transfer {
                         Ok(fill) => fill.clone(),
                         Err(_) => return Ok(None),
                     };
-                    if request.bound_origin.is_none()
+                    if request.proof_origin.is_none()
                         && let Some(fill) = &fill
                         && fill
-                            .bound_origin
+                            .proof_origin
                             .as_ref()
-                            .is_some_and(|bound_origin| !core.are_on_host_of(request.origins, bound_origin))
+                            .is_some_and(|proof_origin| !core.are_on_host_of(request.origins, proof_origin))
                     {
-                        // Do not join the running download, because it comes from an untrusted upstream that this
-                        // request does not use. Unverified bytes from such an upstream may go only to clients that pull
-                        // from it.
+                        // Do not join this proof fill: its unverified bytes may go only to clients of its host.
                         if request.origins.is_empty() && core.cluster.is_alone() {
                             return Err(TransferError::Busy);
                         }
@@ -149,10 +139,8 @@ impl Transfer {
                     let attach = |fill| Follower::attach(fill, request.origins, priority, core.orphans.clone());
                     if let Some(follow) = fill.and_then(attach) {
                         follow.fill().raise_urgency(request.urgency);
-                        // The running download may be too slow or indirect for this request. Make it fetch the blob
-                        // itself, without a rate limit, in two cases:
-                        // - This node was asked to fetch the blob itself.
-                        // - The download has a rate limit, but this request has none.
+                        // Take the fill over if this node was asked to fetch the blob itself, or if the fill has a rate
+                        // limit and this request has none.
                         let is_throttled = request.rate_limit.is_none() && follow.fill().rate().is_some();
                         if request.role == FillRole::Fetcher || is_throttled {
                             follow.fill().take_over();

@@ -72,7 +72,7 @@ pub(crate) struct Facts {
     pub hint: Option<NodeId>,
     pub health: Arc<Health>,
     pub is_large_cluster: bool,
-    /// Whether other nodes can be asked for a proof fill's bytes, which takes level 6.
+    /// Whether other nodes can be asked for a proof fill's bytes, which needs level 6.
     pub can_share_proofs: bool,
 }
 

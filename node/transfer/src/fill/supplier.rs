@@ -1,4 +1,4 @@
-/// The kind of source that a download is currently requesting or receiving its bytes from.
+/// The kind of source that a fill is currently requesting or receiving its bytes from.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Supplier {
     #[default]

@@ -96,8 +96,7 @@ impl Drop for InFlight {
 enum FillError {
     PassThrough(PassThroughReason),
     Stop(StopReason),
-    /// Every node and upstream that was tried has failed. This carries no error, because the waiting requests may pull
-    /// from different upstreams. Each request gets the error that its own upstream returned.
+    /// Every source has failed. This carries no error, because each follower gets that of its own origin.
     Exhausted,
     Failed(TransferError),
 }
@@ -121,7 +120,8 @@ struct FillTask<'a> {
 struct HeaderTimer(Option<Pin<Box<tokio::time::Sleep>>>);
 
 impl HeaderTimer {
-    /// Waits for the timeout, and lets the followers start if they have a file to read. Resolves only once. Cancel safe.
+    /// Waits for the timeout, and lets the followers start if they have a file to read. Resolves only once.
+    /// Cancel safe.
     async fn expire(&mut self, fill: &Fill, has_file: bool) {
         let Some(timer) = &mut self.0 else { return std::future::pending().await };
         timer.await;
@@ -146,7 +146,7 @@ impl<'a> FillTask<'a> {
         Self {
             core,
             fill,
-            plan: Plan::new(role, fill.bound_origin.is_some()),
+            plan: Plan::new(role, fill.proof_origin.is_some()),
             began: Instant::now(),
             lease: None,
             header_timer: HeaderTimer(Some(Box::pin(sleep(HEADER_TIMEOUT)))),
@@ -249,7 +249,7 @@ impl<'a> FillTask<'a> {
 
     /// Tells the cluster that the fill is complete.
     fn on_complete(&mut self, reader: &BlobReader) {
-        if let Some(origin) = &self.fill.bound_origin {
+        if let Some(origin) = &self.fill.proof_origin {
             self.core.delivered.put((self.fill.digest, origin.clone()), (), DELIVERED_TTL);
         }
         if let Some(lease) = &self.lease {

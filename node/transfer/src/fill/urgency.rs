@@ -1,4 +1,4 @@
-//! Lets downloads that nobody waits for make way for those of clients, because they all share this node's link.
+//! Lets fills that no client waits for make way for those of clients, because they all share this node's network.
 
 use std::time::Duration;
 
@@ -6,15 +6,21 @@ use flotilla_base::ByteLen;
 use flotilla_upstream::Priority;
 use tokio::sync::watch;
 
-/// The longest time for which one download makes way, so that it also finishes on a node that is always busy.
+/// The longest time for which one fill makes way, so that it also finishes on a node that is always busy.
 pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(30);
 /// Smaller blobs never make way. Copying them ahead of time saves the client more than their bytes cost.
 pub(crate) const MIN_DEFERRED_LEN: ByteLen = ByteLen::kib(256);
 
-/// Says who waits for a download.
+/// Says who waits for a fill, and so whether it makes way for others on the network, and how it ranks in a rollout.
+///
+/// Three other types rank the same work in the upstream's queue. A [`Priority`] belongs to one request. `WorkPriority`
+/// in `flotilla-service` keeps the highest one among the requests that share a piece of work, as a fill does for its
+/// followers. A [`flotilla_upstream::SharedPriority`] is a read-only view of that maximum, through which a queued
+/// upstream request sees it rise. Urgency is separate because a priority cannot tell a client from the cluster's own
+/// work. For a pull, it follows from the priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// The download is a prefetch, or an owner's copy of a blob that another node is fetching.
+    /// The fill is a prefetch, or an owner's copy of a blob that another node is fetching.
     Nobody,
     /// Repair or a push waits for it, or another node has asked this one to fetch it.
     Cluster,
@@ -29,11 +35,11 @@ impl Urgency {
     }
 }
 
-/// Counts this node's running downloads for which a client waits. Clones share the count.
+/// Counts this node's running fills for which a client waits. Clones share the count.
 #[derive(Clone, Default)]
 pub(crate) struct ClientFills(watch::Sender<usize>);
 
-/// Counts one download in [`ClientFills`] until it is dropped.
+/// Counts one fill in [`ClientFills`] until it is dropped.
 pub(crate) struct ClientFill(ClientFills);
 
 impl ClientFills {
@@ -42,7 +48,7 @@ impl ClientFills {
         ClientFill(self.clone())
     }
 
-    /// Waits until there are such downloads, or with `false` until there are none. Cancel safe.
+    /// Waits until there are such fills, or with `false` until there are none. Cancel safe.
     pub(crate) async fn wait_until_any(&self, any: bool) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.0.subscribe().wait_for(|count| (*count > 0) == any).await;

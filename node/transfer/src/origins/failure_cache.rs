@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use crate::TransferError;
 
-/// Recent upstream failures by digest and origin, so that many requests for a missing blob cause only one upstream
-/// request.
+/// Recent upstream failures by digest and origin, so that many requests for a missing blob cause one upstream request.
 pub(crate) struct FailureCache {
     failures: TtlCache<(Digest, Origin), (TransferError, Instant)>,
     /// How often each origin has recently sent wrong bytes for each blob.

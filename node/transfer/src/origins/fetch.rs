@@ -6,7 +6,7 @@ use flotilla_upstream::{Download, Priority, SharedPriority};
 
 use crate::{Origins, Proof, TransferError, origins::limits::UpstreamHost};
 
-/// Requests blobs from upstream repositories (origins). Tests replace it with a scripted implementation.
+/// Requests blobs from origins. Tests replace it with a scripted implementation.
 pub trait Fetch: Send + Sync + 'static {
     /// Starts downloading a blob at offset `from`. `shared_priority` determines the request's place in the upstream's
     /// queue.
@@ -35,8 +35,7 @@ pub trait Fetch: Send + Sync + 'static {
         shared_priority: SharedPriority,
     ) -> BoxFuture<'a, Result<Proof, TransferError>>;
 
-    /// Returns whether the upstream is believed when it says that it has a blob. An untrusted upstream must prove that
-    /// by sending the blob.
+    /// Returns whether the upstream's word is enough as a proof. It is not for an operator-added host.
     fn is_trusted(&self, origin: &Origin) -> bool;
 
     /// Returns the upstream host of `origin`. Returns `None` if the host cannot be determined; call `open` to get an
@@ -94,8 +93,8 @@ impl Fetch for Origins {
 
     fn upstream_host(&self, origin: &Origin) -> Option<UpstreamHost> {
         let resolved = self.resolve(origin).ok()?;
-        // Downloads that stream directly to a client get only half of the upstream's slots, because slow clients can
-        // hold them up. The other half is reserved for downloads into the store.
+        // Pass-through downloads get only half of the upstream's slots, because slow clients can hold them up. The
+        // other half is reserved for fills.
         Some(UpstreamHost { max_pass_through: resolved.upstream.max_concurrent_blobs() / 2, host: resolved.host })
     }
 }

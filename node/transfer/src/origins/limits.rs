@@ -1,9 +1,5 @@
 //! Limits the concurrent downloads from each upstream. A stalled upstream or its slow clients then cannot hold up the
-//! users of other upstreams.
-//!
-//! Two kinds of download are limited separately:
-//! - A *fill* writes a blob into the store.
-//! - A *pass-through* download streams a blob to a client without storing it, and so runs at the client's speed.
+//! users of other upstreams. Pass-through downloads are limited apart from fills, because they run at a client's speed.
 
 use std::{
     collections::HashMap,
@@ -19,15 +15,10 @@ use tokio::{
     time::Instant,
 };
 
-/// How long to wait for a turn to stream a blob from the upstream straight to a client. Only a few such streams may run
-/// at once.
-///
-/// A slow client is cut off to make room, but detecting one takes two [`SPEED_WINDOW`]s. This timeout is long enough
-/// for that.
+/// How long to wait for a pass-through slot. It covers the two [`SPEED_WINDOW`]s that it takes to detect a slow client.
 const SLOT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The minimum speed, in bytes per second, for a client whose blob is streamed straight from the upstream. Only a few
-/// such streams may run at once. So a slower client is cut off if other clients are waiting for their turn.
+/// The minimum speed of a pass-through client, in bytes per second. A slower one is cut off if others wait for a slot.
 const MIN_CLIENT_RATE: ByteLen = ByteLen::kib(64);
 /// The period over which a client's reading speed is averaged. It is long, so that a pause to unpack a layer does not
 /// make the client look slow. The first period of a download is ignored.
@@ -37,19 +28,19 @@ const SPEED_WINDOW: Duration = Duration::from_secs(30);
 pub struct UpstreamHost {
     /// The upstream's canonical host.
     pub host: String,
-    /// Maximum number of concurrent downloads from this host that stream to a client without being stored.
+    /// Maximum number of concurrent pass-through downloads from this host.
     pub max_pass_through: usize,
 }
 
-/// Counts and limits the running fills (downloads into the store) of each upstream.
+/// Counts and limits the running fills of each upstream.
 pub(crate) struct FillQuotas {
     limit: usize,
-    /// An anonymous caller cannot start a download while this many are running for the upstream.
+    /// An anonymous caller cannot start a fill while this many are running for the upstream.
     anonymous_limit: usize,
     running: Mutex<HashMap<String, usize>>,
 }
 
-/// One download's slot in its upstream's quota. Dropping it frees the slot.
+/// One fill's slot in its upstream's quota. Dropping it frees the slot.
 pub(crate) struct FillSlot {
     quotas: Arc<FillQuotas>,
     host: String,
@@ -64,7 +55,7 @@ impl FillQuotas {
         self.running.lock()
     }
 
-    /// Takes a slot for a download from `host`. Returns `None` if the upstream's quota is used up.
+    /// Takes a slot for a fill from `host`. Returns `None` if the upstream's quota is used up.
     pub(crate) fn try_acquire(self: &Arc<Self>, host: String, priority: Priority) -> Option<FillSlot> {
         let limit = if priority <= Priority::Anonymous { self.anonymous_limit } else { self.limit };
         let mut taken = self.lock();
@@ -89,11 +80,9 @@ impl Drop for FillSlot {
     }
 }
 
-/// Limits the number of *pass-through* downloads from each upstream. Such a download streams a blob to a client without
-/// storing it. They may use only some of an upstream's concurrent requests, so that other downloads can still run.
+/// Limits the pass-through downloads from each upstream to some of its slots, so that fills can still run.
 ///
-/// Anonymous callers get at most half of the pass-through slots. Otherwise their requests could hold every slot while
-/// they wait for the upstream.
+/// Anonymous callers get at most half of these. Otherwise they could hold every slot while they wait for the upstream.
 #[derive(Default)]
 pub(crate) struct PassThroughLimiter(Mutex<HashMap<String, Weak<HostSlots>>>);
 
@@ -102,7 +91,7 @@ struct HostSlots {
     anonymous: Arc<Semaphore>,
 }
 
-/// Permission to stream one blob from an upstream to a client without storing it. It is held until the download ends.
+/// Permission for one pass-through download, held until it ends.
 pub(crate) struct PassThroughSlot {
     /// Keeps the upstream's semaphores alive during the download. The limiter itself only has a weak reference to them.
     slots: Arc<HostSlots>,
@@ -166,8 +155,7 @@ impl PassThroughSlot {
     }
 }
 
-/// Measures how fast a client reads a blob that is streamed to it without being stored. Time spent waiting for the
-/// upstream is not counted.
+/// Measures how fast a pass-through client reads. Time spent waiting for the upstream is not counted.
 pub(crate) struct ClientSpeedMonitor {
     slot: PassThroughSlot,
     last_sent_at: Option<Instant>,
@@ -221,7 +209,7 @@ mod tests {
         assert!(shares.try_acquire("a".to_owned(), SIGNED_IN).is_none());
         let anonymous = shares.try_acquire("b".to_owned(), Priority::Anonymous).unwrap();
         assert!(shares.try_acquire("b".to_owned(), Priority::Anonymous).is_none());
-        assert!(shares.try_acquire("b".to_owned(), SIGNED_IN).is_some(), "kept for who signs in");
+        assert!(shares.try_acquire("b".to_owned(), SIGNED_IN).is_some(), "a slot must remain for signed-in callers");
         drop(anonymous);
         drop(held);
         assert!(shares.lock().is_empty());
@@ -240,19 +228,19 @@ mod tests {
         assert!(passes.acquire(&site("a"), SIGNED_IN).await.is_some());
         drop(second);
         drop(passes.try_acquire(&site("c"), SIGNED_IN));
-        assert_eq!(passes.0.lock().len(), 1, "hosts that nothing passes from are forgotten");
+        assert_eq!(passes.0.lock().len(), 1, "hosts without a pass-through download must be forgotten");
     }
 
     #[tokio::test(start_paused = true)]
     async fn anonymous_callers_cannot_take_all_pass_through_slots() {
         let passes = PassThroughLimiter::default();
         let first = passes.acquire(&site("a"), Priority::Anonymous).await.unwrap();
-        assert!(first.is_contended(), "of its own lane");
+        assert!(first.is_contended(), "a slot must be contended once the anonymous slots are taken");
         assert!(passes.try_acquire(&site("a"), Priority::Anonymous).is_none());
         let a = site("a");
         let mut waiting = std::pin::pin!(passes.acquire(&a, Priority::Anonymous));
         assert!(tokio::time::timeout(Duration::ZERO, waiting.as_mut()).await.is_err());
-        assert!(passes.try_acquire(&site("a"), SIGNED_IN).is_some(), "whoever waits holds nothing");
+        assert!(passes.try_acquire(&site("a"), SIGNED_IN).is_some(), "a waiting caller must not hold a slot");
         drop(first);
         assert!(waiting.await.is_some());
     }
@@ -270,9 +258,9 @@ mod tests {
             }
             slow
         };
-        assert!(!takes(1, 90).await, "nobody waits");
+        assert!(!takes(1, 90).await, "a slow client must be tolerated while slots are free");
         let other = passes.try_acquire(&site("a"), SIGNED_IN).unwrap();
-        assert!(!takes(64 << 10, 90).await, "fast enough");
+        assert!(!takes(64 << 10, 90).await, "a client at the minimum rate must be tolerated");
         assert!(takes(63 << 10, 30).await);
         drop(other);
         assert!(!takes(1, 90).await);
@@ -283,6 +271,6 @@ mod tests {
             assert!(!patient.is_too_slow());
             tokio::time::advance(Duration::from_secs(60)).await;
         }
-        assert!(!patient.is_too_slow(), "the upstream's time is not the client's");
+        assert!(!patient.is_too_slow(), "time spent waiting for the upstream must not count against the client");
     }
 }

@@ -37,7 +37,7 @@ impl AheadRead {
         if range.start < blob.readable().0.saturating_add(MIN_DISTANCE.0) {
             return None;
         }
-        let sources = match (&fill.bound_origin, reader.origin.clone()) {
+        let sources = match (&fill.proof_origin, reader.origin.clone()) {
             (Some(_), origin) => Sources::OnlyOrigin(origin?),
             (None, Some(origin)) => Sources::NodesOrOrigin(origin),
             (None, None) => Sources::Nodes,

@@ -104,7 +104,7 @@ impl ResumedRead {
         if let Some(node) = likely.map(|holder| holder.node).find(|node| !tried.contains(node)) {
             return Some(node);
         }
-        // Ask all nodes, because a node may have cached the blob without being responsible for it.
+        // Ask all nodes, because any of them may have an edge copy.
         let surveyed = cluster.survey(&[digest], SurveyScope::AllNodes).await.pop()?;
         surveyed.holders.into_iter().find(|node| !tried.contains(node))
     }
@@ -116,8 +116,7 @@ impl ResumedRead {
             digest: self.wanted.digest,
             len: Some(self.len),
             origins: Vec::new(),
-            // Priorities only affect upstream requests, so the choice does not matter here. Just do not use
-            // `Background`, because nodes older than cluster version 6 cannot decode it.
+            // The priority only affects upstream requests, so any will do except `Background`, which needs level 6.
             priority: Priority::Authenticated,
             from,
             mode: WantMode::Copy,

@@ -20,8 +20,8 @@ const HELD_BACK: ByteLen = ByteLen::mib(1);
 /// A callback for the end of the stream. It gets the blob's length, or the error.
 pub(crate) type OnStreamEnd = Box<dyn FnOnce(Result<ByteLen, &TransferError>) + Send>;
 
-/// Verifies a blob that is streamed to a client without being stored. It hashes the bytes as they pass, and holds back
-/// the last piece until the length and digest have matched. On a mismatch the stream ends with an error.
+/// Verifies a blob that passes through. It holds back the last piece until the length and digest have matched, and ends
+/// with an error on a mismatch.
 pub(crate) struct VerifiedStream {
     body: ByteStream,
     digest: Digest,
@@ -30,8 +30,7 @@ pub(crate) struct VerifiedStream {
     len: u64,
     seen: u64,
     held_back: VecDeque<Bytes>,
-    /// Measures how fast the client reads. Only a limited number of downloads per upstream may run at once, and the
-    /// monitor also holds this download's permit.
+    /// Measures how fast the client reads, and holds the pass-through slot.
     speed_monitor: Option<ClientSpeedMonitor>,
     on_end: Option<OnStreamEnd>,
 }

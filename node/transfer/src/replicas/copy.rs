@@ -16,12 +16,8 @@ use crate::{
 };
 
 impl Transfer {
-    /// Finds out which other nodes have a complete copy of each blob. The results are in the order of `digests`. Cancel
-    /// safe.
-    ///
-    /// Asks only the nodes that are likely to have the blob:
-    /// - the nodes to which the hash ring assigns it, or used to assign it;
-    /// - the nodes that the replicated state lists as having it.
+    /// Finds out which other nodes have a complete copy of each blob, in the order of `digests`. Asks only a blob's
+    /// present and former owners, and the nodes that its record lists. Cancel safe.
     pub async fn survey(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::ReadSet).await
     }
@@ -31,8 +27,7 @@ impl Transfer {
         self.core.cluster.survey(digests, SurveyScope::LocalRegion).await
     }
 
-    /// Like [`Transfer::survey`], but asks every node, since a node may have cached a blob without being responsible
-    /// for it.
+    /// Like [`Transfer::survey`], but asks every node, and so also finds edge copies.
     pub async fn survey_all_nodes(&self, digests: &[Digest]) -> Vec<SurveyResult> {
         self.core.cluster.survey(digests, SurveyScope::AllNodes).await
     }
@@ -91,8 +86,7 @@ impl Transfer {
 
     /// Returns whether a replica of `len` bytes fits on this node.
     ///
-    /// Copies of blobs that other nodes are responsible for count as free space, because they can be evicted. All other
-    /// blobs count as used space.
+    /// Edge copies count as free space, because they can be evicted. All other blobs count as used space.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
@@ -100,11 +94,11 @@ impl Transfer {
         Ok(self.core.blobs.has_room_for_copy(len).await?)
     }
 
-    /// Copies the blob to this node from one of `holders`, which are tried in order. If the blob is already being
-    /// downloaded, waits for that download instead. Cancel safe.
+    /// Copies the blob to this node from one of `holders`, which are tried in order. If its fill is running, waits for
+    /// that instead. Cancel safe.
     ///
-    /// If all holders are in other regions, one designated node fetches the blob for this whole region, and this node
-    /// copies from it. So the blob travels between regions only once.
+    /// If all holders are in other regions, the region head fetches the blob, and this node copies from it. So the blob
+    /// travels between regions only once.
     ///
     /// # Errors
     /// - [`TransferError::NotFound`] if no holder sent the blob.
@@ -116,8 +110,8 @@ impl Transfer {
         {
             cluster.add_hint(digest, *nearest);
             match self.copy_blob(digest, Some(len), FillRole::Requester, false, None).await {
-                // The node that fetches for this region did not find the blob. It looks only on the nodes where the
-                // hash rings place the blob, so it may have missed `holders`. Ask them directly below.
+                // The region head did not find the blob. It looks only on the nodes where the hash rings place the
+                // blob, so it may have missed `holders`. Ask them directly below.
                 Err(TransferError::NotFound(_)) => {}
                 taken => return taken,
             }
@@ -128,7 +122,7 @@ impl Transfer {
     /// Copies the blob directly from one of `holders`. Unlike [`Transfer::replicate`], this may copy from another
     /// region.
     ///
-    /// - `with_owners`: also forward the arriving bytes to the other nodes in this region that must keep the blob.
+    /// - `with_owners`: also forward the arriving bytes to the blob's other owners in this region.
     /// - `rate_limit`: the maximum bytes per second. The limit is lifted when a client waits for the blob.
     pub(crate) async fn copy_from_holders(
         &self,
@@ -162,8 +156,8 @@ impl Transfer {
         Ok(self.core.blobs.touch(digest).await?)
     }
 
-    /// Copies a blob from other nodes, without contacting an upstream. The download is a separate task and continues
-    /// for a while if this future is dropped.
+    /// Copies a blob from other nodes, without contacting an upstream. The fill is a separate task and continues for a
+    /// while if this future is dropped.
     async fn copy_blob(
         &self,
         digest: &Digest,
@@ -178,11 +172,9 @@ impl Transfer {
                 return Ok(());
             }
             if let Some(mut flight) = core.fills.follow(digest)
-                && core.fill_of(digest).is_some_and(|fill| fill.bound_origin.is_some())
+                && core.fill_of(digest).is_some_and(|fill| fill.proof_origin.is_some())
             {
-                // The blob is already being downloaded, but that download accepts bytes only from one untrusted
-                // upstream. It cannot be shared, because this function wants the bytes from other nodes. Replication is
-                // not urgent, so wait for the download to end.
+                // A proof fill cannot use other nodes' copies. Replication is not urgent, so wait for it to end.
                 while flight.changed().await.is_ok() {}
                 continue;
             }
@@ -194,7 +186,7 @@ impl Transfer {
                 len,
                 origins: &[],
                 priority: Priority::Anonymous,
-                bound_origin: None,
+                proof_origin: None,
                 urgency: Urgency::Cluster,
                 role,
                 rate_limit,
@@ -215,8 +207,7 @@ impl Transfer {
                 }
                 FillStage::Failed(Some(error)) => return Err(error),
                 FillStage::Failed(None) if joined.started => return Err(TransferError::NotFound(*digest)),
-                // This request shared a download that someone else had started, and that download did not store the
-                // blob. Try again, because this request may know other nodes to copy from.
+                // This request joined a fill that did not store the blob. Try again, because it may know other holders.
                 FillStage::Failed(None) | FillStage::Paused | FillStage::Deciding | FillStage::Streaming => {}
             }
         }

@@ -16,16 +16,15 @@ use crate::{
 /// Decides which blobs may be evicted from this node's disk.
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
-/// - A permanent blob, such as a pushed one, must have verified copies in other regions.
-/// - For a cached blob, every repository that contains it must still have an upstream.
+/// - A durable blob must have verified copies in other regions.
+/// - For a cached blob, every repository that links it must still have an upstream.
 ///
 /// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
 /// keeps a list of those repositories, and rebuilds it only when the cluster's configuration changes. Pulls cannot make
 /// the list outdated, because they add cached blobs only to repositories that have an upstream.
 pub struct EvictionPolicy {
     view: Published<View>,
-    /// This node's id. It is used to find the blobs that the hash ring assigns only to other nodes. Those are evicted
-    /// first.
+    /// This node's id, which identifies its edge copies. Those are evicted first.
     node: Option<NodeId>,
     without_upstream: Mutex<Option<RepositoriesWithoutUpstream>>,
     handovers: Arc<Handovers>,
@@ -58,8 +57,8 @@ impl EvictionPolicy {
         Self { view, node: None, without_upstream: Mutex::default(), handovers: Arc::default(), caught_up: None }
     }
 
-    /// Sets the node whose disk this policy applies to. The policy then prefers to evict blobs that other nodes are
-    /// responsible for. It allows no eviction until the node has joined the cluster.
+    /// Sets the node whose disk this policy applies to. The policy then prefers to evict edge copies, and allows no
+    /// eviction until the node has joined the cluster.
     #[must_use]
     pub fn for_node(self, node: NodeId) -> Self {
         Self { node: Some(node), ..self }

@@ -1,4 +1,4 @@
-//! Makes sure that other nodes have intact copies of a permanently kept blob before this node deletes its own.
+//! Makes sure that other nodes have intact copies of a durable blob before this node deletes its own.
 //!
 //! The nodes that must store the blob read their copies and check them against the digest. Checking only the file's
 //! name and length would miss damage.
@@ -30,7 +30,7 @@ const MAX_BLOBS: usize = 16_384;
 /// Number of blobs to verify before eviction is tried again. A verification is valid only for a limited time. In a
 /// large batch, the first ones could expire before the last one is done.
 const BATCH_SIZE: usize = 64;
-/// Before this node evicts a blob that the cluster must keep, this many other nodes must have verified their copies.
+/// Before this node evicts a durable blob, this many other nodes must have verified their copies.
 ///
 /// Requiring all copies would be too strict. One node that is down would then stop eviction in other regions, and their
 /// disks would fill up.
@@ -43,8 +43,7 @@ const START_DELAY: Duration = Duration::from_millis(100);
 
 /// Asks another node to read its copy of a blob, and to report whether the copy exists and is intact.
 ///
-/// This request needs a release that supports cluster version 7. A copy on a node with an older release never counts as
-/// verified.
+/// The receiver must support level 7. A copy on a node with an older release never counts as verified.
 pub(crate) struct Verify;
 
 impl Protocol for Verify {
@@ -54,10 +53,10 @@ impl Protocol for Verify {
     /// because the call then fails immediately.
     const DEADLINE: Duration = Duration::from_secs(3_600);
     const AFTER_SEEN: bool = false;
-    /// The blob to verify, and the version of the requester's hash ring.
+    /// The blob to verify, and the requester's ring epoch.
     ///
-    /// The receiver may answer from an earlier successful check, but only from one with the same ring version. After a
-    /// ring change, other nodes delete their copies based on this answer, so the blob must be read again.
+    /// The receiver may answer from an earlier successful check, but only from one with the same epoch. After a ring
+    /// change, other nodes delete their copies based on this answer, so the blob must be read again.
     type Request = (Digest, u64);
     type Response = bool;
 }
@@ -199,8 +198,7 @@ impl Transfer {
         let mut keepers = self.other_keepers(&digest);
         keepers.retain(|node| !verified.contains(node));
         let permit = self.core.verifier.repeated_pushes.clone().try_acquire_owned();
-        // If too many verifications are running, skip this one. The periodic check of all blobs (the scrub) will find
-        // any damage.
+        // If too many verifications are running, skip this one. The scrub will find any damage.
         let Some(permit) = permit.ok().filter(|_| !keepers.is_empty()) else { return };
         let (transfer, drain) = (Self { core: self.core.clone() }, self.core.host.tasks.drain());
         self.core.host.tasks.spawn("verify keepers", async move {

@@ -19,9 +19,9 @@ pub struct Holdings {
     /// Blobs that this node's region must keep permanently. They are never evicted. A blob that is permanent only in
     /// other regions counts as cached here.
     pub pushed: BlobTotals,
-    /// Cached blobs that the hash ring assigns to this node.
+    /// Cached blobs that this node owns.
     pub replicas: BlobTotals,
-    /// Cached blobs that the hash ring assigns to other nodes. These are evicted first.
+    /// Cached blobs that only other nodes own. These are evicted first.
     pub edge_copies: BlobTotals,
 }
 

@@ -55,10 +55,8 @@ struct StoreCopyRequest {
     digest: Digest,
     len: ByteLen,
     holders: Vec<NodeId>,
-    /// Whether the other nodes in the receiver's region that must keep the blob should copy it too. Applies only to a
-    /// blob that comes from another region.
-    ///
-    /// The receiver notifies those nodes while the blob is still arriving, so all copies finish together.
+    /// Whether the blob's other owners in the receiver's region should copy it too, while it is still arriving. Applies
+    /// only to a blob that comes from another region.
     with_owners: bool,
     /// A rate limit in bytes per second, for a copy that no client is waiting for.
     rate_limit: Option<ByteLen>,
@@ -179,7 +177,7 @@ impl Transfer {
     /// client waits for the blob.
     ///
     /// `node` does not forward the blob to other nodes during the copy. Otherwise their clients would be stuck with the
-    /// slow download, because those nodes do not know about the limit and cannot lift it.
+    /// slow fill, because those nodes do not know about the limit and cannot lift it.
     pub async fn store_throttled_on(
         &self,
         node: NodeId,
@@ -231,10 +229,8 @@ impl Transfer {
         candidates.iter().find(|node| !cluster.is_suspect(*node)) == Some(cluster.node)
     }
 
-    /// Returns whether this node is the one that currently fetches the blob for its whole region (the *region head*).
-    ///
-    /// The hash ring ranks the region's nodes for each blob. The head is the first of them that is alive and accepts
-    /// new downloads.
+    /// Returns whether this node is the blob's region head: the first node on the region's ring that is alive and
+    /// accepts new fills.
     pub fn is_region_head(&self, digest: &Digest) -> bool {
         self.core.cluster.region_head(digest, &[]).is_none()
     }

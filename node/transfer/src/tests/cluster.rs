@@ -125,7 +125,7 @@ async fn a_fill_resumes_from_the_copied_part_when_the_region_head_dies() {
     assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     let opened = fleet.fetch.opened();
     assert_eq!(opened.len(), 2, "{opened:?}");
-    assert!(opened[1].1 >= 2 << 20, "what others have is not fetched again: {opened:?}");
+    assert!(opened[1].1 >= 2 << 20, "bytes that other nodes have must not be fetched again: {opened:?}");
     assert!(!fleet.node(order[4]).has_metric("flotilla_fills_ungoverned_total 1"));
 }
 
@@ -183,7 +183,9 @@ async fn not_found_is_returned_only_to_callers_whose_source_lacks_the_blob() {
     let order = fleet.candidates(&wanted(&bytes, "a").digest);
     let open = async |node: usize, rule: &str| fleet.node(order[node]).transfer.open(&wanted(&bytes, rule)).await.err();
     assert!(matches!(open(1, "absent").await, Some(TransferError::NotFound(_))));
-    let Some(TransferError::Upstream(error)) = open(2, "busy").await else { panic!("it was throttled") };
+    let Some(TransferError::Upstream(error)) = open(2, "busy").await else {
+        panic!("the caller must get its origin's throttling error")
+    };
     assert!(matches!(&*error, UpstreamError::Throttled { .. }), "{error}");
     // Both failures came from the region head, which caches them.
     assert!(matches!(open(2, "absent").await, Some(TransferError::NotFound(_))));
@@ -266,7 +268,7 @@ async fn no_wrong_piece_reaches_a_client_if_the_root_hash_is_recorded() {
     assert!(fleet.eventually_stores(order[1], &wanted.digest).await);
     assert!(fleet.eventually_stores(order[0], &wanted.digest).await);
     let Ok(flotilla_storage::BlobLookup::Complete(held)) = first.blobs.peek(&wanted.digest).await else {
-        panic!("it is here")
+        panic!("the blob must be complete on the node")
     };
     let root = held.root().unwrap();
     drop(held);
@@ -284,7 +286,7 @@ async fn no_wrong_piece_reaches_a_client_if_the_root_hash_is_recorded() {
     }
     assert_eq!(at, LEN);
     assert!(requester.has_metric("flotilla_fill_wrong_peers_total 2"));
-    assert_eq!(fleet.fetch.opened().len(), 1, "each piece is right on one of them");
+    assert_eq!(fleet.fetch.opened().len(), 1, "the two damaged copies must together supply every piece");
 }
 
 #[tokio::test(start_paused = true)]
@@ -359,7 +361,10 @@ async fn a_preempted_fill_from_an_untrusted_origin_gets_no_bytes_from_other_sour
     let hostile = open_unproven(&fleet, order[2], &wanted(&bytes, "hostile")).await.unwrap().unwrap();
     let got = fleet.node(order[1]).transfer.open(&wanted(&bytes, "a")).await.unwrap();
     assert_eq!(read_all(expect_local(got)).await.unwrap(), bytes);
-    assert!(read_all(expect_local(hostile)).await.is_err(), "the cluster holds it, and that proves nothing (6)");
+    assert!(
+        read_all(expect_local(hostile)).await.is_err(),
+        "a copy in the cluster must not count as a proof (invariant 6)"
+    );
 }
 
 /// Otherwise two nodes could wait for each other: the copying node gets the lease, and the former holder starts copying
@@ -395,7 +400,8 @@ async fn a_copy_from_a_fill_ends_when_that_fill_loses_its_lease() {
             }
         }
     };
-    let cut = tokio::time::timeout(Duration::from_secs(30), cut).await.expect("an end");
+    let cut =
+        tokio::time::timeout(Duration::from_secs(30), cut).await.expect("the copy must end when the lease is lost");
     assert!(matches!(cut, PeerDownloadError::Incomplete(_)), "{cut}");
 }
 
@@ -444,7 +450,7 @@ async fn a_blob_that_does_not_fit_passes_through_from_a_node_that_stores_it() {
     assert_eq!(fleet.fetch.opened().len(), 1);
     fleet.fetch.trust("b");
     let unproven = open_unproven(&fleet, last, &super::wanted(&bytes, "b")).await.unwrap();
-    assert!(unproven.is_none(), "whose upstream has not spoken gets nothing of what others hold (6)");
+    assert!(unproven.is_none(), "an origin that has not answered must not get a copy (invariant 6)");
 }
 
 /// A read barrier with a fixed result: `true` if the state is up to date, `false` if that cannot be confirmed.
@@ -478,7 +484,10 @@ async fn an_unreferenced_blob_is_removed_unless_it_is_open_recent_or_guarded() {
     assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::TooRecent]);
     node.host.disk.set_modified(&path, flotilla_base::Timestamp(0)).unwrap();
     assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(false)).await, [Removal::Unconfirmed]);
-    assert!(node.transfer.open_local(&wanted.digest).await.unwrap().is_some(), "shown again");
+    assert!(
+        node.transfer.open_local(&wanted.digest).await.unwrap().is_some(),
+        "a blob that was kept must be readable again"
+    );
     let offered = || node.transfer.surplus(0, 10).unwrap().blobs.len();
     assert_eq!(offered(), 1);
     node.blobs.set_retained([wanted.digest].into());

@@ -96,5 +96,5 @@ async fn a_corrupt_stored_blob_is_fetched_again_during_the_read() {
     assert_eq!(pull_blob(&again.transfer, &wanted).await, bytes);
     assert_eq!(again.fetch.opened(), [("a".to_owned(), 0)]);
     assert!(again.transfer.wait_for_fill(&wanted.digest).await);
-    assert!(again.transfer.blobs().verify(&wanted.digest).await.unwrap(), "the bad one is replaced");
+    assert!(again.transfer.blobs().verify(&wanted.digest).await.unwrap(), "the corrupt copy must be replaced");
 }

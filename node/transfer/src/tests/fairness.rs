@@ -108,14 +108,18 @@ async fn a_slow_client_is_disconnected_when_all_slots_are_taken() {
         }
         None
     };
-    assert!(read_slowly(&mut slow_body, 20).await.is_none(), "it is in nobody's way");
+    assert!(read_slowly(&mut slow_body, 20).await.is_none(), "a slow client may stay while slots are free");
     let others = open_pass_through(&bench, &blobs[1], "a").await;
     assert!(matches!(read_slowly(&mut slow_body, 20).await, Some(TransferError::SlowClient(_))));
-    assert!(slow_body.chunk().await.is_none(), "its place is free, whether it is dropped or not");
+    assert!(slow_body.chunk().await.is_none(), "the slow client's stream must end without being dropped");
     assert!(bench.has_metric("flotilla_passthrough_slow_clients_total 1"));
     bench.fetch.script("a", [Reply::body(&blobs[0])]);
     let again = open_pass_through(&bench, &blobs[0], "a").await;
-    assert_eq!(fake::read_stream(again).await.unwrap(), blobs[0], "the upstream is not blamed");
+    assert_eq!(
+        fake::read_stream(again).await.unwrap(),
+        blobs[0],
+        "a slow client must not count as a failure of the upstream"
+    );
     assert_eq!(fake::read_stream(others).await.unwrap(), blobs[1]);
 }
 
@@ -134,6 +138,6 @@ async fn a_join_only_request_skips_a_fill_that_it_would_have_to_restart() {
     assert!(bench.transfer.open_if_started(&wanted(&bytes, "a")).await.unwrap().is_none());
     gate.send(()).unwrap();
     let reader = fill.await.unwrap().unwrap().unwrap();
-    assert_eq!(read_all(reader).await.unwrap(), bytes, "and nobody made it give way");
+    assert_eq!(read_all(reader).await.unwrap(), bytes, "the proof fill must not be preempted");
     assert_eq!(bench.fetch.opened(), [("unbelieved".to_owned(), 0)]);
 }

@@ -147,7 +147,7 @@ impl Fleet {
         self.hub.remove(id);
     }
 
-    /// Makes the node answer `Relay` requests as release `31b2020` does.
+    /// Makes the node answer `Relay` requests as release 0.1.0 does.
     pub(super) fn forget_rollouts(&self, id: NodeId) {
         self.old.lock().unwrap().insert(id);
     }

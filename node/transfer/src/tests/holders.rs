@@ -46,7 +46,10 @@ async fn a_region_head_that_stays_behind_in_the_log_is_skipped() {
     let order = fleet.candidates(&wanted.digest);
     fleet.leave_behind(order[0]);
     let took = took(&fleet, order[2], &wanted).await;
-    assert!(took > Duration::from_secs(1) && took < Duration::from_secs(4), "it says that it lives: {took:?}");
+    assert!(
+        took > Duration::from_secs(1) && took < Duration::from_secs(4),
+        "the head's keep-alives must delay the pull only briefly: {took:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -84,7 +87,7 @@ async fn the_backoff_of_a_throttled_source_does_not_restart_on_each_node() {
     assert!(fleet.node(order[0]).transfer.open(&wanted).await.is_err());
     tokio::time::sleep(Duration::from_secs(3)).await;
     let Err(TransferError::Upstream(told)) = fleet.node(order[2]).transfer.open(&wanted).await else {
-        panic!("it is left alone")
+        panic!("the throttled upstream must not be asked again yet")
     };
     let UpstreamError::Throttled { retry_after: Some(left), .. } = &*told else { panic!("{told}") };
     assert!(*left <= Duration::from_secs(2), "{left:?}");
@@ -119,7 +122,7 @@ async fn the_last_lease_holder_is_asked_again_before_the_upstream() {
     let order = fleet.candidates(&wanted.digest);
     store_blob(&fleet.node(order[1]).blobs, &bytes).await;
     let lease = fleet.node(order[1]).transfer.lease().claim(&LeaseKey::Fill(wanted.digest)).await;
-    let Ok(lease) = lease else { panic!("nobody else has it") };
+    let Ok(lease) = lease else { panic!("the lease must be free") };
     lease.mark_done();
     drop(lease);
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -131,11 +134,10 @@ async fn the_last_lease_holder_is_asked_again_before_the_upstream() {
     tokio::time::sleep(Duration::from_millis(200)).await;
     fleet.heal();
     assert_eq!(opening.await.unwrap(), bytes);
-    assert!(fleet.fetch.opened().is_empty(), "upstream has sent it once");
+    assert!(fleet.fetch.opened().is_empty(), "the upstream must not be asked again");
 }
 
-/// A request that accepts bytes only from its own origin cannot use a copy that another node has just fetched
-/// (invariant 6).
+/// A proof fill cannot use a copy that another node has just fetched (invariant 6).
 #[tokio::test(start_paused = true)]
 async fn a_request_bound_to_its_origin_does_not_wait_for_the_last_lease_holder() {
     let fleet = Fleet::new(3).await;
@@ -144,7 +146,7 @@ async fn a_request_bound_to_its_origin_does_not_wait_for_the_last_lease_holder()
     let wanted = wanted(&bytes, "hostile");
     let order = fleet.candidates(&wanted.digest);
     let lease = fleet.node(order[1]).transfer.lease().claim(&LeaseKey::Fill(wanted.digest)).await;
-    let Ok(lease) = lease else { panic!("nobody else has it") };
+    let Ok(lease) = lease else { panic!("the lease must be free") };
     lease.mark_done();
     drop(lease);
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -187,14 +189,14 @@ async fn a_member_that_missed_renewals_takes_no_lease_from_its_holder() {
     let digest = digest_of(b"anything");
     let order = fleet.candidates(&digest);
     let Ok(lease) = fleet.node(order[1]).transfer.lease().claim(&LeaseKey::Fill(digest)).await else {
-        panic!("nobody else has it")
+        panic!("the lease must be free")
     };
     fleet.cut(order[0], order[1]);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(lease.is_valid(), "two of three renew it");
+    assert!(lease.is_valid(), "two of three members must suffice to renew the lease");
     fleet.heal();
     tokio::time::sleep(Duration::from_secs(10)).await;
-    assert!(lease.is_valid(), "what the third one says changes nothing");
+    assert!(lease.is_valid(), "the member that missed renewals must not end the lease");
 }
 
 #[tokio::test(start_paused = true)]
@@ -202,7 +204,7 @@ async fn a_lease_renewed_too_late_is_lost_except_on_a_single_node() {
     for (count, keeps) in [(1, true), (3, false)] {
         let fleet = Fleet::new(count).await;
         let Ok(lease) = fleet.nodes[0].transfer.lease().claim(&LeaseKey::Fill(digest_of(b"anything"))).await else {
-            panic!("nobody else has it")
+            panic!("the lease must be free")
         };
         // Advance the time in one jump, as if the process had been paused.
         tokio::time::advance(Duration::from_secs(10)).await;
@@ -238,10 +240,13 @@ async fn a_stopping_node_is_idle_once_its_followers_finish_and_its_leases_are_re
     let leaving = fleet.node(order[0]);
     leaving.host.tasks.begin_drain();
     let mut free = std::pin::pin!(leaving.transfer.wait_until_idle());
-    assert!(tokio::time::timeout(Duration::from_secs(1), free.as_mut()).await.is_err(), "it is followed");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(1), free.as_mut()).await.is_err(),
+        "a node with followers must not be idle"
+    );
     feed.send(Ok(bytes.slice(1_500_000..))).await.unwrap();
     assert_eq!(read_all(reader).await.unwrap(), bytes);
-    tokio::time::timeout(Duration::from_secs(5), free).await.expect("nobody needs it any more");
+    tokio::time::timeout(Duration::from_secs(5), free).await.expect("the node must become idle");
     let begun = Instant::now();
     assert!(fleet.node(order[1]).transfer.lease().claim(&LeaseKey::Fill(wanted.digest)).await.is_ok());
     assert!(begun.elapsed() < Duration::from_millis(500), "{:?}", begun.elapsed());

@@ -70,7 +70,11 @@ async fn a_crowd_gets_the_footer_after_two_upstream_round_trips_and_one_range_re
     assert!(footers.iter().all(|footer| *footer == bytes[LEN - 50..]));
     assert_eq!(begun.elapsed().as_millis() / round_trip.as_millis(), 2, "{:?}", begun.elapsed());
     assert_eq!(footer(open(&fleet.nodes[0], &bytes, "a").await).await, bytes[LEN - 50..]);
-    assert_eq!(fleet.fetch.ranges(), [("a".to_owned(), range(LEN - 50, LEN))], "a latecomer shares it too");
+    assert_eq!(
+        fleet.fetch.ranges(),
+        [("a".to_owned(), range(LEN - 50, LEN))],
+        "a later request must share the fetched range"
+    );
     feed.send(Ok(bytes.clone())).await.unwrap();
     for node in &fleet.nodes {
         assert!(fleet.eventually_stores(node.id, &digest_of(&bytes)).await);
@@ -176,7 +180,11 @@ async fn a_copy_in_another_region_is_used_before_the_upstream() {
     assert_eq!(read(Sources::Store).await, None);
     store_blob(&head.blobs, &bytes).await;
     assert_eq!(read(Sources::Store).await.unwrap(), bytes[LEN - 50..]);
-    assert_eq!(read(Sources::OnlyOrigin(origin)).await, None, "an unproven origin gets no stored or shared bytes");
+    assert_eq!(
+        read(Sources::OnlyOrigin(origin)).await,
+        None,
+        "an origin without a proof must get no stored or shared bytes"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,7 +196,7 @@ async fn each_origin_supplies_only_its_own_clients() {
     assert_eq!(footer(open(node, &bytes, "b").await).await, forged[LEN - 50..]);
     assert_eq!(footer(first.reopen()).await, bytes[LEN - 50..]);
     feed.send(Ok(bytes.clone())).await.unwrap();
-    assert!(read_all(first).await.unwrap() == bytes, "no range enters the store");
+    assert!(read_all(first).await.unwrap() == bytes, "a fetched range must not enter the store");
 }
 
 #[tokio::test(start_paused = true)]

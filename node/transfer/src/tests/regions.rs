@@ -55,7 +55,7 @@ async fn a_blob_hinted_in_another_region_is_fetched_through_the_local_region_hea
     requester.locate_in_background(|| vec![wanted.digest]);
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert_eq!(read_all(expect_local(requester.open(&wanted).await.unwrap())).await.unwrap(), bytes);
-    assert!(fleet.eventually_stores(order[0], &wanted.digest).await, "the next one finds it there");
+    assert!(fleet.eventually_stores(order[0], &wanted.digest).await, "the region head must keep a copy");
     assert!(fleet.fetch.opened().is_empty());
 }
 
@@ -77,7 +77,7 @@ async fn a_copy_from_another_region_to_one_owner_also_reaches_the_next_owner() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(3_600), comes).await.expect("it follows");
+    tokio::time::timeout(Duration::from_secs(3_600), comes).await.expect("the second owner must get a copy");
     assert!(fleet.fetch.opened().is_empty());
 }
 
@@ -111,12 +111,12 @@ async fn start_throttled_copy(owner: &Node, digest: Digest) -> JoinHandle<StoreO
         loop {
             match owner.blobs.peek(&digest).await.unwrap() {
                 BlobLookup::Partial(reader) if reader.readable() > ByteLen(0) => break,
-                BlobLookup::Complete(_) => panic!("it comes slowly"),
+                BlobLookup::Complete(_) => panic!("the throttled copy must not be complete yet"),
                 BlobLookup::Partial(_) | BlobLookup::Absent => tokio::time::sleep(Duration::from_millis(10)).await,
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(3_600), has_begun).await.expect("it begins");
+    tokio::time::timeout(Duration::from_secs(3_600), has_begun).await.expect("the throttled copy must begin");
     copy
 }
 
@@ -132,7 +132,7 @@ async fn a_client_request_lifts_the_rate_limit_of_a_background_copy() {
         let copy = start_throttled_copy(fleet.node(order[0]), wanted.digest).await;
         let got = pull_blob(&fleet.node(order[at]).transfer, &wanted);
         // At the throttled rate, the next piece alone would exceed this timeout.
-        let got = tokio::time::timeout(Duration::from_secs(60), got).await.expect("it comes at once");
+        let got = tokio::time::timeout(Duration::from_secs(60), got).await.expect("the pull must lift the limit");
         assert_eq!(got, bytes);
         assert_eq!(copy.await.unwrap(), StoreOutcome::Stored);
     }
@@ -150,10 +150,10 @@ async fn a_throttled_copy_delays_neither_a_shutdown_nor_an_upload() {
     let owner = fleet.node(fleet.candidates(&digest)[0]);
     let copy = start_throttled_copy(owner, digest).await;
     let is_free = fleet.node(FAR[0]).transfer.wait_until_idle();
-    tokio::time::timeout(Duration::from_secs(5), is_free).await.expect("it may stop");
+    tokio::time::timeout(Duration::from_secs(5), is_free).await.expect("a throttled copy must not delay a shutdown");
     owner.transfer.lift_rate_limit(&digest);
     // At the throttled rate, the next piece alone would exceed this timeout.
-    let kept = tokio::time::timeout(Duration::from_secs(60), copy).await.expect("it comes at once");
+    let kept = tokio::time::timeout(Duration::from_secs(60), copy).await.expect("the limit must be lifted");
     assert_eq!(kept.unwrap(), StoreOutcome::Stored);
 }
 
@@ -171,8 +171,16 @@ async fn holders_in_other_regions_are_ordered_by_round_trip_time() {
     for order in [[other, one], [one, other]] {
         node.set_rtts(&[(order[0], Duration::from_millis(20)), (order[1], Duration::from_millis(80))]);
         let holders = node.transfer.core.cluster.holders(&digest).await;
-        assert_eq!(holders.iter().map(|holder| holder.node).collect::<Vec<_>>(), order, "of a pull");
-        assert_eq!(node.transfer.survey(&[digest]).await[0].holders, order, "of a copy");
+        assert_eq!(
+            holders.iter().map(|holder| holder.node).collect::<Vec<_>>(),
+            order,
+            "a pull must prefer the nearer holder"
+        );
+        assert_eq!(
+            node.transfer.survey(&[digest]).await[0].holders,
+            order,
+            "a survey must list the nearer holder first"
+        );
     }
 }
 

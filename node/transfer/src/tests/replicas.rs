@@ -46,11 +46,15 @@ async fn a_dead_holder_is_skipped_for_the_next() {
     fleet.kill(NodeId(1));
     let transfer = &fleet.node(NodeId(3)).transfer;
     let surveyed = transfer.survey_all_nodes(&[digest]).await.remove(0);
-    assert_eq!((surveyed.holders.as_slice(), surveyed.is_complete), ([].as_slice(), true), "no record names anybody");
+    assert_eq!(
+        (surveyed.holders.as_slice(), surveyed.is_complete),
+        ([].as_slice(), true),
+        "a survey of all nodes must ask only nodes that have a record"
+    );
     let surveyed = transfer.survey(&[digest]).await.remove(0);
     assert_eq!((surveyed.holders.as_slice(), surveyed.is_complete), ([NodeId(2)].as_slice(), false));
     fleet.suspect(&[NodeId(1)]);
-    assert_eq!(transfer.survey(&[digest]).await.remove(0), surveyed, "who is suspect is not asked, and not forgotten");
+    assert_eq!(transfer.survey(&[digest]).await.remove(0), surveyed, "a suspect node must leave the survey incomplete");
     transfer.replicate(&digest, ByteLen(LEN as u64), &[NodeId(1), NodeId(2)]).await.unwrap();
     assert!(fleet.nodes_storing(&digest).await.contains(&NodeId(3)));
 }
@@ -91,7 +95,7 @@ async fn a_node_asked_to_store_a_blob_reports_the_outcome() {
     assert_eq!(
         transfer.store_on(empty, &digest, len, &[small, holder]).await,
         StoreOutcome::Stored,
-        "the second one has it"
+        "the node must copy from the second holder"
     );
     assert_eq!(fleet.nodes_storing(&digest).await, [holder, empty]);
 
@@ -101,7 +105,7 @@ async fn a_node_asked_to_store_a_blob_reports_the_outcome() {
     fleet.kill(first);
     fleet.suspect(&[first]);
     let next = fleet.candidates(&digest)[1];
-    assert!(fleet.node(next).transfer.leads_region(&digest), "somebody does it");
+    assert!(fleet.node(next).transfer.leads_region(&digest), "the next candidate must lead the region");
     assert_eq!(fleet.node(next).transfer.store_on(first, &digest, len, &[holder]).await, StoreOutcome::Unreachable);
 }
 

@@ -50,9 +50,9 @@ fn rank_on(fleet: &Fleet, node: NodeId, wanted: &BlobRequest) -> Rank {
     fleet.node(node).transfer.core.fill_of(&wanted.digest).unwrap().rank().unwrap()
 }
 
-/// Registers a streaming download without a task, so that the test decides when each of its steps happens.
+/// Registers a streaming fill without a task, so that the test decides when each of its steps happens.
 async fn start_fill_by_hand(node: &Node, digest: &Digest) -> (Lead<Digest, Arc<Fill>>, Arc<Fill>, PartialWriter) {
-    let Flight::Lead(lead) = node.transfer.core.fills.claim(*digest) else { panic!("a download is running") };
+    let Flight::Lead(lead) = node.transfer.core.fills.claim(*digest) else { panic!("no other fill may be running") };
     let fill = Arc::new(Fill::new(*digest, None, None));
     lead.publish(fill.clone());
     let writer = node.blobs.begin(digest, ByteLen(LEN as u64)).await.unwrap();
@@ -116,7 +116,7 @@ async fn wrong_bytes_from_the_upstream_complete_no_response_and_no_parent_is_bla
     assert!(fleet.fetch.opened().len() <= 2, "the whole rollout may ask the upstream again only once");
 }
 
-/// The store fails a blob's readers before the download has recorded why. A requester that got no reason would turn to
+/// The store fails a blob's readers before the fill has recorded why. A requester that got no reason would turn to
 /// another node, which would ask the upstream again.
 #[tokio::test(start_paused = true)]
 async fn a_response_gives_the_reason_that_its_download_records_after_discarding_the_blob() {
@@ -139,7 +139,7 @@ async fn a_response_gives_the_reason_that_its_download_records_after_discarding_
     assert!(matches!(end, Some(Err(PeerDownloadError::Failed { .. }))), "{end:?}");
 }
 
-/// A later download would resume after those bytes, and its clients would fail although a node has the right blob.
+/// A later fill would resume after those bytes, and its clients would fail although a node has the right blob.
 #[tokio::test(start_paused = true)]
 async fn a_node_keeps_no_bytes_that_its_source_has_reported_as_wrong() {
     let fleet = Fleet::new(2).await;

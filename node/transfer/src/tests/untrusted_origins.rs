@@ -34,7 +34,7 @@ async fn a_loop_error_fails_only_the_request_that_looped() {
     assert!(first.await.unwrap().err().unwrap().is_loop());
     assert_eq!(read_all(expect_local(second.await.unwrap().unwrap())).await.unwrap(), bytes);
     assert_eq!(read_all(expect_local(unproven.await.unwrap().unwrap().unwrap())).await.unwrap(), bytes);
-    assert_eq!(bench.fetch.opened().len(), 2, "once more, for both");
+    assert_eq!(bench.fetch.opened().len(), 2, "the other two requests must share one retry");
 }
 
 #[tokio::test(start_paused = true)]
@@ -53,13 +53,17 @@ async fn a_fill_from_an_untrusted_origin_shares_no_bytes_with_other_sources() {
     assert!(read_all(hostile).await.is_err());
     assert!(!completion.matched().await);
     assert_eq!(pull_blob(&bench.transfer, &wanted(&bytes, "good")).await, bytes);
-    assert_eq!(bench.fetch.opened().last(), Some(&("good".to_owned(), 0)), "nobody goes on from what it left");
+    assert_eq!(
+        bench.fetch.opened().last(),
+        Some(&("good".to_owned(), 0)),
+        "no fill may resume a proof fill's partial file"
+    );
     let held = bench
         .transfer
         .open_unproven(&wanted(&bytes, "hostile"), &Priority::Authenticated.into(), &ignore_delivery())
         .await
         .unwrap();
-    assert!(held.is_none(), "what is here proves nothing for another repository (6)");
+    assert!(held.is_none(), "a stored blob must not count as another origin's proof (invariant 6)");
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,11 +90,15 @@ async fn bytes_from_an_untrusted_origin_reach_only_its_own_requesters() {
     while let Some(got) = requesters.join_next().await {
         assert!(got.unwrap() == bytes);
     }
-    assert!(read_all(hostile).await.is_err(), "what it has is not proven, and not completed (2)");
+    assert!(read_all(hostile).await.is_err(), "the hostile origin's read must not complete (invariant 2)");
     assert!(read_all(unread).await.unwrap() == bytes);
     let opened = bench.fetch.opened();
     let good = opened.iter().filter(|(rule, _)| rule == "good").count();
-    assert_eq!((good, opened.len()), (1, 3), "the good one once, the other again for who waits for it");
+    assert_eq!(
+        (good, opened.len()),
+        (1, 3),
+        "the good origin must be asked once, and the hostile one again for its reader"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -107,7 +115,10 @@ async fn a_source_that_never_answered_has_proven_nothing() {
     });
     bench.fetch.wait_for_request("silent").await;
     assert_eq!(pull_blob(&bench.transfer, &wanted(&bytes, "b")).await, bytes);
-    assert!(unproven.await.unwrap().unwrap().is_none(), "what came is another's (6)");
+    assert!(
+        unproven.await.unwrap().unwrap().is_none(),
+        "another origin's bytes must not count as a proof (invariant 6)"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -125,7 +136,7 @@ async fn a_partial_blob_from_another_source_is_not_served_for_an_untrusted_origi
         .unwrap()
         .unwrap();
     let (_, body) = expect_pass_through(blob);
-    assert!(fake::read_stream(body).await.is_err(), "nothing but what it delivers itself: nothing");
+    assert!(fake::read_stream(body).await.is_err(), "the stream must not use another source's partial blob");
 }
 
 #[tokio::test(start_paused = true)]

@@ -47,5 +47,5 @@ async fn an_upstream_that_always_sends_wrong_bytes_is_soon_asked_once_a_minute()
             sleep(Duration::from_millis(500)).await;
         }
     }
-    assert_eq!(fleet.fetch.opened().len(), 6, "after 0, 0, 5, 25, 85 and 145 s");
+    assert_eq!(fleet.fetch.opened().len(), 6, "the upstream must be asked only after 0, 0, 5, 25, 85 and 145 s");
 }

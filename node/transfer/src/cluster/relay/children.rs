@@ -19,8 +19,8 @@ const MAX_ROLLOUTS: usize = 256;
 /// The time in which the nodes behind a child notice that it has found a better parent.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 
-/// Identifies a rollout by its blob, and by the untrusted upstream repository that must send the blob, if any. Nodes
-/// that accept different bytes are thus never each other's parents (invariant 6).
+/// Identifies a rollout by its blob, and for proof fills by their origin. Nodes that accept different bytes are thus
+/// never each other's parents (invariant 6).
 pub(crate) type RolloutKey = (Digest, Option<Origin>);
 
 /// A rollout with the time at which it began.
@@ -53,7 +53,7 @@ pub(super) struct Candidate<'a> {
     pub skipped: &'a [NodeId],
     /// Maximum number of children for this blob.
     pub fan_out: usize,
-    /// This node's download of the blob, if that is still running.
+    /// This node's fill of the blob, if that is still running.
     pub fill: Option<&'a Fill>,
 }
 

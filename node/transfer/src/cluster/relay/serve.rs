@@ -20,7 +20,7 @@ use crate::{
         frames::End,
         protocol::{MAX_ORIGINS, WantMode, WantRequest},
         response::{OpenedBlob, respond},
-        serve::{bound_origin, check_source, malformed, open},
+        serve::{check_source, malformed, open, proof_origin},
     },
     fill::{Fill, Follower},
 };
@@ -52,7 +52,7 @@ async fn open_for_relay(
     options: RelayOptions,
 ) -> Result<OpenedBlob, End> {
     let (cluster, offset) = (&transfer.core.cluster, request.from);
-    let key: RolloutKey = (request.digest, bound_origin(&request)?.cloned());
+    let key: RolloutKey = (request.digest, proof_origin(&request)?.cloned());
     // The requester has given up the region head. Send it back there, unless this node cannot use the head either.
     if request.mode == WantMode::Lead
         && matches!(options.step, Step::Join { .. })
@@ -84,21 +84,21 @@ async fn open_for_relay(
     Ok(opened)
 }
 
-/// Opens a blob that this node has or is receiving, without starting a download.
+/// Opens a blob that this node has or is receiving, without starting a fill.
 async fn open_as_parent(transfer: &Transfer, key: &RolloutKey, request: WantRequest) -> Result<OpenedBlob, End> {
     let core = &transfer.core;
     if core.host.tasks.drain().is_begun() {
         return Err(End::Declined);
     }
-    // A throttled copy would slow down the child. A download that is bound to another upstream has the wrong bytes.
-    let is_suitable = |fill: &Arc<Fill>| fill.bound_origin == key.1 && fill.rate().is_none();
+    // A throttled copy would slow down the child. A fill with another proof origin has the wrong bytes.
+    let is_suitable = |fill: &Arc<Fill>| fill.proof_origin == key.1 && fill.rate().is_none();
     let running = core.fills.follow(&request.digest).zip(core.fill_of(&request.digest).filter(is_suitable));
     let mut follow = None;
     if let Some((flight, fill)) = running {
         // The child's origins are not added, because this node does not fetch the blob for the child.
         follow = Follower::attach(fill.clone(), &[], Priority::Background, core.orphans.clone());
         // The source may name this node as a parent before this node has received its own answer. The wait cannot form
-        // a cycle, because a download is undecided only while it waits for a source or an upstream.
+        // a cycle, because a fill is undecided only while it waits for a source or an upstream.
         fill.wait_until_decided(flight).await;
     }
     match core.blobs.peek(&request.digest).await.map_err(|_| End::Declined)? {
@@ -106,7 +106,7 @@ async fn open_as_parent(transfer: &Transfer, key: &RolloutKey, request: WantRequ
             check_source(transfer, &request).await?;
             Ok(OpenedBlob::new(reader, request))
         }
-        // If the download has ended, the partial blob belongs to a later one, whose source is unknown.
+        // If the fill has ended, the partial blob belongs to a later one, whose source is unknown.
         BlobLookup::Partial(reader) if follow.as_ref().is_some_and(|follow| follow.fill().is_streaming()) => {
             Ok(OpenedBlob { follow, ..OpenedBlob::new(reader, request) })
         }

@@ -35,15 +35,23 @@ fn removal_depends_on_the_record_the_ring_and_the_read_barrier() {
     let [unsure, needed, too_young] =
         [Removal::Unconfirmed, Removal::Needed, Removal::TooRecent].map(RemovalDecision::Keep);
 
-    assert_eq!(on(owner).decide(None, old, true), RemovalDecision::Delete, "nobody knows it");
+    assert_eq!(
+        on(owner).decide(None, old, true),
+        RemovalDecision::Delete,
+        "an old blob without a record must be deleted"
+    );
     assert_eq!(on(owner).decide(None, young, true), too_young);
-    assert_eq!(on(edge).decide(None, old, false), unsure, "our state may be too old to know it");
+    assert_eq!(on(edge).decide(None, old, false), unsure, "a missing record must not count without the barrier");
 
     for node in [owner, edge] {
-        assert_eq!(on(node).decide(Some(&cached()), old, true), needed, "it goes when room is needed");
+        assert_eq!(on(node).decide(Some(&cached()), old, true), needed, "only eviction may remove a cached blob");
     }
     assert_eq!(on(owner).decide(Some(&cached()), old, false), unsure);
-    assert_eq!(on(edge).decide(Some(&cached()), old, false), RemovalDecision::Delete, "an edge copy needs nobody");
+    assert_eq!(
+        on(edge).decide(Some(&cached()), old, false),
+        RemovalDecision::Delete,
+        "deleting a cached edge copy must not need the barrier"
+    );
     let promised = BlobRecord { homes: vec!["r".to_owned()], ..cached() };
     assert_eq!(on(owner).decide(Some(&promised), old, true), needed);
 
@@ -55,7 +63,7 @@ fn removal_depends_on_the_record_the_ring_and_the_read_barrier() {
     let named = BlobRecord { placement: Placement::Copies(vec![edge]), ..pushed };
     assert_eq!(on(edge).decide(Some(&named), old, true), needed);
     let unreferenced = BlobRecord { links: 0, cached_references: 0, ..cached() };
-    assert_eq!(on(owner).decide(Some(&unreferenced), old, true), needed, "until its record goes");
+    assert_eq!(on(owner).decide(Some(&unreferenced), old, true), needed, "a blob must stay until it is condemned");
     let condemned = BlobRecord { condemned: true, ..unreferenced };
     assert_eq!(on(owner).decide(Some(&condemned), young, true), too_young);
     assert_eq!(on(owner).decide(Some(&condemned), old, true), RemovalDecision::Delete);
@@ -75,7 +83,7 @@ fn a_copy_of_a_blob_homed_in_another_region_is_not_removed_as_surplus() {
     assert_eq!(
         on(far).decide(Some(&pushed), false, true),
         RemovalDecision::Keep(Removal::Needed),
-        "until room is needed"
+        "only eviction may remove a copy outside the home regions"
     );
     assert_eq!(on(edge).decide(Some(&pushed), false, true), RemovalDecision::DeleteIfStoredOn(owners("r")));
     let of_both = BlobRecord { homes: homes(&["far", "r"]), ..pushed };

@@ -55,7 +55,7 @@ async fn a_lease_is_exclusive_until_it_expires_and_its_id_cannot_be_reused() {
     let running = ClaimAnswer::HeldBy { fill_id: claim_id(2, 1) };
     assert_eq!(member.claim(&claim(claim_id(3, 2)), now), running);
     let later = now + Duration::from_secs(2);
-    assert_eq!(member.claim(&renewal(claim_id(2, 1)), later), OK, "renewed from here on");
+    assert_eq!(member.claim(&renewal(claim_id(2, 1)), later), OK, "the holder must be able to renew");
     assert_eq!(member.claim(&claim(claim_id(3, 2)), later + LEASE_TTL - Duration::from_millis(1)), running);
     let over = later + LEASE_TTL;
     assert_eq!(member.claim(&renewal(claim_id(2, 1)), over), ClaimAnswer::IdExpired);
@@ -92,13 +92,17 @@ async fn the_last_holder_is_remembered_for_a_minute_and_an_early_release_cancels
     assert_eq!(member.claim(&claim(claim_id(2, 1)), now), ClaimAnswer::IdExpired);
     assert_eq!(member.claim(&claim(claim_id(2, 2)), now), OK);
     member.release(&release(claim_id(2, 1), false), now);
-    assert_eq!(member.active_leases(now), 1, "a late release of an old name ends no new lease");
+    assert_eq!(member.active_leases(now), 1, "a late release of an old claim must not end a new lease");
     member.release(&release(claim_id(2, 2), true), now);
     let soon = now + Duration::from_secs(59);
     assert_eq!(member.claim(&claim(claim_id(3, 3)), soon), ClaimAnswer::Ok { last_holder: Some(NodeId(2)) });
     member.release(&release(claim_id(3, 3), false), soon);
     let late = now + Duration::from_secs(61);
-    assert_eq!(member.claim(&claim(claim_id(3, 4)), late), OK, "another's failure makes it no younger");
+    assert_eq!(
+        member.claim(&claim(claim_id(3, 4)), late),
+        OK,
+        "a failed holder must not prolong the memory of the last one"
+    );
 }
 
 #[tokio::test]
@@ -109,7 +113,7 @@ async fn a_restarted_member_accepts_renewals_but_no_new_claims() {
     assert_eq!(member.claim(&renewal(claim_id(2, 1)), start), OK);
     assert_eq!(member.claim(&claim(claim_id(3, 2)), start), ClaimAnswer::HeldBy { fill_id: claim_id(2, 1) });
     let mut alone = LeaseTable::new(NodeId(1), start, map(1, &[1]));
-    assert_eq!(alone.claim(&claim(claim_id(1, 1)), start), OK, "what it had granted was its own");
+    assert_eq!(alone.claim(&claim(claim_id(1, 1)), start), OK, "a single node must not need to warm up");
 }
 
 #[tokio::test]

@@ -295,10 +295,10 @@ fn two_nodes_never_hold_the_same_lease() {
     for seed in 0..SEEDS {
         let outcome = simulate(seed, ALL_RULES);
         assert_eq!(outcome.overlaps, 0, "seed {seed}: two nodes held one lease");
-        assert_eq!(outcome.left, 0, "seed {seed}: a table remembers leases that nobody holds");
+        assert_eq!(outcome.left, 0, "seed {seed}: a table still has a lease without a holder");
         grants += outcome.grants;
     }
-    assert!(grants > SEEDS * 10, "{grants} grants: nothing was tried");
+    assert!(grants > SEEDS * 10, "the simulation must grant more than {grants} leases to test anything");
 }
 
 /// Returns whether any seed leads to two holders of one lease.

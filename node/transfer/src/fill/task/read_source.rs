@@ -158,7 +158,7 @@ impl FillTask<'_> {
         download: SourceDownload,
         reason: PassThroughReason,
     ) -> Result<ReadOutcome, FillError> {
-        match (&read.source, download, &self.fill.bound_origin) {
+        match (&read.source, download, &self.fill.proof_origin) {
             (Source::Origin(origin), SourceDownload::External(download), _) => {
                 self.fill.put_unstored_download(origin, download);
             }

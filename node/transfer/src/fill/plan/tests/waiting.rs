@@ -1,7 +1,8 @@
 //! Tests the plan's share of the rule that no two nodes wait for each other.
 //!
 //! A request to lead takes the receiver's fill over. A plain request for a copy waits only for a lease holder, and a
-//! parent admits only higher ranks. A cycle therefore needs a fill that waits in another way after a takeover or a claim.
+//! parent admits only higher ranks. A cycle therefore needs a fill that waits in another way after a takeover or a
+//! claim.
 
 use super::*;
 
@@ -48,7 +49,11 @@ fn play(role: FillRole, is_proof: bool, takeover_at: usize, path: &[usize]) -> u
         if matches!(read.source, Source::Origin(_)) {
             assert!(facts.has_lease, "the fill asks the upstream without the lease: {case:?}");
         } else {
-            assert_eq!(read.mode.is_bound_to_origin(), is_proof, "exactly a proof fill is bound: {case:?}");
+            assert_eq!(
+                read.mode.is_bound_to_origin(),
+                is_proof,
+                "proof fills, and no others, must be bound to their origin: {case:?}"
+            );
             let waits_only_for_lease_holder =
                 read.rollout.is_none() && matches!(read.mode, WantMode::Copy | FromOrigin);
             let is_awaited = facts.is_taken_over || has_claimed;

@@ -1,7 +1,4 @@
-//! Finds out which upstream repository a blob is currently being downloaded from.
-//!
-//! This matters only for untrusted upstream hosts, which must send a blob to prove that they have it. A request for
-//! another repository on the same host uses the answer to share the running download.
+//! Finds the origin of a running proof fill, so that a request for another repository on its host can share it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,10 +10,7 @@ use flotilla_runtime::ByteStream;
 
 use crate::Transfer;
 
-/// Asks a node whether it is downloading a blob from an untrusted upstream. If so, the response names the upstream
-/// repository.
-///
-/// Only nodes that support version 6 of the state format understand this message.
+/// Asks a node for the origin of its proof fill of a blob, if it runs one. Needs level 6.
 pub(crate) struct FillOrigin;
 
 impl Protocol for FillOrigin {
@@ -35,11 +29,8 @@ impl Serve<FillOrigin> for Transfer {
 }
 
 impl Transfer {
-    /// Looks for a running download of the blob from an untrusted upstream. If it uses the same host as `origin`,
-    /// returns the upstream repository that it reads from.
-    ///
-    /// Checks this node first, and then asks one more node. That node is `other`, or by default the node that fetches
-    /// the blob for this region.
+    /// Returns the origin of a running proof fill of the blob, if that is on the same host as `origin`. Checks this
+    /// node, and then `other`, or by default the region head.
     pub async fn fill_origin(&self, digest: &Digest, origin: &Origin, other: Option<NodeId>) -> Option<Origin> {
         let cluster = &self.core.cluster;
         let other =
@@ -52,6 +43,6 @@ impl Transfer {
     }
 
     fn local_fill_origin(&self, digest: &Digest) -> Option<Origin> {
-        self.core.fill_of(digest)?.bound_origin.clone()
+        self.core.fill_of(digest)?.proof_origin.clone()
     }
 }
