@@ -84,8 +84,8 @@ impl Metrics {
         self.capacity_bytes.set(i64::try_from(bytes).unwrap_or(i64::MAX));
     }
 
-    /// Counts bytes that were evicted in advance, before any download needed the room. `copy` is a metric label:
-    /// `"replica"` if this node was responsible for keeping the blob, and `"edge"` otherwise.
+    /// Counts bytes that were evicted in advance, before any fill needed the room. `copy` is a metric label:
+    /// `"replica"` if this node owned the blob, and `"edge"` otherwise.
     pub(crate) fn evicted_early(&self, copy: &'static str, bytes: u64) {
         self.evicted_early.get_or_create(&[("copy", copy)]).inc_by(bytes);
     }

@@ -39,7 +39,7 @@ pub trait BlobKeys: Send + Sync + 'static {
     /// Returns the public keys for which a new copy of the blob is encrypted. Without any, it is stored plain.
     fn recipients(&self, digest: &Digest) -> Vec<PublicKey>;
 
-    /// Returns whether some repository has the blob, and needs no key for it or has one that is available.
+    /// Returns whether a repository links the blob, and needs no key for it or has one that is available.
     fn is_in_open_repository(&self, digest: &Digest) -> bool;
 
     /// Returns the private key that belongs to `public_key`, or `None` if it is not available now.
@@ -70,7 +70,7 @@ impl BlobStore {
     }
 
     /// Returns whether this node's copy is locked although the blob should be readable. That happens if a repository
-    /// gets a blob while the keys of its other repositories are not available.
+    /// links a blob while the keys of its other repositories are not available.
     pub async fn needs_new_copy(&self, digest: &Digest) -> bool {
         self.locked_copy(digest).await.is_some()
             && self.0.keys.get().is_some_and(|keys| keys.is_in_open_repository(digest))

@@ -1,15 +1,15 @@
-//! Evicts cached blobs ahead of demand, so that downloads rarely wait for space. The submodule `on_demand` evicts for a
-//! download that does not fit, and `lru` tracks usage.
+//! Evicts cached blobs ahead of demand, so that fills rarely wait for space. The submodule `on_demand` evicts for a
+//! fill that does not fit, and `lru` tracks usage.
 //!
 //! Blobs are evicted in this order, and within each group the least recently used first:
-//! 1. Edge copies: blobs that other nodes are responsible for keeping.
+//! 1. Edge copies.
 //! 2. Blobs that were used once.
 //! 3. All others.
 //!
 //! Invariant: a blob is evicted only if it can be fetched again. It is never evicted while it is being read or written,
 //! or just after it was used.
 //!
-//! Eviction works in batches and releases its lock between them, so downloads can continue. Only a limited number of
+//! Eviction works in batches and releases its lock between them, so fills can continue. Only a limited number of
 //! candidates is in memory at a time.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -42,7 +42,7 @@ pub struct Watermarks {
     /// Usage at which eviction stops.
     ///
     /// It also limits replication: a node accepts a replica of a cached blob only if its usage stays within this level.
-    /// That check leaves out blobs that other nodes are responsible for, because they can be evicted.
+    /// That check leaves out edge copies, because they can be evicted.
     pub low_percent: u8,
 }
 
@@ -97,9 +97,8 @@ pub struct BlobTotals {
 /// The result of [`BlobStore::evict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvictionOutcome {
-    /// Evicted copies of blobs that other nodes are responsible for keeping.
     pub edge_copies: BlobTotals,
-    /// Evicted copies that this node was responsible for keeping. The next pull fetches them again.
+    /// Evicted copies of blobs that this node owns. The next pull fetches them again.
     pub replicas: BlobTotals,
     pub end: EvictionEnd,
 }
@@ -294,8 +293,8 @@ impl Inner {
     fn evict_batch(&self, batch: &[(Rank, u64)], is_dry_run: bool, evicted: &mut EvictionOutcome) {
         let digests: Vec<Digest> = batch.iter().map(|(rank, _)| rank.digest).collect();
         let is_evictable = self.may_be_evicted(&digests);
-        // A download may be evicting blobs at the same time, to make room for itself. The lock keeps this batch from
-        // removing the blobs that the download has chosen.
+        // A fill may be evicting blobs at the same time, to make room for itself. The lock keeps this batch from
+        // removing the blobs that the fill has chosen.
         let _eviction_lock = self.eviction_lock();
         for (at, (rank, len)) in batch.iter().enumerate() {
             if is_evictable.get(at) != Some(&true) {

@@ -93,8 +93,7 @@ impl BlobStore {
 
     /// Returns whether there is room for a replica of `len` bytes.
     ///
-    /// Replicas must leave some space free for the blobs that clients request. Space taken by spare copies counts as
-    /// free. A copy is spare if other nodes are responsible for the blob, so that this node can evict it.
+    /// Replicas must leave some space free for the blobs that clients request. Edge copies count as free space.
     ///
     /// # Errors
     /// Fails on a disk error.

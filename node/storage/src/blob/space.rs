@@ -70,7 +70,7 @@ impl Space {
     }
 
     /// Returns how much space must be freed by evicting complete blobs, so that the blob `digest` fits. Other blobs'
-    /// abandoned partial downloads count as free space, because they are deleted first.
+    /// abandoned partial files count as free space, because they are deleted first.
     pub(super) fn shortfall_without_idle(
         &self,
         config: &BlobConfig,
@@ -97,9 +97,9 @@ impl Space {
 
     /// Returns how much space is lacking to store a copy of another node's blob of `len` bytes.
     ///
-    /// Such copies may fill the store only up to the low watermark, the level at which eviction stops. This leaves room
-    /// for blobs that clients request. It also prevents an endless cycle in which eviction deletes a blob and the
-    /// repair job copies it back.
+    /// Such copies may fill the store only up to the low watermark, at which eviction stops. This leaves room for blobs
+    /// that clients request. It also prevents an endless cycle in which eviction deletes a blob and the repair job
+    /// copies it back.
     pub(super) fn shortfall_for_copy(&self, config: &BlobConfig, usage: DiskUsage, len: u64) -> Shortfall {
         let need = self.shortfall(self.used_bytes(), config, usage, len, 0);
         let room =

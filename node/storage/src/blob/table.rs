@@ -123,9 +123,9 @@ mod tests {
         }
         table.touch(&digest(1));
         table.insert(blob(MAX_IDLE_BLOBS + 1));
-        assert!(table.get(&digest(0)).is_some(), "pinned");
-        assert!(table.get(&digest(1)).is_some(), "asked for just now");
-        assert!(table.get(&digest(2)).is_none(), "not asked for longest");
+        assert!(table.get(&digest(0)).is_some(), "a pinned blob must stay open");
+        assert!(table.get(&digest(1)).is_some(), "a recently used blob must stay open");
+        assert!(table.get(&digest(2)).is_none(), "the least recently used blob must be closed");
         drop(pin);
         table.trim();
         assert!(table.get(&digest(0)).is_none());

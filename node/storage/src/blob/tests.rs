@@ -140,11 +140,11 @@ async fn a_mismatch_never_completes_a_body_and_leaves_nothing() {
         let mut cx = std::task::Context::from_waker(std::task::Waker::noop());
         reader.poll_chunk(&mut cx).is_pending()
     };
-    assert!(held_back(&mut reader) && held_back(&mut tail), "the last piece waits for the digest");
+    assert!(held_back(&mut reader) && held_back(&mut tail), "the last piece must wait for the digest");
     assert!(matches!(writer.publish().await, Err(StorageError::Mismatch { .. })));
     for mut reader in [reader, tail] {
         let end = reader.chunk().await;
-        assert!(matches!(end, Some(Err(StorageError::Mismatch { .. }))), "cut, not ended");
+        assert!(matches!(end, Some(Err(StorageError::Mismatch { .. }))), "the reader must fail, not end normally");
     }
     assert!(is_absent(&store, &digest).await);
     assert_eq!((file_count(&disk, "partial"), store.usage().used), (0, ByteLen(0)));
@@ -234,12 +234,12 @@ async fn an_interrupted_fill_resumes_after_its_last_valid_piece() {
     let path = Path::new(DIR).join("partial").join(format!("sha256-{}", digest.hex()));
     after.corrupt(&path, 2 * P + 5);
     let store = open(&after).await;
-    assert!(store.usage().used.0 > 0, "what a partial holds counts");
+    assert!(store.usage().used.0 > 0, "a partial file must count as used space");
     let writer = store.begin(&digest, len).await.unwrap();
     assert_eq!(writer.resume_at(), 2 * P as u64);
     drop(writer);
     let other = store.begin(&digest, ByteLen(len.0 - 1)).await.unwrap();
-    assert_eq!(other.resume_at(), 0, "a partial of another length is not taken up");
+    assert_eq!(other.resume_at(), 0, "a partial file of another length must not be resumed");
     drop(other);
     assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
 }
@@ -259,8 +259,14 @@ async fn a_bad_piece_is_never_sent_and_the_blob_is_fetched_again() {
     let mut other = open_complete(&store, &digest).await;
     let within = ByteRange { start: P as u64 + 100, end: P as u64 + 200 };
     let outcome = read(open_complete(&store, &digest).await.range(within)).await;
-    assert!(matches!(outcome, Err(StorageError::Quarantined { .. })), "the piece is bad, if not these bytes of it");
-    assert!(matches!(other.chunk().await, Some(Err(StorageError::Quarantined { .. }))), "other readers are cut");
+    assert!(
+        matches!(outcome, Err(StorageError::Quarantined { .. })),
+        "a read of intact bytes in a damaged piece must fail"
+    );
+    assert!(
+        matches!(other.chunk().await, Some(Err(StorageError::Quarantined { .. }))),
+        "the blob's other readers must fail too"
+    );
     assert!(is_absent(&store, &digest).await);
     assert_eq!((file_count(&disk, "quarantine"), store.usage().quarantined, store.usage().blobs), (1, 1, 0));
     let mut text = String::new();
@@ -305,7 +311,7 @@ async fn a_blob_with_an_open_reader_is_not_removed() {
     store.remove(&digest).await.unwrap();
     assert!(is_absent(&store, &digest).await);
     assert_eq!((store.usage().used, store.usage().blobs), (ByteLen(0), 0));
-    assert!(is_absent(&open(&disk.crash(None)).await, &digest).await, "durably");
+    assert!(is_absent(&open(&disk.crash(None)).await, &digest).await, "the removal must survive a crash");
 }
 
 #[tokio::test]
@@ -316,7 +322,7 @@ async fn a_blob_that_does_not_fit_is_refused_and_idle_partials_are_evicted() {
     let full = |outcome: Result<PartialWriter, StorageError>| matches!(outcome, Err(StorageError::Full { .. }));
     assert!(full(store.begin(&digest(0), ByteLen::mib(101)).await));
     let first = store.begin(&digest(1), ByteLen::mib(60)).await.unwrap();
-    assert!(full(store.begin(&digest(2), ByteLen::mib(41)).await), "living writers keep what they were promised");
+    assert!(full(store.begin(&digest(2), ByteLen::mib(41)).await), "an active writer must keep its reserved space");
     drop(first);
     let mut idle = store.begin(&digest(3), ByteLen::mib(60)).await.unwrap();
     idle.write(content(30 * P, 1)).await.unwrap();
@@ -325,7 +331,7 @@ async fn a_blob_that_does_not_fit_is_refused_and_idle_partials_are_evicted() {
     let large = store.begin(&digest(4), ByteLen::mib(80)).await.unwrap();
     drop(large);
     disk.set_free(10 << 20);
-    assert!(full(store.begin(&digest(5), ByteLen::mib(10)).await), "the reserve is left alone");
+    assert!(full(store.begin(&digest(5), ByteLen::mib(10)).await), "a blob must not use the disk's reserve");
     assert!(store.begin(&digest(5), ByteLen::mib(9)).await.is_ok());
     assert_eq!(store.usage().free, ByteLen::mib(10));
 }
@@ -417,13 +423,15 @@ async fn power_loss_at_any_step_loses_no_published_blob_and_publishes_no_wrong_o
             for (digest, bytes) in &blobs {
                 match store.find(digest).await.unwrap() {
                     BlobLookup::Complete(reader) => {
-                        assert!(!removed.contains(digest), "step {step}: removed, and there again");
+                        assert!(!removed.contains(digest), "step {step}: a removed blob must not come back");
                         assert_eq!(read(reader).await.unwrap(), *bytes, "step {step}, seed {seed:?}");
                     }
-                    BlobLookup::Partial(_) => panic!("no writer lives"),
+                    BlobLookup::Partial(_) => panic!("no blob may be partial after a restart"),
                     BlobLookup::Absent => {
-                        assert!(!must_exist.contains(digest), "step {step}, seed {seed:?}: lost");
-                        let reader = fill_as(&store, digest, bytes).await.expect("a partial that is left is taken up");
+                        assert!(!must_exist.contains(digest), "step {step}, seed {seed:?}: a published blob was lost");
+                        let reader = fill_as(&store, digest, bytes)
+                            .await
+                            .expect("a leftover partial file must not block a fill");
                         assert_eq!(read(reader).await.unwrap(), *bytes);
                     }
                 }
@@ -431,7 +439,7 @@ async fn power_loss_at_any_step_loses_no_published_blob_and_publishes_no_wrong_o
             let usage = store.usage();
             let bytes: usize = blobs.iter().map(|(_, bytes)| bytes.len()).sum();
             assert_eq!((usage.blobs, usage.quarantined), (3, 0), "step {step}, seed {seed:?}");
-            assert_eq!(usage.used, ByteLen(bytes as u64), "step {step}, seed {seed:?}: books and disk agree");
+            assert_eq!(usage.used, ByteLen(bytes as u64), "step {step}, seed {seed:?}: the usage must match the disk");
         }
     }
 }

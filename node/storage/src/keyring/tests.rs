@@ -15,7 +15,7 @@ fn keyring() -> (tempfile::TempDir, PathBuf, Keyring) {
 fn a_ciphertext_decrypts_after_a_restart_and_only_for_its_purpose() {
     let (_folder, dir, keyring) = keyring();
     let encrypted = keyring.encrypt("upstream", b"hunter2");
-    assert_ne!(encrypted.bytes, keyring.encrypt("upstream", b"hunter2").bytes, "each nonce is new");
+    assert_ne!(encrypted.bytes, keyring.encrypt("upstream", b"hunter2").bytes, "each encryption must use a new nonce");
     let again = Keyring::open_or_create(&Host::system(), &dir).unwrap();
     assert_eq!(again.decrypt("upstream", &encrypted).unwrap().expose(), b"hunter2");
     assert_eq!(again.decrypt("access-key", &encrypted).unwrap_err(), DecryptError::Invalid);
@@ -78,7 +78,11 @@ fn power_loss_during_creation_leaves_a_valid_keyring_or_none() {
             assert_eq!(after.disk.stat(&dir.join("keys")).unwrap().mode, 0o600);
             if let Ok(first) = first {
                 let encrypted = first.encrypt("p", b"x");
-                assert_eq!(second.decrypt("p", &encrypted).unwrap().expose(), b"x", "a key that was used is kept");
+                assert_eq!(
+                    second.decrypt("p", &encrypted).unwrap().expose(),
+                    b"x",
+                    "a key that was used must survive a power loss"
+                );
                 break;
             }
         }
@@ -94,7 +98,7 @@ fn a_new_key_is_used_for_encryption_only_once_activated() {
     let (id, key) = keyring.generate_key();
     assert_eq!((id > 1, keyring.active_key_id()), (true, 1));
     keyring.add(id, &key).unwrap();
-    assert_eq!(keyring.encrypt("p", b"x").key_id, 1, "others may not have it yet");
+    assert_eq!(keyring.encrypt("p", b"x").key_id, 1, "a new key must not be used before it is activated");
     assert!(matches!(other.activate(id), Err(KeyringError::UnknownKey { .. })));
     other.add(id, &key).unwrap();
     for keyring in [&keyring, &other] {
@@ -116,13 +120,17 @@ fn an_inactive_key_stays_inactive_after_a_restart() {
     keyring.add(id, &key).unwrap();
     let again = Keyring::open_or_create(&Host::system(), &dir).unwrap();
     assert_eq!(again.active_key_id(), 1);
-    assert!(again.generate_key().0 > id, "its number is taken");
+    assert!(again.generate_key().0 > id, "an inactive key's id must not be reused");
     again.activate(id).unwrap();
     again.activate(1).unwrap();
-    assert_eq!(again.active_key_id(), id, "never back");
-    assert_eq!(std::fs::read(dir.join("keys")).unwrap()[0], FILE_VERSION, "programs of before read it");
+    assert_eq!(again.active_key_id(), id, "an older key must not become active again");
+    assert_eq!(
+        std::fs::read(dir.join("keys")).unwrap()[0],
+        FILE_VERSION,
+        "the file must keep the format that older releases read"
+    );
     again.drop_before(u32::MAX).unwrap();
-    assert_eq!(again.encrypt("p", b"x").key_id, id, "the one that seals stays");
+    assert_eq!(again.encrypt("p", b"x").key_id, id, "the active key must not be dropped");
 }
 
 #[test]
@@ -163,7 +171,11 @@ fn a_conflicting_key_is_replaced_and_an_excessive_key_id_is_refused() {
     let encrypted = other.encrypt("p", b"x");
     assert!(right.can_decrypt("p", &encrypted) && !keyring.export().can_decrypt("p", &encrypted));
     keyring.catch_up_with(&right).unwrap();
-    assert_eq!(keyring.decrypt("p", &encrypted).unwrap().expose(), b"x", "the number is the same, the key is not");
+    assert_eq!(
+        keyring.decrypt("p", &encrypted).unwrap().expose(),
+        b"x",
+        "a different key with the same id must be replaced"
+    );
     let far = keyring.add(u32::MAX, &Secret::new([9; KEY_BYTES]));
     assert!(matches!(far, Err(KeyringError::IdTooHigh { id: u32::MAX })));
     assert!(keyring.generate_key().0 < u32::MAX);
@@ -195,7 +207,7 @@ fn a_key_is_not_used_for_encryption_before_it_is_on_disk() {
         let added = keyring.add(id, &key).and_then(|()| keyring.activate(id));
         let encrypted = keyring.encrypt("p", b"x");
         let after = Keyring::open_or_create(&host(disk.crash(Some(step))), dir).unwrap();
-        assert_eq!(after.decrypt("p", &encrypted).unwrap().expose(), b"x", "what is not durable seals nothing");
+        assert_eq!(after.decrypt("p", &encrypted).unwrap().expose(), b"x", "a key must be on disk before it is used");
         if added.is_ok() {
             break;
         }

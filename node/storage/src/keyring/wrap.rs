@@ -11,7 +11,7 @@ use flotilla_runtime::Host;
 use serde::{Deserialize, Serialize};
 
 /// PBKDF2 iterations, as OWASP recommends (2023) for passphrases chosen by people. They take about 0.2 s at each start.
-const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("is not zero");
+const ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("the number of rounds is not zero");
 /// Maximum PBKDF2 iterations accepted from a file, so that a damaged file cannot stall the start for an hour.
 const MAX_ROUNDS: u32 = 10_000_000;
 

@@ -102,7 +102,7 @@ mod tests {
         while let Some(entries) = reader.read()? {
             all.extend(entries);
         }
-        assert_eq!(disk.steps(), steps, "nothing is changed");
+        assert_eq!(disk.steps(), steps, "the reader must not write to the disk");
         Ok(all)
     }
 

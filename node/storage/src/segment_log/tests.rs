@@ -121,7 +121,7 @@ fn damage_before_the_last_batch_is_reported_and_never_truncated() {
             match open(&damaged) {
                 Err(LogError::Corrupt { path: named, .. }) => assert_eq!(named, path),
                 Err(other) => panic!("{other}"),
-                Ok(_) => panic!("byte {offset} of {} went unseen", path.display()),
+                Ok(_) => panic!("damage at byte {offset} of {} was not detected", path.display()),
             }
         }
     }
@@ -147,7 +147,7 @@ fn after_a_failed_sync_nothing_more_is_written() {
     assert!(matches!(log.save(Slot::Vote, b"x"), Err(LogError::Poisoned)));
     assert!(matches!(log.truncate(LogIndex(1)), Err(LogError::Poisoned)));
     assert!(matches!(log.purge(LogIndex(1), b"x"), Err(LogError::Poisoned)));
-    assert_eq!(all(&log), entries(1..3), "what was acknowledged can still be read");
+    assert_eq!(all(&log), entries(1..3), "acknowledged entries must stay readable");
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn an_unsynced_batch_is_made_durable_when_the_log_is_reopened() {
     let mut log = start();
     log.append(&entries(1..3)).unwrap();
     disk.memory.fail(Some(Fault::once(2, io::ErrorKind::Other)));
-    assert!(log.append(&entries(3..30)).is_err(), "the sync fails");
+    assert!(log.append(&entries(3..30)).is_err(), "the append must report the failed sync");
     // Restart the process without a power loss.
     let mut log = start();
     assert_eq!(all(&log), entries(1..30));

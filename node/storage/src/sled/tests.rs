@@ -79,7 +79,7 @@ fn the_live_size_is_stored_and_computed_only_if_missing() {
     batch.remove(T, "a");
     batch.remove(T, "none");
     store.write(batch).unwrap();
-    assert_eq!(live_size::bytes(&store.0.db).unwrap(), 5, "two keys and three bytes");
+    assert_eq!(live_size::bytes(&store.0.db).unwrap(), 5, "the live size must count both keys and values");
     store.make_durable().unwrap();
     drop(store);
 
@@ -87,9 +87,9 @@ fn the_live_size_is_stored_and_computed_only_if_missing() {
     let mut wrong = sled::Batch::default();
     live_size::store(&mut wrong, 1 << 40);
     db.apply_batch(wrong).unwrap();
-    assert_eq!(live_size::bytes(&db).unwrap(), 1 << 40, "what is kept is taken for true");
+    assert_eq!(live_size::bytes(&db).unwrap(), 1 << 40, "a stored size must not be computed again");
     db.remove(live_size::KEY).unwrap();
-    assert_eq!(live_size::bytes(&db).unwrap(), 11, "with what the tree adds to keys and values");
+    assert_eq!(live_size::bytes(&db).unwrap(), 11, "a computed size must include the tree's overhead");
 }
 
 #[test]
@@ -149,8 +149,8 @@ fn a_compaction_interrupted_between_its_renames_is_rolled_back() {
 #[test]
 fn opening_a_locked_store_fails() {
     let (_folder, dir, _store) = store();
-    let Err(StoreError::Io { source, .. }) = Sled::open(&dir) else { panic!("two have it") };
-    assert_eq!(source.kind(), io::ErrorKind::WouldBlock, "it is not taken for damaged");
+    let Err(StoreError::Io { source, .. }) = Sled::open(&dir) else { panic!("a second open must fail") };
+    assert_eq!(source.kind(), io::ErrorKind::WouldBlock, "a locked store must not count as damaged");
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn a_frozen_view_is_unaffected_by_concurrent_writes() {
             }
             assert_eq!(rows.len() as u32, KEYS / 2);
             let first = rows[0].1.clone();
-            assert!(rows.iter().all(|(_, value)| *value == first), "rows of one round only");
+            assert!(rows.iter().all(|(_, value)| *value == first), "all rows must come from one round of writes");
             assert_eq!(frozen.get(T, &rows[7].0).unwrap().unwrap(), first);
         }
         done.store(true, Ordering::Relaxed);

@@ -108,8 +108,8 @@ impl BlobStore {
         self.0.host.blocking.run(import).await
     }
 
-    /// Deletes the plain files of blobs that must be encrypted but cannot be converted: interrupted downloads, and
-    /// spare copies in the quarantine. Returns the blobs whose plain file had to stay, because it may be the last copy.
+    /// Deletes the plain files of blobs that must be encrypted but cannot be converted: interrupted fills, and spare
+    /// copies in the quarantine. Returns the blobs whose plain file had to stay, because it may be the last copy.
     ///
     /// # Errors
     /// Fails on a disk error.

@@ -1,8 +1,8 @@
 //! An append-only file whose content is encrypted with AES-256-GCM.
 //!
 //! After the header (see `slots`) come *frames* of 32 KiB each; only the last may be shorter. A frame is a nonce, the
-//! ciphertext and the tag, and its number is the associated data. Nonces are random, because a resumed download writes
-//! the same frames again, possibly with other bytes.
+//! ciphertext and the tag, and its number is the associated data. Nonces are random, because a resumed fill writes the
+//! same frames again, possibly with other bytes.
 //!
 //! The format has no end mark. The blob's digest reveals a file that was cut between two frames.
 

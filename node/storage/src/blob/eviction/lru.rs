@@ -4,9 +4,9 @@
 //! may take up to [`PROTECTED_PERCENT`] of the stored bytes. Beyond that, the least recently used ones return to
 //! probation, so that there is always room for new content.
 //!
-//! Downloading a blob counts as a use, and so does opening a reader. After a use, further reads are ignored for
-//! `window_s` seconds, because a burst does not show that a blob will be needed later. For example, many machines
-//! pulling one image at the same time count as one use.
+//! A blob's fill counts as a use, and so does opening a reader. After a use, further reads are ignored for `window_s`
+//! seconds, because a burst does not show that a blob will be needed later. For example, many machines pulling one
+//! image at the same time count as one use.
 //!
 //! Invariant: a new blob may displace a protected one only if the new blob has been requested before. To know that, the
 //! index also remembers recent requests for blobs that are not stored. That list is called `ghosts`.

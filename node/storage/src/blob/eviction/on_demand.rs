@@ -1,8 +1,8 @@
 //! Makes room for a new blob that does not fit. This is rarely needed, because the parent module evicts in the
 //! background.
 //!
-//! Abandoned partial downloads are deleted first. Spare copies of blobs that other nodes must keep come next. Other
-//! cached blobs follow, in the order that the `lru` module chooses.
+//! Abandoned partial files are deleted first, and edge copies next. Other cached blobs follow, in the order that the
+//! `lru` module chooses.
 //!
 //! Invariants:
 //! - A blob is evicted only if it can be fetched again. [`Evictable`] decides that.
@@ -23,12 +23,11 @@ use super::lru::{LruClass, Shortfall, Victim};
 use crate::blob::{BlobStore, StorageError, layout, layout::io_error, space::Space, store::Inner};
 
 /// Maximum number of blobs that are examined or evicted to make room for one new blob. If that frees too little space,
-/// the new blob is streamed to the client without being stored. The next download continues evicting.
+/// the new blob is streamed to the client without being stored. The next fill continues evicting.
 const MAX_VICTIMS: usize = 4_096;
 /// Number of digests passed to [`Evictable`] per call.
 pub(in crate::blob) const EVICTABLE_BATCH_SIZE: usize = 256;
-/// How many of the least recently used blobs are searched for edge copies. An edge copy is a local copy of a blob that
-/// other nodes are responsible for keeping. Such copies are evicted first.
+/// How many of the least recently used blobs are searched for edge copies.
 const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
 /// Maximum rounds of choosing and evicting blobs. One round may free too little space. A chosen blob is skipped if
 /// someone starts to read it, and deleting a blob may free less than its length.
@@ -44,10 +43,8 @@ pub trait Evictable: Send + Sync + 'static {
     /// remaining blobs are kept.
     fn evictable(&self, digests: &[Digest]) -> Vec<bool>;
 
-    /// Returns, for each digest in order, whether this node's copy is an *edge copy*. That is a spare copy of a blob
-    /// that other nodes are responsible for. Edge copies are evicted first.
-    ///
-    /// Returns `None` if the cluster has no other nodes.
+    /// Returns, for each digest in order, whether this node's copy is an *edge copy*: only other nodes own the blob.
+    /// Such copies are evicted first. Returns `None` if the cluster has no other nodes.
     fn edge_copies(&self, _digests: &[Digest]) -> Option<Vec<bool>> {
         None
     }
@@ -75,7 +72,7 @@ pub(in crate::blob) struct MakeRoomOutcome<'a> {
     /// Whether room was refused only to protect popular blobs. A blob that is requested for the first time may not
     /// displace them. The same blob would get room if it were requested again.
     pub(in crate::blob) refused: bool,
-    /// The eviction lock. The caller holds it until it has reserved the freed space, so that another download does not
+    /// The eviction lock. The caller holds it until it has reserved the freed space, so that another fill does not
     /// count on the same space.
     pub(in crate::blob) _eviction_lock: Option<MutexGuard<'a, ()>>,
 }
@@ -192,8 +189,7 @@ impl Inner {
         self.host.disk.usage(dir).map_err(io_error("measure", dir))
     }
 
-    /// Chooses blobs whose eviction would meet `search.need`. Prefers blobs that other nodes are responsible for
-    /// keeping.
+    /// Chooses blobs whose eviction would meet `search.need`. Prefers edge copies.
     ///
     /// Returns `None` if evicting every eligible blob would not be enough. One search chooses a limited number of blobs
     /// ([`MAX_VICTIMS`]). If it reaches that limit, it returns what it has, and the caller may have to search again.
@@ -215,10 +211,7 @@ impl Inner {
         Some(victims)
     }
 
-    /// Chooses *edge copies* to evict. An edge copy is a local copy of a blob that other nodes are responsible for
-    /// keeping.
-    ///
-    /// Only the least recently used blobs are examined. The search stops once enough are chosen to meet `search.need`.
+    /// Chooses edge copies among the least recently used blobs, until they meet `search.need`.
     fn search_edge_copies(&self, search: &VictimSearch, pinned: &HashSet<Digest>) -> Vec<Victim> {
         if self.evictable.edge_copies(&[]).is_none() {
             return Vec::new();
@@ -255,8 +248,7 @@ impl Inner {
         edge_copies
     }
 
-    /// Returns whether evicting edge copies alone would free as much as `need`. An edge copy is a local copy of a blob
-    /// that other nodes are responsible for keeping. Evicts nothing.
+    /// Returns whether evicting edge copies alone would free as much as `need`. Evicts nothing.
     pub(in crate::blob) fn is_met_by_edge_copies(&self, need: Shortfall) -> bool {
         if need.is_zero() {
             return true;
@@ -322,8 +314,8 @@ impl Inner {
         due
     }
 
-    /// Deletes abandoned partial downloads until `fits` returns true. Never deletes the one for `digest`. Returns the
-    /// new disk usage.
+    /// Deletes abandoned partial files until `fits` returns true. Never deletes the one for `digest`. Returns the new
+    /// disk usage.
     fn remove_idle(
         &self,
         digest: Option<&Digest>,

@@ -2,7 +2,7 @@
 //!
 //! This is stored as a *mark* in the modification time of the blob's data file:
 //!
-//! - A blob that was used once has no mark. Its file keeps the time of the download.
+//! - A blob that was used once has no mark. Its file keeps the time of the fill.
 //! - A blob that was used again gets the time of its last use, rounded down to a full minute, plus
 //!   [`USED_TWICE_OFFSET_MS`]. That exact offset is the mark.
 //!
@@ -145,6 +145,6 @@ mod tests {
         let (is_twice, used_s) = read(stat(used_twice(now)), Timestamp(now.0 + 3_600_000));
         assert!(is_twice && used_s.abs_diff(START_S - 3_600) <= 60);
         assert_eq!(read(stat(Timestamp(0)), Timestamp(u64::MAX)).1, 0);
-        assert_eq!(read(stat(Timestamp(u64::MAX)), now).1, START_S, "of a clock that went back");
+        assert_eq!(read(stat(Timestamp(u64::MAX)), now).1, START_S, "a time in the future must count as now");
     }
 }

@@ -24,8 +24,7 @@ pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
 /// Maximum total size of the large chunks that all readers have in memory. It is enough for about sixty clients at full
 /// speed. Further clients get small chunks. That costs them little, because the network is the bottleneck by then.
 const BUDGET_BYTES: usize = 128 << 20;
-/// Total memory for caching the last bytes written to each partial blob. Clients that read a blob while it is being
-/// downloaded get those bytes without a disk read.
+/// Total memory for caching the last bytes written to each partial blob, so that followers need no disk read.
 const TAILS_BYTES: usize = 32 << 20;
 /// Maximum number of idle buffers in the pool. Sending a blob to another node uses about this many buffers, and may
 /// free them all at once.
@@ -216,7 +215,7 @@ mod tests {
         let place = first.as_ptr();
         let part = first.slice(10..20);
         drop(first);
-        assert!(buffers.idle().is_empty(), "a slice keeps its buffer");
+        assert!(buffers.idle().is_empty(), "a buffer must not be reused while a slice of it exists");
         assert_eq!(part, [1; 10].as_slice());
         drop(part);
         let again = chunk(&buffers, 300 << 10, 2);

@@ -22,7 +22,7 @@ use crate::blob::{
 };
 
 /// Chunks up to this size are read on the caller's thread if they are in memory, which is cheaper than switching to a
-/// blocking thread. No chunk of a partial blob is larger, so that many concurrent downloads use little memory.
+/// blocking thread. No chunk of a partial blob is larger, so that many concurrent fills use little memory.
 const INLINE_BYTES: u64 = 256 << 10;
 /// A caller that holds this many chunks and asks for more fills a window of its own, as QUIC does. Small chunks would
 /// not reduce its memory.

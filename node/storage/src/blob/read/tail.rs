@@ -1,6 +1,5 @@
 //! Caches the most recently written bytes of a partial blob (its *tail*), so that readers close behind the writer need
-//! not read the disk. All tails share one memory budget, which bounds their total size however many downloads are
-//! running.
+//! not read the disk. All tails share one memory budget, which bounds their total size however many fills are running.
 
 use std::collections::VecDeque;
 
@@ -71,7 +70,11 @@ mod tests {
         assert_eq!(tail.get(0, 10), None);
         assert_eq!(tail.get((1 << 20) + 5, (1 << 20) + 8).unwrap(), [1; 3].as_slice());
         assert_eq!(tail.get((3 << 20) - 4, 3 << 20).unwrap(), [2; 4].as_slice());
-        assert_eq!(tail.get((2 << 20) - 4, (2 << 20) + 4).unwrap(), [1; 4].as_slice(), "up to the chunk's end");
+        assert_eq!(
+            tail.get((2 << 20) - 4, (2 << 20) + 4).unwrap(),
+            [1; 4].as_slice(),
+            "a read must stop at the chunk's end"
+        );
         assert_eq!(tail.get(3 << 20, 4 << 20), None);
         tail.clear();
         assert_eq!(tail.get(2 << 20, 3 << 20), None);
@@ -87,6 +90,6 @@ mod tests {
         assert!((1..100).contains(&chunks(&tails)));
         tails[0].clear();
         tails[99].push(0, &part, &buffers);
-        assert!(tails[99].get(0, 1).is_some(), "what one gives back another may have");
+        assert!(tails[99].get(0, 1).is_some(), "memory that one tail frees must be available to another");
     }
 }

@@ -22,7 +22,10 @@ async fn blobs_added_or_removed_during_the_scan_are_counted_correctly() {
 
     let registry = &mut Registry::default();
     let store = BlobStore::open_uncounted(host(&disk), config(), Arc::new(AlwaysEvictable), registry).await.unwrap();
-    assert!(store.is_complete(&sha256(&old[49])).await.unwrap(), "the disk says so");
+    assert!(
+        store.is_complete(&sha256(&old[49])).await.unwrap(),
+        "a blob must be found on disk before the scan reaches it"
+    );
     let mut found = Vec::new();
     for byte in 0..=u8::MAX {
         if byte == 128 {

@@ -22,7 +22,7 @@ async fn warm(disk: &MemoryDisk, bytes: &Bytes) -> BlobStore {
 /// Returns the bytes that the reader yields before it fails.
 async fn read_until_error(mut reader: BlobReader) -> Vec<u8> {
     let mut bytes = Vec::new();
-    while let Ok(chunk) = reader.chunk().await.expect("the read fails before its end") {
+    while let Ok(chunk) = reader.chunk().await.expect("the read must fail before its end") {
         bytes.extend_from_slice(&chunk);
     }
     bytes

@@ -20,9 +20,9 @@ async fn idle_partials_are_evicted_one_at_a_time_and_only_if_that_helps() {
     }
     let full = store.begin(&digest(9), ByteLen::mib(101)).await;
     assert!(matches!(full, Err(StorageError::Full { .. })));
-    assert_eq!(store.usage().used, ByteLen::mib(60), "what can never fit costs nobody anything");
+    assert_eq!(store.usage().used, ByteLen::mib(60), "a blob larger than the disk must not evict anything");
     drop(store.begin(&digest(9), ByteLen::mib(50)).await.unwrap());
-    assert_eq!(store.usage().used, ByteLen::mib(40), "one was enough");
+    assert_eq!(store.usage().used, ByteLen::mib(40), "only one partial file must be evicted");
 }
 
 #[tokio::test]
@@ -78,7 +78,7 @@ async fn a_blob_that_is_damaged_twice_is_quarantined_and_counted_once() {
         assert!(matches!(read(open_complete(&store, &digest).await).await, Err(StorageError::Quarantined { .. })));
         assert_eq!((store.usage().quarantined, store.usage().used), (1, ByteLen(bytes.len() as u64)));
         let again = open(&disk).await.usage();
-        assert_eq!((again.quarantined, again.used), (1, ByteLen(bytes.len() as u64)), "books and disk agree");
+        assert_eq!((again.quarantined, again.used), (1, ByteLen(bytes.len() as u64)), "the usage must match the disk");
     }
 }
 
@@ -94,7 +94,10 @@ async fn a_damaged_blob_that_cannot_be_moved_is_still_counted_but_not_served() {
     assert!(matches!(read(open_complete(&store, &digest).await).await, Err(StorageError::Quarantined { .. })));
     assert!(is_absent(&store, &digest).await);
     assert_eq!((store.usage().blobs, store.usage().quarantined), (1, 0));
-    assert!(matches!(fill(&store, &bytes).await, Err(StorageError::Io { .. })), "its place is taken");
+    assert!(
+        matches!(fill(&store, &bytes).await, Err(StorageError::Io { .. })),
+        "a fill must fail while the damaged file cannot be moved"
+    );
     disk.heal();
     assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
     assert_eq!((store.usage().blobs, store.usage().quarantined), (1, 1));
@@ -113,11 +116,15 @@ async fn unreadable_files_are_rebuilt_or_quarantined_unless_the_error_is_tempora
 
     disk.make_unreadable(&outboard, EIO);
     disk.make_immovable(&outboard.with_extension("pieces.tmp"));
-    assert_eq!(read(open_complete(&open(&disk).await, &digest).await).await.unwrap(), bytes, "nothing can be written");
+    assert_eq!(
+        read(open_complete(&open(&disk).await, &digest).await).await.unwrap(),
+        bytes,
+        "the blob must be readable even if its outboard cannot be replaced"
+    );
     disk.heal();
     disk.make_unreadable(&outboard, EIO);
     assert_eq!(read(open_complete(&open(&disk).await, &digest).await).await.unwrap(), bytes);
-    assert!(disk.open(&outboard).unwrap().read_at(0, &mut [0]).is_ok(), "a new file took its place");
+    assert!(disk.open(&outboard).unwrap().read_at(0, &mut [0]).is_ok(), "the unreadable outboard must be replaced");
 
     disk.make_unreadable(&outboard, EIO);
     disk.make_unreadable(&data, EMFILE);

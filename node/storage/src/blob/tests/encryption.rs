@@ -102,7 +102,7 @@ async fn blobs_and_ranges_of_every_length_read_back_and_no_file_shows_them() {
         }
     }
     drop(fill(&open_with(&disk, &[], &[]).await, &marked(100)).await.unwrap());
-    assert!(shows_marker(&disk), "the search finds a plain blob");
+    assert!(shows_marker(&disk), "the search must find the marker in a plain blob");
 }
 
 #[tokio::test]
@@ -228,7 +228,10 @@ async fn conversion_disturbs_no_reader_and_leaves_exactly_the_new_keys() {
         assert_eq!((store.usage().blobs, store.usage().used), (1, ByteLen(bytes.len() as u64)));
     }
     disk.set_free(P as u64);
-    assert!(!protect(&store, &digest, &[1]).await.unwrap(), "there is no room for a second copy");
+    assert!(
+        !protect(&store, &digest, &[1]).await.unwrap(),
+        "a conversion must not succeed without room for a second copy"
+    );
 }
 
 /// A repository without a key may have just pushed the blob, and not linked it yet.

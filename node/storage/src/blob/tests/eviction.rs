@@ -110,9 +110,9 @@ proptest! {
             let goal = EvictionGoal::Percent(percent);
             let before = store.usage();
             let dry_run = store.evict(EvictionRequest { is_dry_run: true, ..request_for(goal) }).await.unwrap();
-            prop_assert_eq!(store.usage(), before, "a rehearsal removes nothing");
+            prop_assert_eq!(store.usage(), before, "a dry run must remove nothing");
             let evicted = store.evict(request_for(goal)).await.unwrap();
-            prop_assert_eq!(evicted, dry_run, "and says what will go");
+            prop_assert_eq!(evicted, dry_run, "the dry run must predict the eviction");
             prop_assert_eq!(evicted.bytes(), before.used.0 - store.usage().used.0);
             let max_bytes = MAX / 100 * u64::from(percent);
             prop_assert_eq!(evicted.end == EvictionEnd::Reached, store.usage().used.0 <= max_bytes);
@@ -136,7 +136,7 @@ async fn eviction_is_due_above_the_high_watermark_and_stops_at_the_low_one() {
         assert!(pull(&store, &content(200, n)).await);
         advance_past_reuse_window().await;
     }
-    assert!(!store.is_above_high_watermark().await.unwrap(), "at it is not above it");
+    assert!(!store.is_above_high_watermark().await.unwrap(), "usage at the watermark must not count as above it");
     assert!(pull(&store, &content(1, 99)).await);
     assert!(store.is_above_high_watermark().await.unwrap());
     advance_past_reuse_window().await;
@@ -158,7 +158,7 @@ async fn eviction_respects_minimum_age_selection_and_time_limit() {
     }
     let everything = || request_for(EvictionGoal::Everything);
     let evicted = store.evict(everything()).await.unwrap();
-    assert_eq!((evicted.blobs(), evicted.end), (0, EvictionEnd::Reached), "all of it is young");
+    assert_eq!((evicted.blobs(), evicted.end), (0, EvictionEnd::Reached), "recently used blobs must not be evicted");
     advance_past_reuse_window().await;
     let named = [sha256(&blobs[1]), sha256(&blobs[3]), sha256(b"not here"), sha256(&blobs[1])];
     let among: BlobSelection = Arc::new(move |show| named.chunks(3).for_each(&mut *show));
@@ -172,7 +172,11 @@ async fn eviction_respects_minimum_age_selection_and_time_limit() {
     assert_eq!((evicted.blobs(), evicted.end), (1, EvictionEnd::Reached));
     let hasty = |len| EvictionRequest { time_limit: Duration::ZERO, ..request_for(EvictionGoal::Freed(ByteLen(len))) };
     let evicted = store.evict(hasty(101)).await.unwrap();
-    assert_eq!((evicted.blobs(), evicted.end), (1, EvictionEnd::OutOfTime), "each go gets somewhere");
+    assert_eq!(
+        (evicted.blobs(), evicted.end),
+        (1, EvictionEnd::OutOfTime),
+        "a run without time must still evict one blob"
+    );
     assert_eq!(store.evict(hasty(101)).await.unwrap().end, EvictionEnd::NothingLeft);
 }
 
@@ -189,7 +193,11 @@ async fn a_flood_of_new_blobs_does_not_evict_a_blob_used_twice() {
     }
     let patient = || EvictionRequest { prefers_used_once: true, ..request_for(EvictionGoal::Percent(30)) };
     let evicted = store.evict(patient()).await.unwrap();
-    assert_eq!((evicted.blobs(), evicted.end), (0, EvictionEnd::OutOfTime), "what may go has just come");
+    assert_eq!(
+        (evicted.blobs(), evicted.end),
+        (0, EvictionEnd::OutOfTime),
+        "eviction must wait for the new blobs that were used once"
+    );
     advance_past_reuse_window().await;
     assert_eq!(store.evict(patient()).await.unwrap().replicas, BlobTotals { blobs: 4, bytes: 800 });
     assert!(is_stored(&store, &often).await);

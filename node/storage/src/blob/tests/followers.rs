@@ -127,7 +127,11 @@ async fn stalled_readers_hold_bounded_memory_and_do_not_block_others() {
     let second = stalled.chunk().await.unwrap().unwrap();
     assert_eq!((first.len(), second.len()), (P, 32 << 10));
     drop((first, second));
-    assert_eq!(consume_chunk(&mut stalled).await, P - (32 << 10), "it takes again");
+    assert_eq!(
+        consume_chunk(&mut stalled).await,
+        P - (32 << 10),
+        "a reader that drops its chunks must get large ones again"
+    );
     drop(stalled);
 
     // Each stalled reader holds one chunk. Once the buffer budget is used up, further readers get small chunks.
@@ -140,7 +144,11 @@ async fn stalled_readers_hold_bounded_memory_and_do_not_block_others() {
     let sizes: Vec<usize> = held.iter().map(|(_, chunk)| chunk.len()).collect();
     assert_eq!(sizes.iter().filter(|&&len| len == P).count(), 128);
     assert_eq!(sizes.iter().filter(|&&len| len == 32 << 10).count(), 72);
-    assert_eq!(read(open_complete(&store, &digest).await).await.unwrap(), bytes, "an honest client goes on");
+    assert_eq!(
+        read(open_complete(&store, &digest).await).await.unwrap(),
+        bytes,
+        "stalled readers must not block another reader"
+    );
     drop(held);
-    assert_eq!(consume_chunk(&mut open_complete(&store, &digest).await).await, P, "and the budget is given back");
+    assert_eq!(consume_chunk(&mut open_complete(&store, &digest).await).await, P, "the memory budget must be released");
 }

@@ -72,7 +72,7 @@ async fn a_flood_of_blobs_pulled_once_displaces_none_that_was_pulled_twice() {
     assert!(pull(&store, &used_twice).await);
     for seed in 2..40 {
         advance_past_reuse_window().await;
-        assert!(pull(&store, &content(200, seed)).await, "a flood is kept as far as there is room");
+        assert!(pull(&store, &content(200, seed)).await, "each blob of the flood must be stored");
         assert!(store.usage().used <= ByteLen(1000));
         assert!(is_stored(&store, &used_twice).await, "{seed}");
     }
@@ -84,15 +84,19 @@ async fn a_flood_of_blobs_pulled_once_displaces_none_that_was_pulled_twice() {
 
     let newcomer = content(700, 50);
     for _ in 0..3 {
-        assert!(!pull(&store, &newcomer).await, "asked for once, by a burst");
+        assert!(!pull(&store, &newcomer).await, "a burst must count as one request");
     }
-    assert!(is_stored(&store, &used_twice).await && store.usage().blobs == 3, "and nothing went for it");
+    assert!(is_stored(&store, &used_twice).await && store.usage().blobs == 3, "a refused blob must not evict anything");
     assert_eq!(metric(&registry, "flotilla_storage_admission_refused_total"), 3);
     advance_past_reuse_window().await;
-    assert!(pull(&store, &newcomer).await, "asked for again");
+    assert!(pull(&store, &newcomer).await, "a blob that is requested again must be stored");
     assert!(!is_stored(&store, &used_twice).await);
-    assert_eq!(metric(&registry, "flotilla_storage_protected_bytes"), 700, "it has proven itself already");
-    assert!(!pull(&store, &content(1001, 51)).await, "larger than all there is");
+    assert_eq!(
+        metric(&registry, "flotilla_storage_protected_bytes"),
+        700,
+        "a blob that was requested twice must be protected at once"
+    );
+    assert!(!pull(&store, &content(1001, 51)).await, "a blob larger than the store must be refused");
     assert!(is_stored(&store, &newcomer).await);
 }
 
@@ -145,7 +149,7 @@ async fn blobs_being_read_or_written_or_just_added_are_not_evicted() {
     let mut writer = store.begin(&sha256(&content(300, 3)), ByteLen(300)).await.unwrap();
     assert!(is_stored(&store, &pinned).await && !is_stored(&store, &young).await);
     writer.write(content(300, 3).slice(..100)).await.unwrap();
-    assert!(!pull(&store, &content(400, 4)).await, "one is read, one is written");
+    assert!(!pull(&store, &content(400, 4)).await, "blobs that are being read or written must not be evicted");
     assert_eq!(read(reader).await.unwrap(), pinned);
     advance_past_reuse_window().await;
     assert!(pull(&store, &content(400, 4)).await);
@@ -165,12 +169,12 @@ async fn a_blob_that_cannot_be_fetched_again_is_not_evicted() {
     assert!(pull(&store, &content(600, 3)).await);
     assert!(is_stored(&store, &only).await && !is_stored(&store, &other).await);
     advance_past_reuse_window().await;
-    assert!(!pull(&store, &content(601, 4)).await, "it is the older one, and stays");
+    assert!(!pull(&store, &content(601, 4)).await, "a blob that cannot be fetched again must not be evicted");
     advance_past_reuse_window().await;
-    assert!(!pull(&store, &content(601, 4)).await, "whoever asks");
+    assert!(!pull(&store, &content(601, 4)).await, "a repeated request must not evict that blob either");
     kept.0.lock().unwrap().clear();
     tokio::time::advance(Duration::from_secs(600)).await;
-    assert!(pull(&store, &content(700, 5)).await, "a rule came back, and it is looked at again");
+    assert!(pull(&store, &content(700, 5)).await, "a blob must become evictable once it can be fetched again");
     assert!(!is_stored(&store, &only).await);
 }
 
@@ -188,7 +192,7 @@ async fn low_free_space_or_few_free_inodes_cause_eviction() {
     advance_past_reuse_window().await;
     disk.set_inodes(1023);
     assert!(pull(&store, &content(50, 4)).await);
-    assert_eq!(store.usage().blobs, 2, "one went for its names");
+    assert_eq!(store.usage().blobs, 2, "a blob must be evicted to free inodes");
 }
 
 #[tokio::test(start_paused = true)]
@@ -208,7 +212,7 @@ async fn a_reduced_budget_is_enforced_at_the_next_fill() {
     assert_eq!(store.usage().used, ByteLen(800));
     pull(&store, &content(100, 9)).await;
     assert!(store.usage().used <= ByteLen(500), "{:?}", store.usage());
-    assert!(store.usage().used >= ByteLen(400), "and no more went than had to");
+    assert!(store.usage().used >= ByteLen(400), "no more must be evicted than needed");
 }
 
 /// Pulls the blobs through a store that is too small for all of them, ignoring disk failures.
@@ -281,7 +285,7 @@ proptest! {
                     prop_assert!(read(reader).await.unwrap() == bytes);
                 }
                 for (bytes, _) in &pins {
-                    prop_assert!(is_stored(&store, bytes).await, "a pinned blob went");
+                    prop_assert!(is_stored(&store, bytes).await, "a pinned blob must not be evicted");
                 }
                 let files: u64 = metric(&registry, "flotilla_storage_protected_bytes");
                 prop_assert!(files <= store.usage().used.0);
@@ -315,14 +319,14 @@ async fn edge_copies_are_evicted_first_and_no_more_than_needed() {
         advance_past_reuse_window().await;
     }
     assert!(pull(&store, &content(300, 200)).await);
-    assert!(!is_stored(&store, &blobs[1]).await, "the older one that others keep");
+    assert!(!is_stored(&store, &blobs[1]).await, "the older edge copy must be evicted first");
     for n in [0, 2, 3] {
         assert!(is_stored(&store, &blobs[n]).await, "{n}");
     }
     advance_past_reuse_window().await;
     assert!(pull(&store, &content(400, 201)).await);
-    assert!(!is_stored(&store, &blobs[3]).await, "the other");
-    assert!(!is_stored(&store, &blobs[0]).await, "and then the oldest");
+    assert!(!is_stored(&store, &blobs[3]).await, "the other edge copy must be evicted next");
+    assert!(!is_stored(&store, &blobs[0]).await, "the oldest blob must be evicted after the edge copies");
 }
 
 #[tokio::test(start_paused = true)]
@@ -341,11 +345,11 @@ async fn a_replica_may_use_free_space_or_that_of_edge_copies_but_leaves_a_margin
     // A twentieth of the budget must stay free.
     assert!(fits(50).await && fits(51).await && fits(350).await);
     assert!(!fits(351).await);
-    assert!(is_stored(&store, &spare).await, "asking removes nothing");
+    assert!(is_stored(&store, &spare).await, "checking for room must not evict anything");
     assert!(pull(&store, &content(350, 3)).await);
     assert!(is_stored(&store, &kept).await && !is_stored(&store, &spare).await);
     let leaving = store.hide(&sha256(&kept)).await.unwrap().unwrap();
-    assert!(!store.is_complete(&sha256(&kept)).await.unwrap(), "hidden");
+    assert!(!store.is_complete(&sha256(&kept)).await.unwrap(), "a hidden blob must not count as complete");
     drop(leaving);
     assert!(store.is_complete(&sha256(&kept)).await.unwrap());
 }
@@ -361,9 +365,12 @@ async fn retained_blobs_are_not_evicted() {
     }
     store.set_retained([sha256(&guarded)].into());
     assert!(pull(&store, &content(300, 3)).await);
-    assert!(is_stored(&store, &guarded).await && !is_stored(&store, &other).await, "the older one stays");
+    assert!(
+        is_stored(&store, &guarded).await && !is_stored(&store, &other).await,
+        "the retained blob must stay although it is older"
+    );
     advance_past_reuse_window().await;
-    assert!(!pull(&store, &content(500, 4)).await, "there is nothing else to take the room of");
+    assert!(!pull(&store, &content(500, 4)).await, "a new blob must be refused rather than evict a retained one");
     assert!(is_stored(&store, &guarded).await);
     assert!(store.is_retained(&sha256(&guarded)) && !store.is_retained(&sha256(&other)));
 }

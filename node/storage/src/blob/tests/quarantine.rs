@@ -128,7 +128,11 @@ async fn what_an_earlier_run_left_in_the_quarantine_comes_back_without_a_request
     }
     let store = open_durable(&disk).await;
     watch_for(&store, Duration::from_secs(3_600)).await;
-    assert_eq!((store.usage().blobs, store.usage().quarantined), (0, 20), "no age or number is a reason to delete");
+    assert_eq!(
+        (store.usage().blobs, store.usage().quarantined),
+        (0, 20),
+        "quarantined files must not be deleted for their age or number"
+    );
     disk.heal();
     watch_for(&store, Duration::from_secs(900)).await;
     assert_eq!((store.usage().blobs, store.usage().quarantined, store.take_damaged().restored.len()), (20, 0, 20));

@@ -32,7 +32,7 @@ async fn an_upload_resumes_after_a_restart_and_becomes_a_blob() {
         assert_eq!(size, ByteLen(len as u64));
         assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
         assert_eq!(read(open_complete(&store, &sha256(&bytes)).await).await.unwrap(), bytes);
-        assert_eq!(store.usage().used, ByteLen(len as u64), "the books are settled");
+        assert_eq!(store.usage().used, ByteLen(len as u64), "only the blob must count as used space");
     }
 }
 
@@ -81,7 +81,10 @@ async fn an_upload_that_does_not_fit_is_refused_and_leaves_nothing() {
     assert!(matches!(push(&store, &content(101 * P, 2)).await, Err(UploadError::Full)));
     assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));
     disk.set_size(10 << 20);
-    assert!(matches!(push(&store, &content(10 * P, 2)).await, Err(UploadError::Full)), "the reserve is left alone");
+    assert!(
+        matches!(push(&store, &content(10 * P, 2)).await, Err(UploadError::Full)),
+        "an upload must not use the disk's reserve"
+    );
     push(&store, &content(8 * P, 2)).await.unwrap();
 }
 
@@ -128,7 +131,7 @@ async fn power_loss_at_any_step_loses_no_acknowledged_bytes() {
         match store.find(&digest).await.unwrap() {
             BlobLookup::Complete(reader) => assert_eq!(read(reader).await.unwrap(), bytes, "step {step}"),
             _ => {
-                assert!(!published, "step {step}: lost");
+                assert!(!published, "step {step}: a published blob was lost");
                 if let Some(id) = id
                     && acknowledged > 0
                 {
@@ -150,7 +153,7 @@ async fn an_idle_upload_expires() {
     let id = store.start_upload(Vec::new()).await.unwrap();
     drop(send(&store, id, &content(P, 1)).await.unwrap());
     tokio::time::sleep(Duration::from_secs(3_500)).await;
-    drop(store.upload(id).await.expect("somebody may still go on"));
+    drop(store.upload(id).await.expect("the upload must not expire early"));
     tokio::time::sleep(Duration::from_secs(3_700)).await;
     assert!(matches!(store.upload(id).await, Err(UploadError::Unknown)));
     assert_eq!((file_count(&disk, "uploads"), store.usage().used), (0, ByteLen(0)));

@@ -1,4 +1,4 @@
-//! Commits an upload as a complete blob. The steps are the same as for a download (see `blob/store.rs`): sync the piece
+//! Commits an upload as a complete blob. The steps are the same as for a fill (see `blob/store.rs`): sync the piece
 //! hashes and the data, rename both files, then sync the folder. Concurrent uploads of the same blob leave one copy.
 
 use std::{
@@ -25,7 +25,7 @@ use super::{
     workers::UploadWorkers,
 };
 
-/// How long an upload waits for a download or a deletion of the same blob to finish.
+/// How long an upload waits for a fill or a deletion of the same blob to finish.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -120,7 +120,7 @@ impl UploadCommit {
         inner.release_upload_reservation(&self.reservation);
         inner.count_added(digest, len);
         if inner.space().idle_partials.remove(digest).is_some() {
-            // An interrupted download of the same blob left a partial file, which is no longer needed.
+            // An interrupted fill of the same blob left a partial file, which is no longer needed.
             inner.discard(&inner.layout.partial(digest));
         }
         inner.record_completed(&blob, false);

@@ -261,7 +261,7 @@ mod tests {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(disk.memory.steps(), 2, "an early sync");
+        assert_eq!(disk.memory.steps(), 2, "a background sync must have been attempted");
         work.sync().unwrap_err();
     }
 }

@@ -18,7 +18,7 @@ use crate::blob::StorageError;
 pub(in crate::blob) const SYNC_INTERVAL_BYTES: u64 = 8 << 20;
 
 /// The least number of seconds between two background syncs of a blob that is being read while it is written. Its
-/// readers do not wait for the final sync, but each earlier sync takes processor time from their download.
+/// readers do not wait for the final sync, but each earlier sync takes processor time from its fill.
 pub(in crate::blob) const STREAMING_SYNC_INTERVAL_S: u32 = 3;
 
 #[derive(Default)]

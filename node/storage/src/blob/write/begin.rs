@@ -51,8 +51,8 @@ impl Inner {
                 space.reserved_bytes = space.reserved_bytes.saturating_sub(len);
                 space.unwritten_bytes = space.unwritten_bytes.saturating_sub(len);
                 match earlier_partial {
-                    // The partial file is from an earlier download. Put it back on the list of idle files, so that it
-                    // can still be resumed or evicted.
+                    // The partial file is from an earlier fill. Put it back on the list of idle files, so that it can
+                    // still be resumed or evicted.
                     Some(existing_bytes) => drop(space.idle_partials.insert(digest, existing_bytes)),
                     None => {
                         drop(space);
@@ -98,13 +98,13 @@ impl Inner {
             return Ok((data, journal, content));
         }
         if earlier_partial {
-            // The earlier download may have been encrypted while this one is not, or the reverse.
+            // The earlier fill may have been encrypted while this one is not, or the reverse.
             layout::remove(disk, &paths.clone().encrypted(recipients.is_empty()).data)?;
         }
         let data = self.create_data(&paths.data, recipients).map_err(io_error("create", &paths.data))?;
         let journal = disk.create(&paths.pieces).map_err(io_error("create", &paths.pieces))?;
         let folder = self.layout.partials();
-        // Sync the folder, so that the new files survive a power loss. Otherwise an interrupted download could not be
+        // Sync the folder, so that the new files survive a power loss. Otherwise an interrupted fill could not be
         // resumed, even if its data had been synced.
         disk.sync_dir(&folder).map_err(io_error("sync", &folder))?;
         Ok((data, journal, Vec::new()))

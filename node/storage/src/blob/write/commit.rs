@@ -94,8 +94,7 @@ impl Inner {
             }
         }
         if placed.is_err() && was_absent {
-            // The blob was never reported as complete, so it is safe to remove its files. The next download starts
-            // over.
+            // The blob was never reported as complete, so it is safe to remove its files. The next fill starts over.
             for path in [&to.data, &to.pieces] {
                 if let Err(error) = layout::remove(disk, path) {
                     tracing::warn!(path = %path.display(), %error, "failed to delete a blob that could not be committed");

@@ -91,7 +91,7 @@ pub(in crate::blob) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Opt
     }
 }
 
-/// Keeps the intact beginning of a partial download, and cuts off the rest.
+/// Keeps the intact beginning of a partial blob, and cuts off the rest.
 ///
 /// `data` is the partial file. `journal` is the file with the hashes of its pieces, and `content` holds that file's
 /// bytes. Both files are truncated at the first piece that does not match its hash.

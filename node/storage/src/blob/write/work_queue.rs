@@ -18,7 +18,7 @@ use crate::blob::{StorageError, integrity::pieces::BlobChunk};
 
 /// Maximum bytes in a queue. A writer waits while the queue is full, and is woken when it is half empty.
 ///
-/// This is also the memory limit per writer, so 32 concurrent downloads take 64 MiB. Each writer has two queues, for
+/// This is also the memory limit per writer, so 32 concurrent fills take 64 MiB. Each writer has two queues, for
 /// writing and for hashing, but both refer to the same buffers.
 const MAX_QUEUED_BYTES: usize = 2 << 20;
 /// Maximum number of chunks in a queue. Limiting the bytes is not enough, because a tiny chunk may keep a large network
@@ -308,7 +308,7 @@ mod tests {
         assert_eq!(
             usize::from(sent) * MAX_CHUNK_BYTES,
             MAX_QUEUED_BYTES,
-            "the queue is full while the worker stands still"
+            "the queue must accept exactly its limit while the worker is blocked"
         );
         for _ in 0..sent {
             gate.send(()).unwrap();

@@ -308,7 +308,7 @@ impl PartialWriter {
         }
     }
 
-    /// Returns the offset of the first missing byte, where an interrupted download resumes.
+    /// Returns the offset of the first missing byte, where an interrupted fill resumes.
     pub fn resume_at(&self) -> u64 {
         self.accepted_bytes
     }

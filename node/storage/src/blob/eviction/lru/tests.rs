@@ -40,23 +40,31 @@ fn blobs_used_once_are_evicted_first_and_never_displace_blobs_used_twice() {
     for n in 1..=4 {
         uses.insert_completed(&digest(n), 100, false, 1000 + u32::from(n));
     }
-    assert_eq!(uses.record_use(&digest(1), 1030), None, "of the same burst");
-    assert_eq!(uses.record_use(&digest(1), 1061), Some(true), "a second use is remembered");
+    assert_eq!(uses.record_use(&digest(1), 1030), None, "a use in the same burst must not count");
+    assert_eq!(uses.record_use(&digest(1), 1061), Some(true), "a later use must count");
     assert_eq!(uses.record_use(&digest(1), 1062), None);
     let none = HashSet::new();
     let (victims, enough) = uses.victims(bytes(150), false, 400, &none, 2000, 100);
     assert_eq!(
         (digests_of(&victims), enough),
         (vec![digest(2), digest(3)], true),
-        "the oldest, and no more than needed"
+        "the oldest blobs must be chosen, and no more than needed"
     );
     let (victims, enough) = uses.victims(bytes(301), false, 400, &none, 2000, 100);
     assert_eq!((digests_of(&victims), enough), (vec![digest(2), digest(3), digest(4)], false));
     let (victims, enough) = uses.victims(bytes(301), true, 400, &none, 2000, 100);
-    assert_eq!((victims.last().unwrap().digest, enough), (digest(1), true), "what comes back may displace it");
+    assert_eq!(
+        (victims.last().unwrap().digest, enough),
+        (digest(1), true),
+        "a repeated request may displace a protected blob"
+    );
     let pinned = HashSet::from([digest(2)]);
     assert_eq!(digests_of(&uses.victims(bytes(100), false, 400, &pinned, 2000, 100).0), [digest(3)]);
-    assert_eq!(digests_of(&uses.victims(bytes(300), false, 400, &none, 1007, 100).0), [digest(2)], "young ones stay");
+    assert_eq!(
+        digests_of(&uses.victims(bytes(300), false, 400, &none, 1007, 100).0),
+        [digest(2)],
+        "recently used blobs must not be chosen"
+    );
     let blobs = Shortfall { bytes: 0, blobs: 2 };
     assert_eq!(uses.victims(blobs, false, 400, &none, 2000, 100).0.len(), 2);
 }
@@ -73,10 +81,10 @@ fn a_later_request_counts_as_a_repeat_but_a_burst_does_not() {
     uses.insert_completed(&digest(2), 100, false, 1000);
     uses.record_evicted(&digest(2));
     assert!(!uses.is_repeat_request(&digest(2), 1059));
-    assert!(uses.is_repeat_request(&digest(2), 1060), "an evicted one was used once");
+    assert!(uses.is_repeat_request(&digest(2), 1060), "an evicted blob's use must be remembered");
     uses.insert_completed(&digest(2), 100, true, 1060);
     assert_eq!(uses.class(&digest(2)), Some(LruClass::Protected));
-    assert!(!uses.is_repeat_request(&digest(2), 9999), "it is here");
+    assert!(!uses.is_repeat_request(&digest(2), 9999), "a request for a stored blob must not count as a repeat");
 }
 
 #[test]
@@ -139,7 +147,7 @@ impl Model {
     fn pull(&mut self, n: u16, now_s: u32) {
         match self.take(n) {
             Some((used_s, _)) if now_s - used_s >= WINDOW_S => self.protected.push((n, now_s)),
-            Some(_) => unreachable!("asked below"),
+            Some(_) => unreachable!("the caller must skip uses within the window"),
             None => self.probation.push((n, now_s)),
         }
     }
@@ -188,7 +196,7 @@ proptest! {
                     let held = uses.lists.iter().map(|list| list.bytes).sum();
                     let (victims, enough) = uses.victims(bytes(need), comes_back, held, &HashSet::new(), now_s, 1000);
                     let protected = victims.iter().any(|victim| victim.class == LruClass::Protected);
-                    prop_assert!(comes_back || !protected, "once-pulled content displaced what is protected");
+                    prop_assert!(comes_back || !protected, "a blob pulled once must not displace a protected blob");
                     prop_assert!(uses.protected_bytes() <= held / 100 * 80);
                     prop_assert_eq!((digests_of(&victims), enough), model.victims(need, comes_back, now_s));
                     for victim in victims {
@@ -232,5 +240,5 @@ fn paging_returns_each_remaining_blob_once() {
     }
     let stays: Vec<Digest> = (1..=20).filter(|n| !gone.contains(n)).map(digest).collect();
     assert_eq!(seen, stays);
-    assert_eq!(uses.page(1_000, 3), (vec![], None), "what is left of a longer list");
+    assert_eq!(uses.page(1_000, 3), (vec![], None), "a page beyond the end must be empty");
 }
