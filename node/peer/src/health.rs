@@ -14,7 +14,7 @@ pub struct HealthSample {
     pub disk_full: bool,
     /// Whether the node is about to stop, so that other nodes should be preferred.
     pub draining: bool,
-    /// The highest cluster version that the node supports.
+    /// The highest level that the node supports.
     pub level: u16,
     /// Milliseconds since the node last heard from a leader, measured at the time in `clock`.
     pub leader_heard_ms: u64,

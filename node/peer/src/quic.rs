@@ -69,7 +69,7 @@ pub struct QuicParts {
     pub config: PeerConfig,
     pub identity: NodeIdentity,
     pub boot: BootId,
-    /// The highest cluster version that this build supports.
+    /// The highest level that this build supports.
     pub level: u16,
     pub metrics: PeerMetrics,
 }

@@ -147,8 +147,8 @@ mod tests {
         let others: Vec<_> = (2..2 + MAX_CONCURRENT - RESERVED_FOR_MEMBERS)
             .map(|n| stranger(format!("10.0.0.{n}").parse().unwrap()).unwrap())
             .collect();
-        assert!(stranger("10.0.1.1".parse().unwrap()).is_none(), "the room is full");
-        assert!(limiter.admit(one, true).is_some(), "members have places of their own");
+        assert!(stranger("10.0.1.1".parse().unwrap()).is_none(), "a stranger must be refused at the total limit");
+        assert!(limiter.admit(one, true).is_some(), "slots must remain for members");
         drop(others);
         assert!(stranger("10.0.1.1".parse().unwrap()).is_some());
         tokio::time::advance(WINDOW).await;

@@ -147,15 +147,18 @@ mod tests {
         assert!(!has_reduced_window(&simulate_traffic(80, |_| 82, 50).0));
         assert!(
             !has_reduced_window(&simulate_traffic(80, |packet| if packet % 50 > 40 { 150 } else { 82 }, 50).0),
-            "some are late"
+            "a few late packets must not count as queueing"
         );
     }
 
     #[test]
     fn frequent_losses_queueing_or_a_short_path_reduce_the_window() {
-        assert!(has_reduced_window(&simulate_traffic(80, |_| 82, 15).0), "too many");
-        assert!(has_reduced_window(&simulate_traffic(80, |packet| 80 + packet / 100, 50).0), "a queue grows");
-        assert!(has_reduced_window(&simulate_traffic(2, |_| 2, 50).0), "within a region");
+        assert!(has_reduced_window(&simulate_traffic(80, |_| 82, 15).0), "frequent losses must reduce the window");
+        assert!(
+            has_reduced_window(&simulate_traffic(80, |packet| 80 + packet / 100, 50).0),
+            "losses with a growing queue must reduce the window"
+        );
+        assert!(has_reduced_window(&simulate_traffic(2, |_| 2, 50).0), "losses on a short path must reduce the window");
     }
 
     #[test]

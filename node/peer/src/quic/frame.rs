@@ -41,7 +41,7 @@ pub(super) struct Hello {
     pub(super) epoch: Epoch,
     pub(super) node: NodeId,
     pub(super) boot: BootId,
-    /// The highest cluster version that the sender supports.
+    /// The highest level that the sender supports.
     pub(super) level: u16,
     pub(super) class: WireClass,
     pub(super) payload: Bytes,

@@ -164,7 +164,7 @@ mod tests {
         };
         let mut open: Vec<_> = (0..MAX_UNVALIDATED).map(|_| begin().unwrap()).collect();
         assert!(matches!(gate.check(ONE, false), HandshakeDecision::Retry));
-        assert!(matches!(gate.check(ONE, true), HandshakeDecision::Accept(_)), "a proven address goes on");
+        assert!(matches!(gate.check(ONE, true), HandshakeDecision::Accept(_)), "a validated address must be accepted");
         open.pop();
         assert!(begin().is_some());
     }
@@ -182,9 +182,9 @@ mod tests {
                 open.push(half_open);
                 own += 1;
             }
-            assert!(own <= MAX_PER_ADDRESS, "{own} of one address");
+            assert!(own <= MAX_PER_ADDRESS, "one address must not get {own} slots");
         }
-        assert_eq!(open.len(), MAX_HALF_OPEN - RESERVED_FOR_MEMBERS, "strangers have no more");
+        assert_eq!(open.len(), MAX_HALF_OPEN - RESERVED_FOR_MEMBERS, "strangers must not get the members' slots");
         assert!(matches!(gate.check(address(4), true), HandshakeDecision::Refuse));
         assert!(matches!(gate.check(member, true), HandshakeDecision::Accept(_)));
         drop(open);
@@ -198,7 +198,10 @@ mod tests {
         let begun =
             (0..1000).filter(|n| matches!(gate.check(address(*n), false), HandshakeDecision::Accept(_))).count();
         assert_eq!(begun, BURST as usize);
-        assert!(matches!(gate.check(address(1), true), HandshakeDecision::Accept(_)), "it answered: it is not forged");
+        assert!(
+            matches!(gate.check(address(1), true), HandshakeDecision::Accept(_)),
+            "a validated address must be accepted"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -208,7 +211,10 @@ mod tests {
             while matches!(gate.check(ONE, validated), HandshakeDecision::Accept(_)) {}
         }
         assert!(matches!(gate.check(ONE, true), HandshakeDecision::Refuse));
-        assert!(matches!(gate.check(ONE, false), HandshakeDecision::Retry), "it may be forged");
+        assert!(
+            matches!(gate.check(ONE, false), HandshakeDecision::Retry),
+            "an unvalidated address must get a retry, because it may be forged"
+        );
         let other = IpAddr::V4(std::net::Ipv4Addr::new(10, 0, 0, 2));
         assert!(matches!(gate.check(other, false), HandshakeDecision::Accept(_)));
         tokio::time::advance(Duration::from_secs(1)).await;

@@ -28,7 +28,7 @@ async fn a_node_of_a_foreign_authority_is_refused_by_both_sides() {
     let with = world.default_options();
     let two = world.start(issue_identity(&foreign, 2, CLUSTER, with.key.clone(), world.host.clock.now()), with);
     assert_refused(&two, &one).await;
-    assert!(two.refusal_count(PeerRefusal::ForeignAuthority) > 0, "it does not trust the other either");
+    assert!(two.refusal_count(PeerRefusal::ForeignAuthority) > 0, "the second node must refuse the first too");
     assert_refused(&one, &two).await;
     assert!(one.refusal_count(PeerRefusal::ForeignAuthority) > 0);
 }
@@ -167,7 +167,7 @@ async fn authorities_can_be_rotated_without_interrupting_exchanges() {
     }
     let open = one.quic.connection(two.id, Class::Control);
     assert_eq!(one.say(&two, "as before").await.unwrap(), "1 to 2: as before");
-    assert!(open.close_reason().is_none(), "the key behind it is the pinned one still");
+    assert!(open.close_reason().is_none(), "the connection must stay open while its key is still pinned");
     open.close(0u32.into(), b"");
     assert_eq!(one.say_with_retries(&two, "new authority").await, "1 to 2: new authority");
     let late = world.node(3);

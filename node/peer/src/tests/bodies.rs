@@ -51,7 +51,11 @@ async fn a_body_whose_source_fails_ends_with_an_error() {
         one.peers.send::<BodyProtocol>(two.id, &BodyRequest::Hash, generated_body(LARGE, Some(1 << 20), ())).await;
     let error = error.err().unwrap();
     assert!(matches!(error, PeerError::Unreachable { .. } | PeerError::Fault { .. }), "{error}");
-    assert_eq!(one.say(&two, "still here").await.unwrap(), "1 to 2: still here", "only the stream was reset");
+    assert_eq!(
+        one.say(&two, "still here").await.unwrap(),
+        "1 to 2: still here",
+        "a failed body must reset only its stream"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -49,7 +49,11 @@ async fn a_joining_node_with_the_right_fingerprint_is_answered() {
     let key = NodeKey::generate().unwrap();
     let answer = join(&world.host, &seeds, authority, &key, Bytes::from_static(b"n4")).await.unwrap();
     assert_eq!(answer, "welcome n4");
-    assert_eq!(*handler.0.lock().unwrap(), [ProvenIdentity { node: None, spki: key.pin() }], "it proved its key");
+    assert_eq!(
+        *handler.0.lock().unwrap(),
+        [ProvenIdentity { node: None, spki: key.pin() }],
+        "the handler must learn the joining node's proven key"
+    );
     let long = Bytes::from(vec![7; MAX_PAYLOAD_BYTES - 8]);
     assert_eq!(join(&world.host, &seeds, authority, &key, long).await.unwrap().len(), MAX_PAYLOAD_BYTES);
     let longer = Bytes::from(vec![7; MAX_PAYLOAD_BYTES + 1]);
@@ -121,7 +125,7 @@ async fn a_renewing_member_trusts_only_servers_with_pinned_keys() {
     let identity = two.quic.identity();
     let asked = renew(&addresses(&one), &[[7; 32]], &identity, Bytes::from_static(b"again")).await;
     assert!(matches!(asked, Err(EnrolError::NotTrusted { .. })), "{asked:?}");
-    assert!(handler.0.lock().unwrap().is_empty(), "it is told nothing");
+    assert!(handler.0.lock().unwrap().is_empty(), "a server with an unpinned key must get no request");
 }
 
 /// An enrolment handler that always fails with an internal error.

@@ -27,7 +27,7 @@ async fn a_dropped_exchange_is_dropped_on_the_other_side() {
     one.say(&two, "hello").await.unwrap();
     let mut call = Box::pin(one.peers.call::<Hang>(two.id, &()));
     tokio::select! {
-        _ = &mut call => panic!("it never answers"),
+        _ = &mut call => panic!("the hanging handler must not answer"),
         event = two.echo.drops() => assert_eq!(event, "asked"),
     }
     drop(call);

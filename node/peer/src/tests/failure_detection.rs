@@ -108,11 +108,19 @@ async fn a_disconnected_node_is_suspected_and_pinged_at_once() {
     lose.send(two).await.unwrap();
     let suspect = |health: &Health| health.is_suspect(two);
     tokio::time::timeout(TEST_TIMEOUT, one.health.wait_until(suspect)).await.unwrap().unwrap();
-    assert!(began.elapsed() < Duration::from_millis(100), "no ping had to be missed: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_millis(100),
+        "suspicion must not wait for a missed ping: {:?}",
+        began.elapsed()
+    );
     hub.heal();
     lose.send(two).await.unwrap();
     tokio::time::timeout(TEST_TIMEOUT, one.health.wait_until(|health| !health.is_suspect(two))).await.unwrap().unwrap();
-    assert!(began.elapsed() < Duration::from_millis(200), "nor a round waited for: {:?}", began.elapsed());
+    assert!(
+        began.elapsed() < Duration::from_millis(200),
+        "recovery must not wait for the next round: {:?}",
+        began.elapsed()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -192,7 +192,7 @@ pub(super) async fn until(what: &str, mut holds: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, watched).await.unwrap_or_else(|_| panic!("never came: {what}"));
+    tokio::time::timeout(TEST_TIMEOUT, watched).await.unwrap_or_else(|_| panic!("timed out waiting for: {what}"));
 }
 
 /// A test protocol whose response contains the caller's id, the server's id and the request text.
@@ -227,7 +227,7 @@ pub(super) struct Echo {
 impl Echo {
     pub(super) async fn drops(&self) -> &'static str {
         let mut drops = self.drops.lock().await;
-        tokio::time::timeout(TEST_TIMEOUT, drops.recv()).await.expect("the server sees the cancellation").unwrap()
+        tokio::time::timeout(TEST_TIMEOUT, drops.recv()).await.expect("the server must see the cancellation").unwrap()
     }
 }
 

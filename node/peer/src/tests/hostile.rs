@@ -142,7 +142,7 @@ async fn a_forged_close_packet_cannot_tell_a_node_that_it_was_removed() {
     world.members.edit(two.id, |known| known.addresses = vec![there]);
     let (result, ()) = tokio::join!(one.say(&two, "hello"), forge_close(&forger, PeerRefusal::Removed));
     let reason = result.unwrap_err().to_string();
-    assert!(reason.contains("closed by peer"), "the packet is taken for what it says: {reason}");
+    assert!(reason.contains("closed by peer"), "the forged packet must have closed the connection: {reason}");
     assert_eq!(*greeting.refusals.lock().unwrap(), []);
 }
 
@@ -157,7 +157,7 @@ async fn an_invalid_frame_fails_its_stream_but_not_the_connection() {
     two.say(&one, "hello").await.unwrap();
     let raw = RawClient { _endpoint: two.quic.endpoint(), connection: two.quic.connection(one.id, Class::Control) };
     let answer = raw.send(b"\x00\x03\x01\x01").await.unwrap();
-    assert!(!answer.is_empty(), "a fault");
+    assert!(!answer.is_empty(), "an invalid frame must be answered with a fault");
     assert_eq!(one.refusal_count(PeerRefusal::Malformed), 1);
     raw.send(b"\x7f\xff").await.unwrap();
     assert_eq!(one.refusal_count(PeerRefusal::Oversized), 1);

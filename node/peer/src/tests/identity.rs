@@ -30,7 +30,7 @@ fn an_authority_that_was_stored_issues_as_before() {
     let identity = NodeIdentity::new(key, &issued.certificate, &[der(&made)]).unwrap();
     assert_eq!((identity.node, identity.cluster), (NodeId(5), CLUSTER));
     assert_eq!(identity.not_after(), issued.not_after);
-    assert_eq!(issued.not_after.since(NOW).as_secs() / 3600, 90 * 24 - 1, "90 days, to the second");
+    assert_eq!(issued.not_after.since(NOW).as_secs() / 3600, 90 * 24 - 1, "a certificate must last 90 days");
     let other = authority(2);
     assert!(matches!(ClusterAuthority::open(other.certificate(), &made.key()), Err(IdentityError::KeyMismatch)));
     assert!(ClusterAuthority::open(made.certificate(), &Secret::from("no key".to_owned())).is_err());
@@ -71,7 +71,11 @@ fn the_key_certificate_and_authorities_of_an_identity_must_match() {
     assert!(matches!(made(&key, &[]), Err(IdentityError::NoAuthority)));
     let stranger = Arc::new(NodeKey::generate().unwrap());
     assert!(matches!(made(&stranger, &[der(&one)]), Err(IdentityError::KeyMismatch)));
-    assert_eq!(made(&key, &[der(&two), der(&one)]).unwrap(), fingerprint(one.certificate()), "the issuer leads");
+    assert_eq!(
+        made(&key, &[der(&two), der(&one)]).unwrap(),
+        fingerprint(one.certificate()),
+        "the fingerprint must be that of the issuer"
+    );
     let own = issue_identity(&one, 5, ClusterId(7), key, NOW);
     assert_eq!(own.cluster, ClusterId(7));
 }
@@ -107,7 +111,7 @@ fn power_loss_during_key_creation_leaves_a_valid_key_or_none() {
         let first = NodeKey::open_or_create(&host(disk.clone()), folder);
         let second = NodeKey::open_or_create(&host(disk.crash(Some(step))), folder).unwrap();
         if let Ok(first) = first {
-            assert_eq!(first.pin(), second.pin(), "a key that was used is kept");
+            assert_eq!(first.pin(), second.pin(), "a key that was used must survive a power loss");
             break;
         }
     }

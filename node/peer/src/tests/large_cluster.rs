@@ -117,7 +117,11 @@ impl Fleet {
 #[tokio::test(start_paused = true)]
 async fn a_non_voter_sends_few_requests_and_still_suspects_every_node_of_a_large_outage() {
     let fleet = Fleet::start(&[]).await;
-    assert_eq!(fleet.requests_per_round().await, 3 + 4 + 1, "the voters, the samples and one report");
+    assert_eq!(
+        fleet.requests_per_round().await,
+        3 + 4 + 1,
+        "a round must consist of pings to the voters and samples, and one report"
+    );
     let dead = || (10..40).map(NodeId);
     dead().for_each(|node| fleet.hub.remove(node));
     assert!(fleet.observes(9, |health| dead().all(|node| health.is_suspect(node))).await);
@@ -150,7 +154,10 @@ async fn a_non_voter_judges_by_its_own_pings_when_the_voters_see_otherwise() {
         fleet.hub.cut(voter, cut_from_voters);
     }
     assert!(!fleet.observes(10, |health| health.is_suspect(cut_from_voters)).await);
-    assert!(fleet.observes(0, |health| health.get(cut_from_voters).is_some()).await, "the node was checked");
+    assert!(
+        fleet.observes(0, |health| health.get(cut_from_voters).is_some()).await,
+        "the observer must have pinged the node itself"
+    );
     fleet.hub.cut(OBSERVER, cut_from_observer);
     assert!(fleet.member(OBSERVER).peers.call::<Ping>(cut_from_observer, &PingRequest {}).await.is_err());
     assert!(fleet.observes(4, |health| health.is_suspect(cut_from_observer)).await);

@@ -12,7 +12,7 @@ async fn an_unused_connection_is_closed_without_a_failure_and_the_next_request_d
     two.say(&one, "hello").await.unwrap();
     let connection = one.quic.connection(two.id, Class::Control);
     one.quic.close_connections_unused_for(TEST_TIMEOUT);
-    assert!(connection.close_reason().is_none(), "the connection was used recently");
+    assert!(connection.close_reason().is_none(), "a recently used connection must stay open");
     one.quic.close_connections_unused_for(Duration::ZERO);
     until("the other side's close", || two.metrics.connections(Class::Control, Direction::In).get() == 0).await;
     // Each request follows a close immediately, before the link's task has noticed it.
@@ -29,7 +29,7 @@ async fn a_connection_stays_open_while_a_response_is_awaited_or_its_body_is_unre
     let (one, two) = (world.node(1), world.node(2));
     let mut call = Box::pin(one.peers.call::<Hang>(two.id, &()));
     tokio::select! {
-        _ = &mut call => panic!("it never answers"),
+        _ = &mut call => panic!("the hanging handler must not answer"),
         event = two.echo.drops() => assert_eq!(event, "asked"),
     }
     let bytes = 1 << 20;
