@@ -100,7 +100,7 @@ mod tests {
         assert_eq!(
             status_of_node_1(NOW.plus(Duration::from_secs(8)), &others, NOW),
             ClockStatus::InSync(0),
-            "samples age"
+            "a sample's age must not count as skew"
         );
     }
 }

@@ -66,7 +66,7 @@ impl Meta {
 }
 
 impl Tables<'_> {
-    /// Returns whether the blob belongs to some repository with a KMS key that the repository `name` does not have.
+    /// Returns whether the blob has a share under a KMS key other than that of the repository `name`.
     pub fn has_other_key(&self, name: &Name, digest: &Digest) -> Result<bool, StoreError> {
         let Some(shares) = self.row::<Vec<KeyShare>>(BLOB_KEYS, &digest.key())? else { return Ok(false) };
         let own = self.repository(name)?.and_then(|repository| repository.settings.encryption.key());

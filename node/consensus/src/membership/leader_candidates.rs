@@ -93,6 +93,6 @@ mod tests {
             assert!(heirs.ready(ready).is_empty(), "{unfit:?}");
         }
         heirs.observe(&BTreeMap::from([(two, false)]), &health(&well), NOON, ready);
-        assert!(heirs.ready(ready).is_empty(), "it does not answer");
+        assert!(heirs.ready(ready).is_empty(), "a node that does not answer must not be a candidate");
     }
 }

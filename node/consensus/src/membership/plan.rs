@@ -256,7 +256,11 @@ mod tests {
         assert_eq!(plan(&desired), Some(MembershipStep::ChangeVoters(ids(&[1, 2, 4]))));
         desired.voters = vec![ids(&[1, 2, 4])];
         assert_eq!(plan(&desired), Some(MembershipStep::RemoveMembers(ids(&[3]))));
-        assert_eq!(plan(&picture(&[1, 2, 3], vec![node(1), node(2), gone])), None, "nobody can take its place");
+        assert_eq!(
+            plan(&picture(&[1, 2, 3], vec![node(1), node(2), gone])),
+            None,
+            "a lost voter must keep its vote while there is no replacement"
+        );
     }
 
     #[test]
@@ -269,7 +273,7 @@ mod tests {
         busy.nodes[2].state = NodeState::Lost;
         assert_eq!(plan(&busy), Some(MembershipStep::RemoveMembers(ids(&[3]))));
         busy.group = ids(&[1, 2]);
-        assert_eq!(plan(&busy), None, "it would be refused, twice a second");
+        assert_eq!(plan(&busy), None, "no node must be activated while the ring is busy");
         busy.is_ring_busy = false;
         busy.nodes[1].must_wait = true;
         assert_eq!(plan(&busy), None);
@@ -284,7 +288,7 @@ mod tests {
         weak.nodes[2].is_alive = false;
         weak.nodes[1].state = NodeState::Draining;
         weak.desired.set = ids(&[1, 3, 4]);
-        assert_eq!(plan(&weak), None, "two of the three that vote now do not answer");
+        assert_eq!(plan(&weak), None, "the voters must not change while two of the three are down");
     }
 
     #[test]
@@ -301,13 +305,13 @@ mod tests {
     fn leadership_moves_to_the_preferred_region_when_no_other_step_is_pending() {
         let far = NodeInfo { region: "far".into(), is_home: false, ..node(1) };
         let mut abroad = picture(&[1, 2, 3], vec![far, node(2), node(3)]);
-        assert_eq!(plan(&abroad), None, "nobody has proven himself");
+        assert_eq!(plan(&abroad), None, "the leader must stay while there is no candidate");
         abroad.leader_candidates = ids(&[3]);
         assert_eq!(plan(&abroad), Some(MembershipStep::HandOverTo(ids(&[3]))));
         let joins = NodeInfo { state: NodeState::Joining, lag: None, ..node(4) };
         abroad.nodes.push(joins);
         abroad.group.insert(NodeId(4));
-        assert_eq!(plan(&abroad), None, "somebody is coming");
+        assert_eq!(plan(&abroad), None, "the leader must stay while a node is joining");
         let mut at_home = picture(&[1, 2, 3], (1..=3).map(node).collect());
         at_home.leader_candidates = ids(&[2, 3]);
         assert_eq!(plan(&at_home), None);

@@ -80,12 +80,15 @@ mod tests {
             counted.observe(of(ids), entries);
             counted.may_change(None, applied, |node| usize::try_from(node.0).map_or(0, |node| held[node - 4]))
         };
-        assert!(may_change(&[], 9, 9, [0; 3]), "there is none");
-        assert!(!may_change(&[4, 5, 6], 10, 9, [10; 3]), "the log may say otherwise");
+        assert!(may_change(&[], 9, 9, [0; 3]), "the first recovery node may always be added");
+        assert!(!may_change(&[4, 5, 6], 10, 9, [10; 3]), "a change must wait until the log is applied");
         assert!(!may_change(&[4, 5, 6], 12, 12, [12, 9, 0]));
-        assert!(may_change(&[4, 5, 6], 12, 12, [12, 10, 0]), "two of three");
-        assert!(!may_change(&[4, 5], 13, 13, [13, 12, 0]), "two do not know that they are two");
-        assert!(!may_change(&[4, 5], 20, 20, [20, 12, 0]), "one of two is not most of them");
+        assert!(
+            may_change(&[4, 5, 6], 12, 12, [12, 10, 0]),
+            "a change is allowed once two of three nodes have the last one"
+        );
+        assert!(!may_change(&[4, 5], 13, 13, [13, 12, 0]), "a change must wait until both nodes have the last one");
+        assert!(!may_change(&[4, 5], 20, 20, [20, 12, 0]), "one of two nodes must not count as a majority");
         assert!(may_change(&[4, 5], 20, 20, [20, 13, 0]));
         counted.reset();
         counted.observe(of(&[4, 5]), 21);
@@ -97,9 +100,9 @@ mod tests {
         let mut counted = RecoveryQuorum::default();
         counted.observe(of(&[4, 5, 6, 7, 8]), 10);
         let near_ones = |node: NodeId| if node.0 < 7 { 10 } else { 0 };
-        assert!(counted.may_change(None, 10, near_ones), "three of five");
+        assert!(counted.may_change(None, 10, near_ones), "three of five nodes must count as a majority");
         assert!(counted.may_change(Some("far"), 10, near_ones));
         assert!(!counted.may_change(Some("farther"), 10, near_ones));
-        assert!(counted.may_change(Some("new"), 10, near_ones), "its first node");
+        assert!(counted.may_change(Some("new"), 10, near_ones), "a new region may always get its first node");
     }
 }

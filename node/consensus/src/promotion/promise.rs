@@ -200,12 +200,20 @@ mod tests {
         let (disk, promises) = promises();
         assert!(!promises.is_given());
         assert_eq!(promises.give(EPOCH, NodeId(4), false).unwrap(), None);
-        assert_eq!(promises.give(EPOCH, NodeId(4), false).unwrap(), None, "once more");
+        assert_eq!(
+            promises.give(EPOCH, NodeId(4), false).unwrap(),
+            None,
+            "the same candidate must get the promise again"
+        );
         let again = open(&disk.crash(None));
         assert!(again.is_given());
         assert_eq!(again.give(EPOCH, NodeId(5), false).unwrap(), Some(NodeId(4)));
-        assert_eq!(again.give(Epoch(1), NodeId(5), false).unwrap(), Some(NodeId(4)), "it is for all epochs before");
-        assert_eq!(again.give(EPOCH, NodeId(5), true).unwrap(), None, "an operator knows better");
+        assert_eq!(
+            again.give(Epoch(1), NodeId(5), false).unwrap(),
+            Some(NodeId(4)),
+            "a promise must also cover all earlier epochs"
+        );
+        assert_eq!(again.give(EPOCH, NodeId(5), true).unwrap(), None, "a forced promise must replace the earlier one");
         assert_eq!(again.current().map(|promise| promise.to), Some(NodeId(5)));
     }
 
@@ -222,7 +230,7 @@ mod tests {
             authority: 1,
             signature: bytes::Bytes::new(),
         };
-        assert!(!promises.decide(promotion.clone()).unwrap(), "nobody promised it anything");
+        assert!(!promises.decide(promotion.clone()).unwrap(), "a promotion must not be decided without a promise");
         promises.give(EPOCH, NodeId(4), false).unwrap();
         assert!(promises.release_if(|promise| promise.to == NodeId(5)).unwrap().is_none());
         assert!(promises.release_if(|_| true).unwrap().is_some() && !promises.is_given());
@@ -234,6 +242,6 @@ mod tests {
         again.on_epoch_started(Epoch(1)).unwrap();
         assert!(again.is_given());
         again.on_epoch_started(EPOCH).unwrap();
-        assert!(!again.is_given(), "it has come to be");
+        assert!(!again.is_given(), "a promise must end when its epoch starts");
     }
 }

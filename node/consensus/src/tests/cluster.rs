@@ -14,7 +14,7 @@ async fn every_node_accepts_changes_and_all_reach_the_same_state() {
     for n in 1..=3 {
         let node = &group.nodes[&id(n)];
         create(node, &format!("r{n}")).await.unwrap();
-        assert!(has_rule(node, &format!("r{n}")), "it is applied where it was asked for");
+        assert!(has_rule(node, &format!("r{n}")), "a change must be applied on the node that proposed it");
     }
     group.wait_until_applied().await;
     let hashes: Vec<_> = group.nodes.values().map(|node| state_hash(node)).collect();
@@ -67,7 +67,7 @@ async fn an_isolated_leader_refuses_writes_and_the_others_continue() {
     let refused = create(&leader, "lost").await;
     assert!(matches!(refused, Err(ProposeError::Unavailable(_))), "{refused:?}");
     assert!(asked.elapsed() <= Duration::from_secs(5));
-    assert_eq!(leader.status().last_log, log, "what cannot be agreed on does not grow the log");
+    assert_eq!(leader.status().last_log, log, "an isolated leader must not append to its log");
     assert!(leader.read_barrier().await.is_err());
     create(&follower, "kept").await.unwrap();
     // By now the isolation must show in each node's status and metrics.
@@ -136,9 +136,9 @@ async fn a_redirected_proposal_waits_for_the_new_leader_before_retrying() {
     group.hub.set_delay(Duration::from_millis(5));
     let before = next.status().last_log.unwrap().0;
     assert!(create(&group.nodes[&learner], "once").await.is_err());
-    assert!(has_rule(&next, "once"), "it arrived");
+    assert!(has_rule(&next, "once"), "the proposal must reach the new leader");
     let entries = next.status().last_log.unwrap().0 - before;
-    assert!(entries <= 3, "sent every two seconds, and written {entries} times");
+    assert!(entries <= 3, "a proposal that is sent every two seconds was written {entries} times");
 }
 
 #[tokio::test(start_paused = true)]
@@ -160,7 +160,7 @@ async fn a_quickly_restarted_leader_reads_everything_it_acknowledged() {
         Err(_) => again.read_barrier().await.unwrap(),
     };
     assert!(again.status().term > term, "a restarted leader must not continue its term");
-    assert!(read >= acknowledged, "{read:?} of {acknowledged:?}");
+    assert!(read >= acknowledged, "the barrier at {read:?} must cover the acknowledged entry {acknowledged:?}");
     assert!(has_rule(&again, "r8"));
 }
 
@@ -210,6 +210,6 @@ async fn high_latency_causes_no_election_and_no_member_lags() {
     }
     group.wait_until_applied().await;
     let status = group.leader().await.status();
-    assert_eq!(status.term, term, "nobody was elected");
+    assert_eq!(status.term, term, "high latency must not cause an election");
     assert!(status.members.iter().all(|member| member.lag.is_some_and(|lag| lag < 10)), "{:?}", status.members);
 }

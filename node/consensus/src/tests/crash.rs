@@ -50,7 +50,7 @@ async fn acknowledged_changes_survive_power_loss_at_any_disk_step() {
     fault_free.disk.fail(None);
     let all = run_workload(&fault_free).await;
     assert_eq!(all.rules.len(), 24);
-    assert!(all.compacted, "the steps of snapshot and purge are among those that are cut");
+    assert!(all.compacted, "the workload must include a snapshot and a purge");
     let steps = fault_free.disk.steps();
     assert!((60..2_000).contains(&steps), "{steps}");
 

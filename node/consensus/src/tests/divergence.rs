@@ -71,9 +71,13 @@ fn entries_of_a_later_leader_diverge_whatever_their_index() {
     assert_eq!(void(2, 1), ["third", "fourth"]);
     assert_eq!(void(1, 1), ["second", "third", "fourth"]);
     assert_eq!(void(3, 3), ["fourth"]);
-    assert_eq!(void(9, 1), ["third", "fourth"], "it had led, and written more that nobody agreed on");
+    assert_eq!(
+        void(9, 1),
+        ["third", "fourth"],
+        "a later leader's entries must diverge even below the promotion's last index"
+    );
     assert_eq!(created_rules(&machine.disk, None), ["first", "second", "third", "fourth"]);
-    assert_eq!(machine.disk.steps(), steps, "nothing is changed");
+    assert_eq!(machine.disk.steps(), steps, "reading the former log must not write to the disk");
 }
 
 #[test]
@@ -109,7 +113,7 @@ async fn changes_committed_by_the_old_majority_are_found_in_its_log() {
             consent = group.nodes[&node].prepare_promotion(&BTreeSet::from(left), false).await.ok();
         }
     }
-    let consent = consent.expect("one of two that are left may go on");
+    let consent = consent.expect("one of the two remaining nodes must be allowed to be promoted");
     let promotion = promotion(consent.last.0, consent.last_term_and_leader);
     assert_eq!(created_rules(&group.machines[&leader.node].disk, Some(&promotion)), ["void"]);
 }

@@ -16,7 +16,7 @@ async fn a_voter_returning_from_isolation_does_not_depose_the_leader() {
     for round in 0..3 {
         group.isolate(away.node);
         tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(away.status().leader, None, "it says that it hears nobody");
+        assert_eq!(away.status().leader, None, "an isolated voter must report no leader");
         create(&leader, &format!("r{round}")).await.unwrap();
         group.hub.heal();
         group.wait_until_applied().await;
@@ -32,7 +32,7 @@ async fn a_voter_receiving_a_slow_snapshot_does_not_start_an_election() {
     group.join_all().await;
     let leader = group.leader().await;
     let term = leader.status().term;
-    let [behind, other] = group.nodes_except(leader.node)[..] else { panic!("there are three") };
+    let [behind, other] = group.nodes_except(leader.node)[..] else { panic!("the group must have three nodes") };
     group.kill(behind).await;
     let end = leader.status().last_log.unwrap();
     for n in 0..40 {
@@ -47,7 +47,11 @@ async fn a_voter_receiving_a_slow_snapshot_does_not_start_an_election() {
     let again = group.start(behind).await;
     group.wait_until_applied().await;
     assert!(has_rule(&again, "r0") && has_rule(&again, "r39"));
-    assert_eq!((leader.status().is_leader, leader.status().term), (true, term), "it was deposed meanwhile");
+    assert_eq!(
+        (leader.status().is_leader, leader.status().term),
+        (true, term),
+        "the leader must not be deposed during the snapshot"
+    );
 }
 
 /// Each round ends with a node restarting with a shorter log. This is the case that slows down openraft's own election

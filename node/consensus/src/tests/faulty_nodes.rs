@@ -35,8 +35,11 @@ async fn a_rolled_back_disk_under_the_same_id_is_refused() {
     let again = group.start_without_serving(rolled_back).await;
     let refused = leader.check_greeting(rolled_back, &again.greeting()).unwrap_err();
     assert!(refused.contains("acknowledged entry"), "{refused}");
-    assert!(leader.check_greeting(id(9), &again.greeting()).is_ok(), "nothing is known of others");
-    assert!(leader.check_greeting(rolled_back, &[9]).is_ok(), "what cannot be read contradicts nothing");
+    assert!(
+        leader.check_greeting(id(9), &again.greeting()).is_ok(),
+        "the greeting of an unknown node must be accepted"
+    );
+    assert!(leader.check_greeting(rolled_back, &[9]).is_ok(), "an unreadable greeting must be accepted");
 }
 
 #[tokio::test(start_paused = true)]
@@ -51,7 +54,7 @@ async fn recorded_log_positions_of_other_nodes_survive_a_restart() {
     group.wait_until_applied().await;
     let other = group.nodes_except(again.node).into_iter().find(|node| Some(*node) != again.status().leader).unwrap();
     let empty = super::fixtures::Machine::new(other).start().await.unwrap();
-    assert!(again.check_greeting(other, &empty.greeting()).is_err(), "a new disk under an old id");
+    assert!(again.check_greeting(other, &empty.greeting()).is_err(), "an empty disk under a known id must be refused");
     assert!(again.check_greeting(other, &group.nodes[&other].greeting()).is_ok());
 }
 
@@ -75,7 +78,7 @@ async fn until_stopped(consensus: &Consensus) -> String {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(LONG_TIMEOUT, stopped).await.expect("it goes on")
+    tokio::time::timeout(LONG_TIMEOUT, stopped).await.expect("the node must stop")
 }
 
 #[tokio::test(start_paused = true)]

@@ -92,7 +92,7 @@ impl Group {
             3 | 4 => 3,
             _ => 5,
         };
-        self.wait_for_status("they vote", |status| {
+        self.wait_for_status("the joined nodes must vote", |status| {
             status.members.iter().filter(|member| member.is_voter).count() == expected_voters
         })
         .await;
@@ -163,7 +163,7 @@ impl Group {
                     return consensus.clone();
                 }
             }
-            assert!(Instant::now() < deadline, "nobody leads");
+            assert!(Instant::now() < deadline, "the group has no leader");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }

@@ -76,19 +76,25 @@ async fn leadership_returns_to_the_region_with_most_voters_and_stays_there() {
     let mut group = Group::new(3).await;
     group.rtt = Some(Duration::from_millis(80));
     let founder = group.leader().await;
-    let Op::PutNode(mut far) = joining(id(3)) else { panic!("it is recorded otherwise") };
+    let Op::PutNode(mut far) = joining(id(3)) else { panic!("`joining` must return `PutNode`") };
     far.region = "far".into();
     for record in [joining(id(2)), Op::PutNode(far)] {
         founder.propose(&root(), None, record).await.unwrap();
     }
     group
-        .wait_for_status("all vote", |status| status.members.iter().filter(|member| member.is_voter).count() == 3)
+        .wait_for_status("all nodes must vote", |status| {
+            status.members.iter().filter(|member| member.is_voter).count() == 3
+        })
         .await;
     group.wait_until_applied().await;
     assert!(founder.leader_client.hand_over_to(&[id(3)].into()).await);
     assert_eq!(group.leader().await.node, id(3));
     group.advance_seconds(280).await;
-    assert_eq!(group.leader().await.node, id(3), "whoever may lead again has to be well for five minutes");
+    assert_eq!(
+        group.leader().await.node,
+        id(3),
+        "leadership must not return before a candidate has been healthy for five minutes"
+    );
     group.advance_seconds(60).await;
     let leader = group.leader().await;
     assert_ne!(leader.node, id(3));
@@ -111,7 +117,7 @@ async fn a_leader_whose_clock_is_a_year_ahead_hands_over_without_advancing_state
     assert!(leader.view().load().meta.time.0 < NOON + 60_000);
     group.advance_seconds(3).await;
     let next = group.leader().await;
-    assert_ne!(next.node, leader.node, "it handed over");
+    assert_ne!(next.node, leader.node, "the leader with the wrong clock must hand over");
     assert!(leader.status().clock_offset_ms.unwrap() > 86_400_000);
     group.advance_seconds(120).await;
     create(&leader, "by-the-wrong-one").await.unwrap();
@@ -127,7 +133,11 @@ async fn a_large_time_step_needs_the_clocks_of_a_majority() {
         machine.advance(8 * 3_600_000);
     }
     create(&group.nodes[&id(1)], "too-early").await.unwrap();
-    assert_eq!(group.leader().await.view().load().meta.time, Timestamp(NOON), "nobody has vouched for it");
+    assert_eq!(
+        group.leader().await.view().load().meta.time,
+        Timestamp(NOON),
+        "state time must not jump before a majority of clocks confirms the step"
+    );
     group.advance_seconds(3).await;
     create(&group.nodes[&id(1)], "later").await.unwrap();
     assert_eq!(group.leader().await.view().load().meta.time, Timestamp(NOON + 8 * 3_600_000 + 3_000));
@@ -144,7 +154,7 @@ async fn a_cancelled_time_step_releases_its_operation_id() {
     group.isolate(leader.node);
     let writer = &leader.leader_client.writer;
     let cut = tokio::time::timeout(Duration::from_millis(100), writer.write(vec![])).await;
-    assert!(cut.is_err(), "nobody agrees to the step");
+    assert!(cut.is_err(), "an isolated leader must not commit the time step");
     let op = Op::Tick;
     let next = Command { id: OpId::default(), acked_below: 0, by: root(), idempotency: None, op };
     let next = writer.op_ids.assign(next);
@@ -158,7 +168,10 @@ async fn a_rule_change_is_acknowledged_once_all_reachable_nodes_applied_it() {
     for n in 0..10 {
         let name = format!("r{n}");
         create(&group.nodes[&id(1 + n % 4)], &name).await.unwrap();
-        assert!(group.nodes.values().all(|node| has_rule(node, &name)), "on every node when the call returns");
+        assert!(
+            group.nodes.values().all(|node| has_rule(node, &name)),
+            "every node must have the rule when the call returns"
+        );
     }
     // An unresponsive node delays the acknowledgement by at most a second.
     let leader = group.leader().await;
@@ -212,7 +225,7 @@ async fn a_four_mib_manifest_crosses_a_slow_link_without_an_election() {
         let part = Op::PutManifestPart { digest, index: u16::try_from(index).unwrap(), bytes };
         follower.propose(&root(), None, part).await.unwrap();
     }
-    assert_eq!(group.leader().await.status().term, term, "nobody was elected");
+    assert_eq!(group.leader().await.status().term, term, "a large manifest must not cause an election");
     assert_eq!(group.leader().await.node, leader.node);
     group.wait_until_applied().await;
 }

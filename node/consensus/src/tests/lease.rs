@@ -32,7 +32,7 @@ async fn consent(group: &Group) -> PromotionConsent {
         }
         tokio::time::sleep(Duration::from_millis(500)).await;
     }
-    panic!("nobody may go on");
+    panic!("no recovery node was allowed to be promoted");
 }
 
 const NO_LEASE: ProposeError = ProposeError::DisasterRecovery(DisasterRecoveryError::Unheard);
@@ -50,7 +50,7 @@ async fn a_node_cut_off_from_the_recovery_region_acknowledges_nothing() {
     tokio::time::sleep(LEASE + Duration::from_secs(1)).await;
     for node in &near {
         assert_eq!(create(node, "bb").await, Err(NO_LEASE));
-        assert!(!has_rule(node, "bb"), "nothing was written");
+        assert!(!has_rule(node, "bb"), "a change without the recovery lease must not be written");
         assert_eq!(node.lease_left(), Some(Duration::ZERO));
         node.read_barrier().await.unwrap();
     }
@@ -79,13 +79,13 @@ async fn a_committed_change_is_not_acknowledged_after_the_lease_expired() {
     let mut pending_write = std::pin::pin!(create(&node, "bb"));
     tokio::select! {
         biased;
-        written = &mut pending_write => panic!("it takes longer than one look: {written:?}"),
+        written = &mut pending_write => panic!("the write must not finish at its first poll: {written:?}"),
         () = std::future::ready(()) => {}
     }
     cut_from_main_region(&group, &RECOVERY_NODES);
     // The write future is not polled during this sleep.
     tokio::time::sleep(LEASE + Duration::from_secs(1)).await;
-    assert!(has_rule(&node, "bb"), "it was agreed on");
+    assert!(has_rule(&node, "bb"), "the change must be committed");
     assert_eq!(pending_write.await, Err(NO_LEASE));
 }
 
@@ -126,12 +126,16 @@ async fn acknowledgements_stop_before_the_recovery_region_may_be_promoted() {
             group.leader().await.hand_over().await;
         }
         let consent = consent(&group).await;
-        tokio::time::sleep(consent.fenced_in.expect("a lease that they know")).await;
+        tokio::time::sleep(consent.fenced_in.expect("the recovery nodes must know of the recovery lease")).await;
         let promoted = Instant::now();
         tokio::time::sleep(LEASE * 2).await;
         let (last, count) = *last.lock().unwrap();
         assert!(count > 20, "{count}");
-        assert!(last + Duration::from_secs(9) < promoted, "{:?} before it", promoted.saturating_duration_since(last));
+        assert!(
+            last + Duration::from_secs(9) < promoted,
+            "the last acknowledgement came only {:?} before the promotion",
+            promoted.saturating_duration_since(last)
+        );
     }
 }
 

@@ -74,7 +74,7 @@ async fn each_start_gets_a_new_boot_number() {
 async fn a_read_barrier_covers_acknowledged_changes_and_fails_without_a_leader() {
     let machine = Machine::new(NODE);
     let consensus = machine.start().await.unwrap();
-    assert!(consensus.read_barrier().await.is_err(), "nobody leads");
+    assert!(consensus.read_barrier().await.is_err(), "a barrier must fail without a leader");
     consensus.found(founding(NODE)).await.unwrap();
     create(&consensus, "hub").await.unwrap();
     let last = consensus.status().last_log.unwrap();
@@ -111,7 +111,10 @@ async fn state_survives_a_restart_on_a_real_disk_with_sled() {
     let consensus = start_on_disk(dir.path()).await.unwrap();
     consensus.found(founding(NODE)).await.unwrap();
     create_on_disk(&consensus, "hub").await;
-    assert!(matches!(start_on_disk(dir.path()).await, Err(StartError::InUse(_))), "a folder has one node");
+    assert!(
+        matches!(start_on_disk(dir.path()).await, Err(StartError::InUse(_))),
+        "a second node must not open the same folder"
+    );
     consensus.stop().await;
     drop(consensus);
     let again = start_on_disk(dir.path()).await.unwrap();
@@ -177,7 +180,7 @@ async fn raft_metrics_are_exported_under_their_names() {
     }
     let text = text(&registry);
     for name in ["flotilla_raft_apply_lag_entries", "flotilla_raft_log_bytes", "flotilla_raft_stopped 0"] {
-        assert!(text.contains(name), "{name} in {text}");
+        assert!(text.contains(name), "{name} is missing from {text}");
     }
 }
 

@@ -29,7 +29,7 @@ async fn recorded_nodes_become_members_active_and_voters() {
     for n in 2..=5 {
         founder.propose(&root(), None, joining(id(n))).await.unwrap();
     }
-    group.wait_for_status("all vote", |status| voters(status) == ids(1..=5)).await;
+    group.wait_for_status("all nodes must vote", |status| voters(status) == ids(1..=5)).await;
     let cluster = group.leader().await.view().load().cluster.clone();
     assert!(cluster.nodes.values().all(|node| node.record.state == NodeState::Active));
     assert_eq!(cluster.voters.set, ids(1..=5));
@@ -56,12 +56,17 @@ async fn a_draining_node_loses_its_vote_and_a_removed_node_leaves_the_group() {
     let set = |state| Op::SetNodeState { node: leaves, state };
     leader.propose(&root(), None, set(NodeState::Draining)).await.unwrap();
     group
-        .wait_for_status("another votes", |status| voters(status).len() == 3 && !voters(status).contains(&leaves))
+        .wait_for_status("another node must replace the draining voter", |status| {
+            voters(status).len() == 3 && !voters(status).contains(&leaves)
+        })
         .await;
-    assert!(members(&group.leader().await.status()).contains(&leaves), "it still hears everything");
+    assert!(
+        members(&group.leader().await.status()).contains(&leaves),
+        "a draining node must stay a member of the group"
+    );
     create(&group.nodes[&leaves], "by-the-leaver").await.unwrap();
     group.leader().await.propose(&root(), None, set(NodeState::Removed)).await.unwrap();
-    group.wait_for_status("it is gone", |status| !members(status).contains(&leaves)).await;
+    group.wait_for_status("the node must leave the group", |status| !members(status).contains(&leaves)).await;
     create(&*group.leader().await, "after").await.unwrap();
 }
 
@@ -79,7 +84,9 @@ async fn a_draining_leader_is_replaced_without_pausing_writes() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert!(longest < Duration::from_millis(500), "{longest:?}");
-    group.wait_for_status("it votes no more", |status| !voters(status).contains(&leader.node)).await;
+    group
+        .wait_for_status("the former leader must lose its vote", |status| !voters(status).contains(&leader.node))
+        .await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -90,11 +97,13 @@ async fn a_voter_that_stays_silent_is_lost_and_replaced() {
     let lost = *voters(&leader.status()).iter().find(|node| **node != leader.node).unwrap();
     group.kill(lost).await;
     tokio::time::sleep(Duration::from_secs(50)).await;
-    assert!(voters(&leader.status()).contains(&lost), "not yet");
+    assert!(voters(&leader.status()).contains(&lost), "a silent voter must keep its vote until it is declared lost");
     group
-        .wait_for_status("it is replaced", |status| voters(status).len() == 3 && !voters(status).contains(&lost))
+        .wait_for_status("the lost voter must be replaced", |status| {
+            voters(status).len() == 3 && !voters(status).contains(&lost)
+        })
         .await;
-    group.wait_for_status("it is gone", |status| !members(status).contains(&lost)).await;
+    group.wait_for_status("the node must leave the group", |status| !members(status).contains(&lost)).await;
     assert_eq!(leader.view().load().cluster.get(lost).unwrap().record.state, NodeState::Lost);
 }
 
@@ -125,7 +134,11 @@ async fn a_node_that_never_returns_from_maintenance_does_not_freeze_state_time()
     group.kill(id(2)).await;
     group.machines[&leader.node].advance(3 * 3_600_000);
     create(&leader, "early").await.unwrap();
-    assert_eq!(leader.view().load().meta.time, Timestamp(NOON), "one of two does not vouch for three hours");
+    assert_eq!(
+        leader.view().load().meta.time,
+        Timestamp(NOON),
+        "one clock of two must not advance state time by three hours"
+    );
     tokio::time::timeout(3 * LONG_TIMEOUT, leader.view().wait_until(is(NodeState::Lost))).await.unwrap().unwrap();
     create(&leader, "late").await.unwrap();
     assert_eq!(leader.view().load().meta.time, Timestamp(NOON + 3 * 3_600_000));
@@ -153,7 +166,7 @@ async fn an_interrupted_voter_change_is_finished_by_the_next_leader() {
         .unwrap();
     again = group.leader().await;
     create(&again, "after").await.unwrap();
-    group.wait_for_status("they vote", |status| voters(status).len() == 3).await;
+    group.wait_for_status("three nodes must vote", |status| voters(status).len() == 3).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,10 +181,10 @@ async fn a_learner_that_is_far_behind_gets_a_snapshot() {
     let wait = leader.raft.wait(Some(LONG_TIMEOUT));
     wait.metrics(|now| now.purged.is_some_and(|purged| purged.index > 5), "the log is cut").await.unwrap();
     leader.propose(&root(), None, joining(id(2))).await.unwrap();
-    group.wait_for_status("it is a member", |status| members(status) == ids([1, 2])).await;
+    group.wait_for_status("node 2 must become a member", |status| members(status) == ids([1, 2])).await;
     group.wait_until_applied().await;
     let learner = &group.nodes[&id(2)];
     assert!(has_rule(learner, "r0") && has_rule(learner, "r39"));
-    assert!(learner.state.snapshots.current().unwrap().is_some(), "it came as a snapshot");
+    assert!(learner.state.snapshots.current().unwrap().is_some(), "the learner must have received a snapshot");
     assert_eq!(super::fixtures::state_hash(learner), super::fixtures::state_hash(&leader));
 }

@@ -81,7 +81,11 @@ async fn a_promoted_node_keeps_acknowledged_changes_and_accepts_writes() {
     assert!(again.status().applied > before.last_log && again.status().term > before.term + 1000);
     let present: Vec<NodeId> = view.cluster.present().map(ClusterNode::id).collect();
     assert_eq!(present, [id(4)]);
-    assert_eq!(view.cluster.get(id(5)).unwrap().record.state, NodeState::Lost, "it comes back as another one");
+    assert_eq!(
+        view.cluster.get(id(5)).unwrap().record.state,
+        NodeState::Lost,
+        "node 5 must be lost, so that it rejoins under a new id"
+    );
     create(&again, "after").await.unwrap();
     again.read_barrier().await.unwrap();
 
@@ -94,10 +98,14 @@ async fn a_promoted_node_keeps_acknowledged_changes_and_accepts_writes() {
     // A new node that has the address of a lost node receives the promotion notice meant for that node.
     let begun = again.view().load().tables().promotion().unwrap().unwrap();
     newcomer.left_behind(&begun).await.unwrap();
-    assert_eq!((newcomer.restart_reason(), newcomer.promised_to()), (None, None), "it took part in nothing yet");
+    assert_eq!(
+        (newcomer.restart_reason(), newcomer.promised_to()),
+        (None, None),
+        "a new node must ignore the notice of a promotion"
+    );
     // A node that gave a promise and then lost its state would send this request.
     let needed = newcomer.leader_client.peers.call::<NeedsPromise>(id(4), &Epoch(2)).await.unwrap();
-    assert!(needed.head, "it has been made use of");
+    assert!(needed.head, "a promise that led to a promotion must still be needed");
     again.propose(&root(), None, joining(id(6))).await.unwrap();
     let is_active = |view: &View| view.cluster.get(id(6)).is_some_and(|node| node.record.state == NodeState::Active);
     tokio::time::timeout(LONG_TIMEOUT, again.view().wait_until(is_active)).await.unwrap().unwrap();
@@ -121,7 +129,10 @@ async fn a_promoted_node_writes_a_snapshot_for_rejoining_nodes() {
     let begun = again.view().load().tables().promotion().unwrap().unwrap();
     let mut metrics = again.raft.metrics();
     let written = metrics.wait_for(|now| now.snapshot.is_some_and(|at| at.index > begun.last.0));
-    tokio::time::timeout(LONG_TIMEOUT, written).await.expect("a snapshot of the new epoch").unwrap();
+    tokio::time::timeout(LONG_TIMEOUT, written)
+        .await
+        .expect("the promoted node must write a snapshot of the new epoch")
+        .unwrap();
 }
 
 /// A request that waits for a majority would delay the restart, and no change is possible until the restart.
@@ -166,14 +177,14 @@ async fn lost_nodes_that_return_acknowledge_nothing() {
     for node in &old {
         let reason = tokio::time::timeout(LONG_TIMEOUT, node.restart_required())
             .await
-            .expect("it hears that the others went on");
+            .expect("a lost node must learn of the promotion");
         assert!(matches!(reason, RestartReason::LeftBehind { .. }), "{reason:?}");
         assert!(matches!(node.status().health, ConsensusHealth::Stopped(_)));
     }
     for node in &old {
         assert!(create(node, "void").await.is_err());
         assert!(node.read_barrier().await.is_err());
-        assert!(has_rule(node, "r0"), "what it holds it shows");
+        assert!(has_rule(node, "r0"), "a lost node must still serve its state");
     }
     create(&again, "after").await.unwrap();
     assert!(!has_rule(&again, "void"));
@@ -188,12 +199,20 @@ async fn only_one_of_two_candidates_can_be_promoted() {
     assert_eq!((consent.epoch, &consent.promised_by), (Epoch(2), &among));
     let refused = five.prepare_promotion(&among, false).await.unwrap_err();
     assert!(matches!(refused, PromotionError::Promised { node: NodeId(5), to: NodeId(4) }), "{refused}");
-    assert_eq!(four.prepare_promotion(&among, false).await.unwrap(), consent, "it may ask again");
+    assert_eq!(
+        four.prepare_promotion(&among, false).await.unwrap(),
+        consent,
+        "the same candidate must get the same consent again"
+    );
 
     assert_eq!(four.withdraw_promise().await.unwrap(), Some(id(4)));
     assert_eq!((four.promised_to(), five.promised_to()), (None, None));
     decide_promotion(five, &[4, 5]).await;
-    assert_eq!(five.withdraw_promise().await.unwrap(), None, "it is decided");
+    assert_eq!(
+        five.withdraw_promise().await.unwrap(),
+        None,
+        "the promise for a decided promotion must not be withdrawn"
+    );
     for by_force in [false, true] {
         let refused = four.prepare_promotion(&among, by_force).await.unwrap_err();
         assert!(matches!(refused, PromotionError::Promised { to: NodeId(5), .. }), "{refused}");
@@ -233,14 +252,20 @@ async fn promises_to_a_candidate_killed_before_deciding_are_released_when_it_res
     group.nodes[&id(4)].prepare_promotion(&ids(&[4, 5]), false).await.unwrap();
     group.kill(id(4)).await;
     tokio::time::sleep(LONG_TIMEOUT).await;
-    assert_eq!(five.promised_to(), Some(id(4)), "it may have decided");
+    assert_eq!(
+        five.promised_to(),
+        Some(id(4)),
+        "a promise must hold while its candidate is down, because it may have decided"
+    );
     let again = group.start(id(4)).await;
     let is_free = async {
         while five.promised_to().is_some() {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
-    tokio::time::timeout(LONG_TIMEOUT, is_free).await.expect("it hears that nobody needs its word");
+    tokio::time::timeout(LONG_TIMEOUT, is_free)
+        .await
+        .expect("the promise must be released after the candidate restarts");
     assert_eq!(again.promised_to(), None);
 
     // A candidate that is still running keeps the promises of the other nodes.
@@ -272,7 +297,7 @@ async fn a_promotion_is_refused_with_a_live_leader_a_short_log_or_too_few_promis
     assert_eq!(
         (short.promised_to(), up_to_date.promised_to()),
         (None, None),
-        "nobody is bound by what came to nothing"
+        "a refused promotion must leave no promise behind"
     );
     let few = up_to_date.prepare_promotion(&four, false).await.unwrap_err();
     assert!(matches!(few, PromotionError::TooFew { promised: 2, of: 4 }), "{few}");

@@ -115,7 +115,7 @@ async fn results_larger_than_a_message_header_reach_the_forwarding_node() {
     while let Some(done) = all.join_next().await {
         assert!(matches!(done.unwrap(), Ok(Outcome::Template(_))));
     }
-    assert!(follower.view().load().applied.0 - before <= 2, "they shared an entry");
+    assert!(follower.view().load().applied.0 - before <= 2, "the operations must share a log entry");
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,7 +140,7 @@ async fn state_time_follows_the_clock_but_never_back() {
     assert_eq!(time(), NOON);
     machine.advance(5_000 + 3 * 3_600_000);
     create(&consensus, "b").await.unwrap();
-    assert_eq!(time(), NOON + 3 * 3_600_000, "a long step is said, not refused");
+    assert_eq!(time(), NOON + 3 * 3_600_000, "state time must follow a large step of the clock");
 }
 
 #[tokio::test(start_paused = true)]
@@ -164,12 +164,12 @@ async fn a_committed_command_of_an_unknown_version_stops_the_node_with_a_reason(
     create(&consensus, "hub").await.unwrap();
     let newer = consensus.raft.client_write(Proposal(Bytes::from_static(&[99, 1, 2, 3]))).await;
     assert!(newer.is_err());
-    let ConsensusHealth::Stopped(reason) = consensus.status().health else { panic!("still healthy") };
+    let ConsensusHealth::Stopped(reason) = consensus.status().health else { panic!("the node must stop") };
     assert!(reason.contains("version 99") && reason.contains("upgrade"), "{reason}");
     assert_eq!(create(&consensus, "late").await, Err(ProposeError::Stopped));
-    assert!(has_rule(&consensus, "hub"), "what was applied can still be read");
+    assert!(has_rule(&consensus, "hub"), "a stopped node must still serve its state");
 
     let again = machine.start().await;
-    let Err(StartError::Raft(reason)) = again else { panic!("it started") };
+    let Err(StartError::Raft(reason)) = again else { panic!("the node must not start again") };
     assert!(reason.contains("upgrade"), "{reason}");
 }

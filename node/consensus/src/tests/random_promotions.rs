@@ -78,7 +78,7 @@ async fn promote(node: Arc<Consensus>, by_lease: bool, safe: Vec<Name>) -> Optio
     let among: BTreeSet<NodeId> = RECOVERY_NODES.map(id).into();
     let mut consent = node.prepare_promotion(&among, false).await.ok()?;
     while by_lease && consent.fenced_in != Some(Duration::ZERO) {
-        sleep(consent.fenced_in.expect("all know of the lease")).await;
+        sleep(consent.fenced_in.expect("all recovery nodes must know of the recovery lease")).await;
         consent = node.reconfirm_promotion(&among, false).await.ok()?;
     }
     node.commit_promotion(promotion(&node, &consent)).await.ok()?;
@@ -156,7 +156,7 @@ impl Simulation {
         for decided in self.operators.values_mut().filter_map(JoinSet::try_join_next).filter_map(Result::unwrap) {
             let node = decided.node;
             if let Some(first) = self.decided.replace(decided) {
-                panic!("seed {}: 15: nodes {} and {node} both go on", self.seed, first.node);
+                panic!("seed {}: invariant 15: nodes {} and {node} were both promoted", self.seed, first.node);
             }
         }
     }
@@ -189,11 +189,12 @@ impl Simulation {
         self.restart_killed_node().await;
         let healed = Instant::now();
         while self.operators.values().any(|operator| !operator.is_empty()) {
-            assert!(healed.elapsed() < LONG_TIMEOUT, "seed {}: 17: a promotion does not end", self.seed);
+            assert!(healed.elapsed() < LONG_TIMEOUT, "seed {}: invariant 17: a promotion does not end", self.seed);
             self.advance(Duration::from_secs(1)).await;
         }
-        let changes =
-            timeout(LONG_TIMEOUT, std::mem::take(&mut self.changes).join_all()).await.expect("17: changes end");
+        let changes = timeout(LONG_TIMEOUT, std::mem::take(&mut self.changes).join_all())
+            .await
+            .expect("invariant 17: all changes must end");
         let acknowledged: Vec<Acknowledged> = changes.into_iter().flatten().collect();
         match &self.decided {
             Some(decided) => self.check_promoted(decided, &acknowledged).await,
@@ -205,17 +206,26 @@ impl Simulation {
     async fn check_promoted(&self, decided: &DecidedPromotion, acknowledged: &[Acknowledged]) {
         let (seed, node) = (self.seed, &self.group.nodes[&decided.node]);
         for name in &decided.safe {
-            assert!(has_repository(node, name), "seed {seed}: {name} was safe, and is lost");
+            assert!(has_repository(node, name), "seed {seed}: {name} was reported as safe, but is lost");
         }
         for Acknowledged { name, epoch, at } in acknowledged {
             let is_old_epoch = *epoch == Epoch(1);
             let must_survive = !is_old_epoch || self.recovery.sync;
-            assert!(!must_survive || has_repository(node, name), "seed {seed}: 3: {name} of {epoch:?} is lost");
+            assert!(
+                !must_survive || has_repository(node, name),
+                "seed {seed}: invariant 3: {name} of {epoch:?} is lost"
+            );
             let is_void = is_old_epoch && *at > decided.at;
-            assert!(!is_void || self.recovery.lease.is_none(), "seed {seed}: 15: {name} was acknowledged too late");
+            assert!(
+                !is_void || self.recovery.lease.is_none(),
+                "seed {seed}: invariant 15: {name} was acknowledged too late"
+            );
         }
         let taken = change(node.clone(), "s/last".parse().unwrap()).await;
-        assert!(taken.is_some_and(|taken| taken.epoch == Epoch(2)), "seed {seed}: 17: no change is taken");
+        assert!(
+            taken.is_some_and(|taken| taken.epoch == Epoch(2)),
+            "seed {seed}: invariant 17: the promoted node accepts no change"
+        );
     }
 
     /// Checks a run without a promotion: all nodes converge, so failed attempts have left no node bound by a promise.
@@ -224,9 +234,14 @@ impl Simulation {
         self.group.wait_until_applied().await;
         let hash = state_hash(&*self.group.leader().await);
         for node in self.group.nodes.values() {
-            assert_eq!(state_hash(node), hash, "seed {seed}: 9: node {}", node.node);
+            assert_eq!(state_hash(node), hash, "seed {seed}: invariant 9: the state of node {} differs", node.node);
             let lost = acknowledged.iter().find(|change| !has_repository(node, &change.name));
-            assert_eq!(lost.map(|change| &change.name), None, "seed {seed}: 3: node {}", node.node);
+            assert_eq!(
+                lost.map(|change| &change.name),
+                None,
+                "seed {seed}: invariant 3: node {} lost a change",
+                node.node
+            );
         }
     }
 }
@@ -244,5 +259,5 @@ fn invariants_hold_under_random_faults_and_concurrent_promotions() {
         print_line(&format!("promoted: {is_promoted}"));
         promoted += u32::from(is_promoted);
     }
-    assert!(promoted > 0, "nothing was tried");
+    assert!(promoted > 0, "at least one seed must lead to a promotion");
 }

@@ -23,7 +23,7 @@ async fn damage_found_while_applying_an_entry_is_repaired_at_the_next_start() {
         assert!(has_rule(&again, "hub") && has_rule(&again, "quay"), "{fault:?}");
         again.stop().await;
         let third = machine.start().await.unwrap();
-        assert_eq!(third.state.applied().generation.number(), 1, "it is rebuilt once");
+        assert_eq!(third.state.applied().generation.number(), 1, "the state must be rebuilt only once");
     }
 }
 

@@ -67,7 +67,7 @@ async fn a_restored_export_is_a_new_cluster_that_accepts_writes_and_survives_res
     let machine = machine.crash(None);
     let consensus = machine.start().await.unwrap();
     assert_restored(&consensus);
-    assert!(consensus.view().load().applied > exported.applied, "the log goes on where it ended");
+    assert!(consensus.view().load().applied > exported.applied, "the new log must continue after the exported index");
     create(&consensus, "more").await.unwrap();
     consensus.stop().await;
 
@@ -124,7 +124,7 @@ async fn power_loss_during_a_restore_leaves_no_cluster_or_a_complete_one() {
             started => assert!(done.is_err(), "step {step}: {:?}", started.err()),
         }
         if done.is_ok() {
-            assert!(step > 5, "it was cut somewhere: {step}");
+            assert!(step > 5, "the restore must take more than five disk steps, but took {step}");
             break;
         }
     }

@@ -54,7 +54,9 @@ pub async fn two_regions_with_timeout(recovery: Recovery, lost_after: Duration) 
     let are_active = |view: &View| view.cluster.active(None).count() == 6;
     tokio::time::timeout(LONG_TIMEOUT, leader.view().wait_until(are_active)).await.unwrap().unwrap();
     group
-        .wait_for_status("three vote", |status| status.members.iter().filter(|member| member.is_voter).count() == 3)
+        .wait_for_status("three nodes must vote", |status| {
+            status.members.iter().filter(|member| member.is_voter).count() == 3
+        })
         .await;
     configure(&group, recovery).await;
     group.wait_until_applied().await;

@@ -47,13 +47,16 @@ async fn a_slow_entry_causes_no_election_and_commits_only_once_replicated() {
         creations.spawn(async move { create(&leader, &format!("r{n}")).await.unwrap() });
     }
     creations.join_all().await;
-    assert!(begun.elapsed().as_secs() >= 2, "long enough for an election: {:?}", begun.elapsed());
-    assert!(group.nodes.values().all(|node| node.status().term == term), "nobody stood for election");
+    assert!(begun.elapsed().as_secs() >= 2, "the entry must take long enough for an election: {:?}", begun.elapsed());
+    assert!(group.nodes.values().all(|node| node.status().term == term), "a slow entry must not cause an election");
 
     group.kill(leader.node).await;
     group.wait_until_applied().await;
     for node in group.nodes.values() {
-        assert!((0..RULES).all(|n| has_rule(node, &format!("r{n}"))), "what was acknowledged was on a majority (3)");
+        assert!(
+            (0..RULES).all(|n| has_rule(node, &format!("r{n}"))),
+            "every acknowledged rule must have reached a majority"
+        );
     }
 }
 

@@ -13,7 +13,7 @@ async fn compacted(machine: &Machine) -> std::sync::Arc<Consensus> {
     while consensus.raft.metrics().borrow().purged.is_none() {
         create(&consensus, &format!("r{n}")).await.unwrap();
         n += 1;
-        assert!(n < 50, "it was never compacted");
+        assert!(n < 50, "the log was never compacted");
         tokio::task::yield_now().await;
     }
     wait.metrics(|now| now.snapshot.is_some(), "snapshot").await.unwrap();
@@ -96,7 +96,7 @@ async fn an_installed_snapshot_gives_the_same_state() {
     assert_eq!(old.tables().repository_count().unwrap(), 0, "an old view reads its own state");
     assert_eq!(other.stores.count(), 2);
     drop(old);
-    assert_eq!(other.stores.count(), 1, "a replaced state goes with its last reader");
+    assert_eq!(other.stores.count(), 1, "a replaced state must be deleted when its last reader ends");
 
     learner.stop().await;
     let again = other.crash(None).start().await.unwrap();
@@ -150,7 +150,7 @@ async fn a_damaged_snapshot_stops_the_node_but_leaves_its_state_intact() {
     let hash = state_hash(&learner);
     let damaged = received(&learner, &second, true).await;
     learner.raft.install_full_snapshot(vote, damaged).await.unwrap_err();
-    let crate::ConsensusHealth::Stopped(reason) = learner.status().health else { panic!("still healthy") };
+    let crate::ConsensusHealth::Stopped(reason) = learner.status().health else { panic!("the node must stop") };
     assert!(reason.contains("snapshot"), "{reason}");
     learner.stop().await;
 
@@ -171,9 +171,9 @@ async fn a_snapshot_of_a_higher_level_stops_an_older_release() {
     let vote = Vote::new_committed(consensus.status().term, NODE);
     let snapshot = received(&old, &sent, false).await;
     old.raft.install_full_snapshot(vote, snapshot).await.unwrap_err();
-    let crate::ConsensusHealth::Stopped(reason) = old.status().health else { panic!("still healthy") };
+    let crate::ConsensusHealth::Stopped(reason) = old.status().health else { panic!("the node must stop") };
     assert!(reason.contains("run a newer flotilla"), "{reason}");
-    assert!(!old.view().load().is_founded(), "it shows nothing of it");
+    assert!(!old.view().load().is_founded(), "the node must not publish a state of a higher level");
     old.stop().await;
 
     let new = machine.start().await.unwrap();

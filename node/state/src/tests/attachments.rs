@@ -69,7 +69,11 @@ fn an_index_is_complete_only_with_the_signatures_of_its_children() {
         report(&mut world, &signature, ReplicationOutcome::Complete);
     }
     push(&mut world, Some(&tag_for(&list, "-release")), &image(&[5], None));
-    assert_eq!(state(&world, &list), ReplicationState::Complete, "this tag attaches nothing");
+    assert_eq!(
+        state(&world, &list),
+        ReplicationState::Complete,
+        "a tag that attaches nothing must leave the index complete"
+    );
 }
 
 #[test]

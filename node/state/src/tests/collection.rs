@@ -39,7 +39,7 @@ fn a_recorded_root_cannot_be_changed() {
         world.run(Op::RecordRoots(vec![(blob(4), [3; 32]), (blob(4), [4; 32])])),
         Err(Refusal::RootDiffers(blob(4)))
     );
-    assert_eq!(world.tables().blob_root(&blob(3)).unwrap(), None, "all or nothing");
+    assert_eq!(world.tables().blob_root(&blob(3)).unwrap(), None, "a refused operation must record none of its roots");
     let many = (0..=MAX_ROOTS as u64).map(|n| (numbered(n), [0; 32])).collect();
     assert!(matches!(world.run(Op::RecordRoots(many)), Err(Refusal::Limit { limit: 256, .. })));
     recount::check(&world.replica);
@@ -76,12 +76,20 @@ fn only_blobs_unreferenced_for_the_grace_period_are_condemned() {
     let mut world = world();
     let all: Vec<Digest> = (0..5).map(blob).collect();
     advance_to_second(&mut world, 9);
-    assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![]), "younger than the grace");
+    assert_eq!(
+        world.ok(Op::Condemn(all.clone())),
+        Outcome::Blobs(vec![]),
+        "a blob within its grace period must not be condemned"
+    );
     advance_to_second(&mut world, 10);
     // Blob 3 is durable, so its record cannot be deleted before it has been condemned.
     assert_eq!(world.ok(Op::ForgetCached(all.clone())), Outcome::Blobs(vec![]));
     assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![blob(3)]));
-    assert_eq!(world.ok(Op::Condemn(all.clone())), Outcome::Blobs(vec![blob(3)]), "and stays so");
+    assert_eq!(
+        world.ok(Op::Condemn(all.clone())),
+        Outcome::Blobs(vec![blob(3)]),
+        "a condemned blob must stay condemned"
+    );
     let link = world.link("hub/a", blob(3), 300);
     assert_eq!(world.run(Op::LinkBlob(link)), Err(Refusal::Condemned(blob(3))));
     assert_eq!(world.ok(Op::ForgetCached(all)), Outcome::Blobs(vec![blob(3)]));
@@ -105,7 +113,7 @@ fn deleting_an_image_unlinks_blobs_that_no_other_image_refers_to() {
     let links =
         |world: &World, repository: &str, n| world.tables().link(&name(repository), &blob(n)).unwrap().is_some();
     assert!(!links(&world, "hub/a", 1));
-    assert!(links(&world, "hub/a", 2), "an image names it, and nothing says of which repository");
+    assert!(links(&world, "hub/a", 2), "a link must stay while an image of any repository refers to its blob");
     assert!(links(&world, "hub/b", 2) && links(&world, "hub/b", 3));
     recount::check(&world.replica);
     advance_to_second(&mut world, 10);

@@ -27,7 +27,10 @@ fn a_token_is_used_only_once_even_after_its_record_is_pruned() {
     assert_eq!([1, 2].map(|id| world.tables().is_token_used(id, EXPIRY).unwrap()), [true, false]);
     world.now = Timestamp(EXPIRY.0 + 9 * MINUTE);
     world.ok(Op::Tick);
-    assert!(world.tables().is_token_used(1, EXPIRY).unwrap(), "a slow clock still accepts the token");
+    assert!(
+        world.tables().is_token_used(1, EXPIRY).unwrap(),
+        "the token must count as used, because a slow clock would still accept it"
+    );
     world.now = Timestamp(EXPIRY.0 + 10 * MINUTE);
     world.ok(Op::Tick);
     assert!(world.replica.rows(USED_TOKENS).is_empty() && world.replica.rows(USED_TOKEN_COUNTS).is_empty());

@@ -55,7 +55,11 @@ fn acknowledged_replies_are_dropped_and_their_operations_are_stale() {
     let acknowledges_more = create(&mut world, 1, 110, 109);
     world.send(acknowledges_more).unwrap();
     let never_came = create(&mut world, 1, 105, 0);
-    assert_eq!(world.send(never_came), Err(Refusal::StaleOperation), "answered otherwise, its node says");
+    assert_eq!(
+        world.send(never_came),
+        Err(Refusal::StaleOperation),
+        "an operation below the acknowledged number must be stale even if it never arrived"
+    );
     // A command cannot acknowledge its own reply, so the reply is still stored whatever `acked_below` says.
     let self_acknowledging = create(&mut world, 1, 111, u64::MAX);
     assert!(is_created(&world.send(self_acknowledging.clone())));

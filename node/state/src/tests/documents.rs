@@ -41,7 +41,7 @@ fn a_document_changes_only_from_the_revision_that_was_read() {
     assert_eq!(delete::<User>(&mut world, "ci", first), Err(Refusal::Moved));
     assert!(delete::<User>(&mut world, "ci", second).is_ok());
     assert_eq!(put(&mut world, second, user("ci")), Err(Refusal::NoDocument(DocumentId::of::<User>("ci"))));
-    assert!(revision(put(&mut world, 0, user("ci"))) > second, "made again, it is another one");
+    assert!(revision(put(&mut world, 0, user("ci"))) > second, "a recreated document must get a higher revision");
     recount::check(&world.replica);
 }
 
@@ -74,7 +74,7 @@ fn an_attached_policy_and_a_user_with_keys_cannot_be_deleted() {
     let key_use = KeyUse { at: START, service: "ecr".into(), region: "r".into() };
     world.ok(Op::RecordKeyUses(vec![("AKIA1".into(), key_use.clone()), ("AKIA2".into(), key_use.clone())]));
     assert_eq!(world.tables().key_use("AKIA1").unwrap(), Some(key_use));
-    assert_eq!(world.tables().key_use("AKIA2").unwrap(), None, "there is no such key");
+    assert_eq!(world.tables().key_use("AKIA2").unwrap(), None, "no use may be recorded for a key that does not exist");
     world.ok(Op::DeleteAccessKey { id: "AKIA1".into() });
     assert_eq!(world.tables().key_use("AKIA1").unwrap(), None);
     assert!(delete::<User>(&mut world, "ci", detached).is_ok());
@@ -148,7 +148,7 @@ fn repository_and_lifecycle_policies_can_be_set_and_removed() {
         let run = LifecycleRun { repository: repository(), incarnation, policy: policy_hash(text), images: Vec::new() };
         Op::RunLifecycle(Box::new(run))
     };
-    assert_eq!(world.run(run("{2}")), Err(Refusal::Moved), "another policy was obeyed");
+    assert_eq!(world.run(run("{2}")), Err(Refusal::Moved), "a run that followed another policy must be refused");
     world.ok(run("{1}"));
     assert_eq!(world.tables().lifecycle_run(&repository()).unwrap(), Some(START));
     let Outcome::Repository(before) = world.ok(lifecycle(None)) else { panic!() };

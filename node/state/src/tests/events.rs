@@ -58,7 +58,7 @@ fn the_delivery_position_of_a_rule_starts_at_its_creation_and_never_goes_back() 
     world.ok(deliver(1));
     assert_eq!(position(&world), Some(2));
     world.ok(deliver(u64::MAX));
-    assert_eq!(position(&world), Some(2), "not beyond what has happened");
+    assert_eq!(position(&world), Some(2), "the position must not pass the last event");
     let id = DocumentId::of::<EventRule>("ops");
     let expect_revision = world.tables().document(&id).unwrap().unwrap().revision;
     world.ok(Op::DeleteDocument { id: id.clone(), expect_revision });
@@ -102,7 +102,7 @@ fn a_flood_of_findings_displaces_only_findings() {
     assert_eq!(world.tables().event_range().unwrap(), EventRange { first: 0, next: 10_300 });
     assert_eq!(first_numbers(&world, 99), [99, 300]);
     record(&mut world, &block, 100);
-    assert_eq!(world.tables().event_range().unwrap().first, 300, "only the first hundred were too many");
+    assert_eq!(world.tables().event_range().unwrap().first, 300, "only the hundred oldest events must be dropped");
     record(&mut world, &block, 1);
     assert_eq!(world.tables().event_range().unwrap(), EventRange { first: 10_400, next: 20_400 });
     assert!(world.replica.rows(crate::format::FINDING_EVENTS).is_empty());

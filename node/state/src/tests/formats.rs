@@ -270,7 +270,7 @@ fn record_encodings_match_the_stored_fixtures() {
     console_ops().iter().for_each(|op| fixtures.operation(op));
     gate_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
-    assert_eq!(include_str!("fixtures.txt"), text, "what is written now:\n{text}");
+    assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
 
 fn replication_records(fixtures: &mut Fixtures) {

@@ -43,7 +43,10 @@ fn a_first_pull_creates_the_repository_from_its_template() {
     assert_eq!((record.size, record.pushed_at), (ByteLen(110), START));
     assert_eq!(world.tables().manifest_bytes(&first.digest).unwrap().unwrap(), first.bytes);
     assert_eq!(world.tables().tag(&name(REPO), &tag("1.27")).unwrap().unwrap().digest, first.digest);
-    assert!(world.tables().link(&name(REPO), &blob(1)).unwrap().is_none(), "a mention is no link");
+    assert!(
+        world.tables().link(&name(REPO), &blob(1)).unwrap().is_none(),
+        "a manifest must not link the blobs that it lists"
+    );
     recount::check(&world.replica);
 }
 
@@ -57,7 +60,11 @@ fn a_tag_moves_only_from_the_version_that_was_read() {
     world.pull(REPO, Some("latest"), &a);
     assert_eq!(world.run(Op::ImportImage(Box::new(slow))), Err(Refusal::Moved));
     let stored = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
-    assert_eq!((stored.digest, stored.version), (a.digest, 3), "A, B, A are three versions");
+    assert_eq!(
+        (stored.digest, stored.version),
+        (a.digest, 3),
+        "each move of the tag must raise its version, even a move back"
+    );
     recount::check(&world.replica);
 }
 
@@ -83,7 +90,11 @@ fn an_immutable_tag_does_not_move_and_nothing_is_imported() {
     let stored = world.tables().tag(&name(REPO), &tag("latest")).unwrap().unwrap();
     assert_eq!((stored.digest, stored.validated_at), (a.digest, world.now));
     assert!(world.tables().image(&name(REPO), &b.digest).unwrap().is_none());
-    assert_eq!(import_parts(world.pull(REPO, Some("new"), &b)), (false, 2, true), "a new tag is free");
+    assert_eq!(
+        import_parts(world.pull(REPO, Some("new"), &b)),
+        (false, 2, true),
+        "an immutable repository must accept a new tag"
+    );
     recount::check(&world.replica);
 }
 
@@ -169,7 +180,11 @@ fn a_large_manifest_is_imported_in_parts() {
     assert_eq!(world.run(import.clone()), Err(Refusal::PartsMissing(long.digest)));
     world.now = world.now.plus(Duration::from_secs(600));
     world.ok(put(0));
-    assert_eq!(world.run(import.clone()), Err(Refusal::PartsMissing(long.digest)), "the other one is too old");
+    assert_eq!(
+        world.run(import.clone()),
+        Err(Refusal::PartsMissing(long.digest)),
+        "an expired part must count as missing"
+    );
     world.ok(Op::Tick);
     assert_eq!(world.replica.rows(crate::format::STAGED_PARTS).len(), 1);
     world.ok(put(1));
@@ -231,7 +246,11 @@ fn images_are_deleted_item_by_item_in_order() {
     };
     assert_eq!(delete(&mut world, Some(other.digest), Some("b")), gone(&other, &["b"]));
     assert!(world.tables().image(&name(REPO), &other.digest).unwrap().is_some());
-    assert_eq!(delete(&mut world, None, Some("a")), gone(&other, &["a"]), "the last tag takes the image with it");
+    assert_eq!(
+        delete(&mut world, None, Some("a")),
+        gone(&other, &["a"]),
+        "deleting the last tag must delete the image"
+    );
     assert!(world.tables().image(&name(REPO), &other.digest).unwrap().is_none());
     recount::check(&world.replica);
     world.pull(REPO, Some("list2"), &list);
@@ -274,7 +293,10 @@ fn a_stale_import_does_not_restore_a_deleted_tag() {
         let facts = recount::content_rows(&world.replica);
         assert_eq!(world.run(read), Err(Refusal::Moved), "{what}");
         assert_eq!(recount::content_rows(&world.replica), facts, "{what}");
-        assert!(import_parts(world.pull(REPO, Some("latest"), &a)).2, "{what}: who asks anew may have it");
+        assert!(
+            import_parts(world.pull(REPO, Some("latest"), &a)).2,
+            "{what}: a pull that starts after the deletion must import the tag"
+        );
     }
 }
 
@@ -309,7 +331,11 @@ fn deleting_a_repository_deletes_everything_that_only_it_uses() {
     recount::check(&world.replica);
     assert_eq!(world.tables().repository_count().unwrap(), 1);
     assert_eq!(world.tables().blob(&blob(3)).unwrap().unwrap().unreferenced_since, Some(world.now));
-    assert_eq!(world.tables().blob(&blob(1)).unwrap().unwrap().unreferenced_since, None, "another one names it");
+    assert_eq!(
+        world.tables().blob(&blob(1)).unwrap().unwrap().unreferenced_since,
+        None,
+        "a blob that another repository's image lists must stay referenced"
+    );
     assert!(world.tables().manifest_bytes(&child.digest).unwrap().is_some());
     assert!(world.tables().manifest_bytes(&signature.digest).unwrap().is_none());
 }
@@ -319,7 +345,7 @@ fn linking_is_idempotent_and_cannot_change_the_blob_size() {
     let mut world = World::new();
     let link = world.link(REPO, blob(1), 100);
     let Outcome::Linked { incarnation } = world.ok(Op::LinkBlob(link.clone())) else { panic!() };
-    assert_eq!(incarnation, 1, "the repository was made");
+    assert_eq!(incarnation, 1, "the first link must create the repository");
     world.ok(Op::LinkBlob(link.clone()));
     let copies = |nodes: [u64; 2]| nodes.into_iter().map(NodeId).collect::<Vec<_>>();
     let expect_incarnation = Some(1);

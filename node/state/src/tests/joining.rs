@@ -42,7 +42,11 @@ fn a_token_admits_as_many_nodes_as_it_has_uses() {
     assert_eq!((uses_left(&world, 2), world.tables().nodes().unwrap().len()), (1, 2));
     world.ok(Op::Join(Box::new(join(3, 2))));
     assert_eq!(world.run(Op::Join(Box::new(join(4, 2)))), Err(Refusal::JoinTokenUsedUp));
-    assert_eq!(joined(world.ok(Op::Join(Box::new(join(2, 2))))), node, "whoever is in needs no token");
+    assert_eq!(
+        joined(world.ok(Op::Join(Box::new(join(2, 2))))),
+        node,
+        "a member that joins again must not need a use of the token"
+    );
 }
 
 #[test]
@@ -141,12 +145,16 @@ fn an_operator_approves_or_refuses_a_request() {
     world.ok(Op::RequestJoin(Box::new(join_request(2))));
     let requests = world.tables().join_requests().unwrap();
     assert_eq!(requests, [JoinRequest { at: world.now, ..join_request(2) }]);
-    assert_eq!(uses_left(&world, 9), 1, "the same key pair asks once");
+    assert_eq!(uses_left(&world, 9), 1, "a repeated request with the same key pair must not use the token again");
 
     let approved = Join { token: None, ..join(2, 9) };
     let node = joined(world.ok(Op::Join(Box::new(approved))));
     assert_eq!((world.tables().join_requests().unwrap().len(), uses_left(&world, 9)), (0, 1));
-    assert_eq!(joined(world.ok(Op::RequestJoin(Box::new(join_request(2))))), node, "what it waited for");
+    assert_eq!(
+        joined(world.ok(Op::RequestJoin(Box::new(join_request(2))))),
+        node,
+        "a request from an approved node must return its record"
+    );
 
     world.ok(Op::RequestJoin(Box::new(join_request(3))));
     world.ok(Op::RefuseJoin { spki: [3; 32] });
@@ -199,14 +207,14 @@ fn a_node_rejoins_under_a_new_id_with_its_key_pair() {
     world.ok(Op::SetWeight { node: NodeId(2), weight: 3 });
     let epoch = world.cluster().map.epoch();
     let node = joined(world.ok(rejoin(2, 12, 2)));
-    assert_eq!(node.member.as_ref().unwrap().weight, 3, "as an operator set it");
+    assert_eq!(node.member.as_ref().unwrap().weight, 3, "a node that rejoins must keep its weight");
     assert_eq!((node.id(), node.record.state), (NodeId(12), NodeState::Joining));
     let cluster = world.cluster();
     assert_eq!(cluster.nodes[&NodeId(2)].record.state, NodeState::Removed);
     assert_eq!((cluster.map.epoch(), cluster.map.share(NodeId(2))), (epoch + 1, 0.0));
     assert_eq!(cluster.by_name("n2").unwrap().id(), NodeId(12));
     assert_eq!(cluster.by_spki(&[2; 32]).unwrap().id(), NodeId(12));
-    assert_eq!(joined(world.ok(rejoin(2, 13, 2))), node, "once more");
+    assert_eq!(joined(world.ok(rejoin(2, 13, 2))), node, "a repeated rejoin must return the same record");
     // A lost node may rejoin, but a removed node may not.
     world.set_node_state(12, NodeState::Lost).unwrap();
     let node = joined(world.ok(rejoin(12, 13, 2)));
@@ -229,7 +237,10 @@ fn only_a_limited_number_of_lost_nodes_is_remembered() {
     world.replica.store.write(batch).unwrap();
     world.join(2);
     assert_eq!(world.tables().cluster_nodes().unwrap().len(), 1 + 1_024 + 1);
-    assert!(world.tables().member(NodeId(1_034)).unwrap().is_none(), "the eldest is forgotten whole");
+    assert!(
+        world.tables().member(NodeId(1_034)).unwrap().is_none(),
+        "the oldest lost node must lose its member record too"
+    );
 }
 
 #[test]
@@ -249,7 +260,11 @@ fn authorities_can_be_added_and_retired_but_one_must_remain() {
     let retire = |id| Op::RetireAuthority { id };
     assert_eq!(world.run(Op::PutAuthority(Box::new(authority(1)))), Err(Refusal::AuthorityExists(1)));
     assert_eq!(world.run(retire(2)), Err(Refusal::NoAuthority(2)));
-    assert_eq!(world.run(retire(1)), Err(Refusal::BadSetting("authority".into())), "the last one");
+    assert_eq!(
+        world.run(retire(1)),
+        Err(Refusal::BadSetting("authority".into())),
+        "the last active authority must not be retired"
+    );
     let short = Authority { not_after: Timestamp(START.0 + MINUTE), ..authority(2) };
     world.ok(Op::PutAuthority(Box::new(short)));
     world.ok(retire(2));
@@ -265,7 +280,10 @@ fn authorities_can_be_added_and_retired_but_one_must_remain() {
     }
     let limit = Refusal::Limit { what: "authorities".into(), limit: 16 };
     assert_eq!(world.run(Op::PutAuthority(Box::new(authority(18)))), Err(limit));
-    assert!(world.tables().authority(2).unwrap().is_none(), "retired and expired: it made room");
+    assert!(
+        world.tables().authority(2).unwrap().is_none(),
+        "a retired, expired authority must be deleted to make room"
+    );
 }
 
 #[test]

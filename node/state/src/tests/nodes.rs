@@ -61,7 +61,7 @@ fn the_founding_node_gets_its_member_record_by_announcing_itself() {
     world.ok(certificate(1, 1, 1));
     let stored = world.tables().member(NodeId(1)).unwrap().unwrap();
     assert_eq!((stored.peer_addresses, stored.spki, stored.serial, stored.weight), (vec!["a:1".into()], [1; 32], 5, 1));
-    assert_eq!(world.cluster().map.epoch(), epoch, "its share is what it was");
+    assert_eq!(world.cluster().map.epoch(), epoch, "an announcement must not change the ring");
     assert_eq!(world.run(announce(1, "a:1", MAX_LEVEL - 1)), Err(Refusal::BadSetting("cluster_version".into())));
     assert_eq!(world.run(announce(1, "", MAX_LEVEL)), Err(Refusal::BadSetting("addresses".into())));
     assert_eq!(world.run(announce(2, "a:1", MAX_LEVEL)), Err(Refusal::NoNode(NodeId(2))));
@@ -80,7 +80,7 @@ fn a_certificate_needs_a_trusted_authority_and_a_key_pair_of_its_own() {
     world.ok(certificate(2, 7, 1));
     assert_eq!(world.cluster().by_spki(&[7; 32]).unwrap().id(), NodeId(2));
     world.set_node_state(2, Lost).unwrap();
-    assert!(world.cluster().by_spki(&[7; 32]).is_none(), "who is gone proves nothing");
+    assert!(world.cluster().by_spki(&[7; 32]).is_none(), "the key pair of a lost node must not identify a member");
     assert_eq!(world.run(certificate(2, 7, 1)), Err(Refusal::NodeGone(NodeId(2))));
 }
 
@@ -123,7 +123,11 @@ fn desired_voters_change_only_from_the_version_that_was_read() {
     world.set_node_state(3, Draining).unwrap();
     world.ok(desire(&[1, 3], 1));
     assert_eq!(world.cluster().voters, DesiredVoters { version: 2, set: [NodeId(1), NodeId(3)].into() });
-    assert_eq!(world.run(desire(&[1, 4], 2)), Err(Refusal::NoNode(NodeId(4))), "it has no part in anything yet");
+    assert_eq!(
+        world.run(desire(&[1, 4], 2)),
+        Err(Refusal::NoNode(NodeId(4))),
+        "a node that is not active yet must not become a voter"
+    );
     assert_eq!(world.run(desire(&[1, 9], 2)), Err(Refusal::NoNode(NodeId(9))));
     world.set_node_state(2, Lost).unwrap();
     world.ok(desire(&[1, 2, 3], 2));
@@ -182,7 +186,7 @@ fn cluster_lookups_exclude_lost_nodes() {
     assert!(cluster.by_name("n4").is_none() && cluster.get(NodeId(4)).is_some());
     assert!(cluster.get(NodeId(2)).unwrap().is_draining());
     assert_eq!(cluster.map.regions().collect::<Vec<_>>(), ["far", "local"]);
-    assert_eq!(cluster.map.region_of(NodeId(3)), Some("local"), "without a share, and yet somewhere");
+    assert_eq!(cluster.map.region_of(NodeId(3)), Some("local"), "a node without a share must still have a region");
     assert_eq!(cluster.map.region_of(NodeId(2)), Some("local"));
     assert!(cluster.map.nodes().iter().any(|node| node.dr && node.id == NodeId(5)));
 }

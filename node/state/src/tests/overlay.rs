@@ -95,7 +95,7 @@ fn long_rows_make_short_pages_and_none_is_left_out() {
     }
     assert_eq!(keys, expected);
     let listed = overlay.tables().scan_prefix(Table(6), &[], None, 1000).unwrap();
-    assert_eq!(listed.len(), expected.len(), "a list is as long as it was asked for");
+    assert_eq!(listed.len(), expected.len(), "a scan must return all rows up to its limit, even across short pages");
     assert_eq!(overlay.tables().scan_prefix(Table(6), &[], None, 7).unwrap().len(), 7);
 }
 

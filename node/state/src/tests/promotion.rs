@@ -26,12 +26,12 @@ fn the_promoted_node_owns_the_whole_ring_and_all_others_are_lost() {
     assert_eq!(
         (state(2), state(4)),
         (NodeState::Active, NodeState::Removed),
-        "it is needed, whatever it was about to do"
+        "the promoted node must become active, and a removed node must stay removed"
     );
     assert_eq!(
         cluster.map.epochs().collect::<Vec<_>>(),
         [before.map.epoch() + 1],
-        "nothing is to be read from the dead"
+        "the rings with the lost nodes must be dropped"
     );
     assert_eq!(cluster.map.share(NodeId(2)), 1.0);
     assert_eq!(cluster.voters, DesiredVoters { version: before.voters.version + 1, set: [NodeId(2)].into() });
@@ -66,7 +66,7 @@ fn an_epoch_has_one_promotion() {
     assert_eq!(world.run(promote(2, 9)), Err(Refusal::NoNode(NodeId(9))));
     let foreign = Promotion { cluster: flotilla_base::ClusterId(99), ..promotion(2, 2) };
     assert_eq!(world.run(Op::Promote(Box::new(foreign))), Err(Refusal::Moved));
-    assert_eq!(world.cluster().present().count(), 2, "nothing has happened");
+    assert_eq!(world.cluster().present().count(), 2, "a refused promotion must not change the members");
     world.ok(promote(2, 2));
     assert_eq!(world.run(promote(2, 1)), Err(Refusal::Moved));
     world.ok(promote(3, 2));

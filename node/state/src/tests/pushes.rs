@@ -36,7 +36,11 @@ fn a_manifest_needs_all_its_references_in_its_repository() {
     let app = image(&[1, 2], None);
     world.pull("hub/a", Some("latest"), &app);
     let missing = |digests| Err(Refusal::Unlinked { repository: name("own/app"), digests });
-    assert_eq!(push(&mut world, Some("v1"), &app), missing(vec![blob(0), blob(1), blob(2)]), "held is not linked");
+    assert_eq!(
+        push(&mut world, Some("v1"), &app),
+        missing(vec![blob(0), blob(1), blob(2)]),
+        "blobs that only another repository refers to must count as missing"
+    );
     for byte in [0, 1] {
         push_blob(&mut world, "own/app", byte).unwrap();
     }
@@ -167,8 +171,16 @@ fn a_pushed_blob_without_a_manifest_is_collected_and_can_be_pushed_again() {
     assert_eq!(all, [0, 1, 2].map(|byte| (name("own/app"), blob(byte))));
     assert_eq!(world.tables().links_page(Some(&all[1]), 10).unwrap().len(), 1);
     let unlink = |older_than| Op::UnlinkBlobs { links: all.clone(), older_than };
-    assert_eq!(world.ok(unlink(Duration::from_secs(60))), Outcome::Blobs(vec![]), "young");
-    assert_eq!(world.ok(unlink(Duration::ZERO)), Outcome::Blobs(vec![blob(2)]), "the others are named");
+    assert_eq!(
+        world.ok(unlink(Duration::from_secs(60))),
+        Outcome::Blobs(vec![]),
+        "links within their grace period must stay"
+    );
+    assert_eq!(
+        world.ok(unlink(Duration::ZERO)),
+        Outcome::Blobs(vec![blob(2)]),
+        "only the blob that no image refers to must be unlinked"
+    );
     recount::check(&world.replica);
     world.now = START.plus(Duration::from_secs(3600));
     world.ok(Op::Tick);
@@ -203,12 +215,16 @@ fn blobs_of_a_deleted_image_stay_linked_for_a_push_in_progress() {
     // A client pushing the new image has just been told that both blobs exist, so deleting the old image must not
     // unlink them.
     delete(&mut world, &old);
-    assert_eq!(unlink(&mut world), Outcome::Blobs(vec![]), "as young as if they had come now");
+    assert_eq!(unlink(&mut world), Outcome::Blobs(vec![]), "deleting an image must renew the links of its blobs");
     push(&mut world, Some("v2"), &new).unwrap();
     delete(&mut world, &new);
     recount::check(&world.replica);
     later(&mut world, 2);
-    assert_eq!(unlink(&mut world), Outcome::Blobs(vec![blob(0), blob(1)]), "nobody came for them");
+    assert_eq!(
+        unlink(&mut world),
+        Outcome::Blobs(vec![blob(0), blob(1)]),
+        "links that no new image uses must go after their grace period"
+    );
     recount::check(&world.replica);
 }
 

@@ -30,18 +30,26 @@ fn apply_actions(actions: &[(Action, u64)]) -> (World, History) {
         let facts = recount::content_rows(&world.replica);
         let reply = world.send(command.clone());
         if reply.is_err() {
-            assert_eq!(recount::content_rows(&world.replica), facts, "refused, and something changed: {command:?}");
+            assert_eq!(
+                recount::content_rows(&world.replica),
+                facts,
+                "a refused command changed the state: {command:?}"
+            );
         }
         // One command may set several tags, so compare each with the highest version from before the command.
         let highest_before = highest_version;
         for (key, record) in recount::all_tags(&world.replica) {
             let before = tags.get(&key);
             if before.is_none_or(|before| before.version != record.version) {
-                assert!(record.version > highest_before, "versions rise");
+                assert!(record.version > highest_before, "a new tag version must exceed all earlier ones");
                 highest_version = highest_version.max(record.version);
                 assert!(!frozen.contains_key(&key), "a frozen tag moved: {command:?}");
             } else {
-                assert_eq!(before.map(|before| before.digest), Some(record.digest), "moved without a version");
+                assert_eq!(
+                    before.map(|before| before.digest),
+                    Some(record.digest),
+                    "a tag moved without getting a new version"
+                );
             }
         }
         history.push((world.last.clone().unwrap(), command, world.now, reply));
@@ -184,5 +192,8 @@ fn an_entry_that_is_too_long_is_not_made() {
     assert!(matches!(batch.encode(), Err(codec::CodecError::TooLong { .. })));
     let bytes = vec![0; crate::PART_LIMIT.0 as usize].into();
     let command = world.command(Op::PutManifestPart { digest: blob(1), index: 0, bytes });
-    assert!(CommandBatch { at: START, commands: vec![command] }.encode().is_ok(), "a part fits");
+    assert!(
+        CommandBatch { at: START, commands: vec![command] }.encode().is_ok(),
+        "an entry with one manifest part must fit the limit"
+    );
 }

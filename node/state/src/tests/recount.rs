@@ -30,7 +30,8 @@ pub(crate) fn check(replica: &Replica) {
         let images = tables.images(name, None, 1_000).unwrap();
         for image in &images {
             *manifests.entry(image.digest).or_default() += 1;
-            let bytes = tables.manifest_bytes(&image.digest).unwrap().expect("an image has bytes");
+            let bytes =
+                tables.manifest_bytes(&image.digest).unwrap().expect("every image must have its manifest's bytes");
             let manifest = Manifest::parse(None, &bytes).unwrap();
             let referenced = referenced(replica, name, &manifest);
             for layer in manifest.foreign_layers.iter().filter(|layer| !referenced.contains(&layer.digest)) {
@@ -121,10 +122,10 @@ pub(crate) fn check(replica: &Replica) {
     assert_eq!(rows(IDEMPOTENCY), rows(IDEMPOTENCY_BY_TIME));
     for (key, _) in replica.rows(BLOB_ROOTS) {
         let digest = read_digest(BLOB_ROOTS, &key).unwrap();
-        assert!(tables.blob(&digest).unwrap().is_some(), "a root without its record: {digest}");
+        assert!(tables.blob(&digest).unwrap().is_some(), "blob {digest} has a root but no record");
     }
     for (key, _) in replica.rows(ARCHIVED_IMAGES) {
-        assert!(replica.rows(IMAGES).iter().any(|(image, _)| *image == key), "in the archive, and no image");
+        assert!(replica.rows(IMAGES).iter().any(|(image, _)| *image == key), "an archive record has no image");
     }
     check_replication(replica);
     check_key_shares(replica);
@@ -157,11 +158,14 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
     let (mut by_time, mut manifests) = (BTreeSet::new(), BTreeMap::<Digest, u64>::new());
     for (key, row) in replica.rows(DELETED_IMAGES) {
         let (name, digest) = read_digest_key(DELETED_IMAGES, &key).unwrap();
-        assert!(tables.image(&name, &digest).unwrap().is_none(), "{digest} was deleted, and is there");
+        assert!(
+            tables.image(&name, &digest).unwrap().is_none(),
+            "image {digest} is both deleted and in its repository"
+        );
         let record: DeletedImage = decode_row(DELETED_IMAGES, &row).unwrap();
         by_time.insert(deletion_key(record.deleted_at, &name, &digest));
         *manifests.entry(digest).or_default() += 1;
-        let bytes = tables.manifest_bytes(&digest).unwrap().expect("it can be restored");
+        let bytes = tables.manifest_bytes(&digest).unwrap().expect("a restorable image must keep its manifest");
         let manifest = Manifest::parse(None, &bytes).unwrap();
         for blob in retained(replica, &name, &digest, &manifest) {
             blobs.entry(blob).or_default().2 += 1;
@@ -182,7 +186,7 @@ fn deleted(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) -> 
 fn check_scans(replica: &Replica, blobs: &mut BTreeMap<Digest, (u64, u64, u64)>) {
     let (tables, mut queue) = (replica.tables(), BTreeSet::new());
     for (digest, name, scan) in tables.image_scans(None, 1_000).unwrap() {
-        assert!(tables.image(&name, &digest).unwrap().is_some(), "{digest} has a scan, and no image");
+        assert!(tables.image(&name, &digest).unwrap().is_some(), "{digest} has a scan but no image");
         assert!(scan.pending.is_none() || tables.scan(&digest).unwrap().unwrap().task.is_some());
     }
     for (key, _) in replica.rows(SCANS) {
@@ -258,7 +262,7 @@ fn check_replication(replica: &Replica) {
         let (repository, digest) = read_digest_key(REPLICATIONS, place).unwrap();
         assert!(
             replica.tables().image(&repository, &digest).unwrap().is_some(),
-            "{digest} is to be somewhere, and no image"
+            "{digest} has a replication record but no image"
         );
         let record: ReplicationRecord = decode_row(REPLICATIONS, &row).unwrap();
         if record.is_waiting() {
@@ -286,7 +290,10 @@ fn check_cluster(replica: &Replica) {
     let settled = epochs.last().copied().unwrap_or_default();
     let placed = cluster.active(None).filter(|node| node.weight() > 0);
     let placed = placed.map(|node| node.member.as_ref().map_or(0, |member| member.placed)).min().unwrap_or_default();
-    assert!(epochs.len() == 1 || epochs[epochs.len() - 2] > placed, "{settled} and all below {placed} are settled");
+    assert!(
+        epochs.len() == 1 || epochs[epochs.len() - 2] > placed,
+        "ring {settled} must be dropped, because all nodes have placed epoch {placed}"
+    );
     let names: BTreeSet<&str> = cluster.present().map(|node| node.record.name.as_str()).collect();
     assert_eq!(names.len(), cluster.present().count());
     let pins = || cluster.present().filter_map(|node| Some(node.member.as_ref()?.spki)).filter(|spki| *spki != [0; 32]);

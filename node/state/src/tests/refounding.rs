@@ -137,8 +137,8 @@ fn durable_blobs_are_assigned_to_the_new_node_and_its_region() {
     let moved =
         BlobRecord { homes: homes.clone(), placement: Placement::Copies(vec![NodeId(9)]), ..record(&before, 2) };
     assert_eq!(record(&after, 2), moved);
-    assert_eq!(record(&after, 1), BlobRecord { homes, ..record(&before, 1) }, "placed stays placed");
-    assert_eq!(record(&after, 3), record(&before, 3), "what was pulled has no home");
+    assert_eq!(record(&after, 1), BlobRecord { homes, ..record(&before, 1) }, "a placed blob must stay placed");
+    assert_eq!(record(&after, 3), record(&before, 3), "the record of a cached blob must not change");
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn values_encrypted_with_lost_keys_are_dropped() {
     assert_eq!(tables.secret(SECRET).unwrap(), Some(Secret { versions: vec![], ..stored }));
     let authority = DocumentId::of::<HttpAuthority>("");
     assert!(before.tables().document(&authority).unwrap().is_some());
-    assert_eq!(tables.document(&authority).unwrap(), None, "nobody could certify with it");
+    assert_eq!(tables.document(&authority).unwrap(), None, "an authority whose private key is lost must be dropped");
 }
 
 #[test]

@@ -286,7 +286,7 @@ fn the_image_quota_limits_pushed_images_only() {
     push(&mut world, 2).unwrap();
     push(&mut world, 2).unwrap();
     assert_eq!(push(&mut world, 3), full);
-    assert_eq!(push(&mut world, 0), full, "a cached one becomes a pushed one");
+    assert_eq!(push(&mut world, 0), full, "pushing a cached image must count against the quota");
     world.pull("hub/a", Some("other"), &images[3]);
     let gone = ImageId { digest: Some(images[1].digest), tag: None };
     world.ok(Op::DeleteImages { repository: name("hub/a"), images: vec![gone] });

@@ -80,7 +80,7 @@ fn images_added_after_a_rule_are_queued_and_pushed_blobs_get_a_new_home() {
     push(&mut world, Some("v1"), &before);
     world.ok(replicate(0, "own/", &[FAR]));
     push(&mut world, Some("v1"), &before);
-    assert_eq!(record(&world, &before), None, "it was here before the rule");
+    assert_eq!(record(&world, &before), None, "an image that is older than the rule must not be queued");
     push(&mut world, Some("v2"), &after);
     let stored = record(&world, &after).unwrap();
     assert_eq!((stored.state, stored.wanted_at, stored.retry_at), (ReplicationState::Waiting, START, START));
@@ -94,7 +94,7 @@ fn images_added_after_a_rule_are_queued_and_pushed_blobs_get_a_new_home() {
     let cached = image(&[5], None);
     world.pull("hub/a", None, &cached);
     let stored = world.tables().replication(&name("hub/a"), &cached.digest, FAR).unwrap().unwrap();
-    assert!(stored.retry_at > stored.wanted_at, "its layers come first");
+    assert!(stored.retry_at > stored.wanted_at, "the replication of a cached image must wait for its layers");
     assert!(homes(&world, 5).is_empty());
     recount::check(&world.replica);
 }
@@ -105,7 +105,11 @@ fn a_recovery_region_gets_images_without_a_rule() {
     let app = image(&[1], None);
     push(&mut world, None, &app);
     assert!(record(&world, &app).is_some());
-    assert_eq!(world.tables().replications(&name("own/app"), &app.digest).unwrap().len(), 1, "not where it came");
+    assert_eq!(
+        world.tables().replications(&name("own/app"), &app.digest).unwrap().len(),
+        1,
+        "an image must not be queued for the region to which it was pushed"
+    );
 }
 
 #[test]
@@ -121,7 +125,11 @@ fn an_index_queues_its_children_even_if_they_predate_the_rule() {
     for image in [&one, &other, &list, &lists] {
         assert!(record(&world, image).is_some());
     }
-    assert_eq!(waiting(&world).iter().map(|(_, size)| size.0).sum::<u64>(), 110 + 210, "lists have no blobs");
+    assert_eq!(
+        waiting(&world).iter().map(|(_, size)| size.0).sum::<u64>(),
+        110 + 210,
+        "an index must add no bytes to the queue"
+    );
     recount::check(&world.replica);
 }
 
@@ -139,7 +147,7 @@ fn a_large_index_queues_its_children_in_batches() {
         missing.map(|image| image.digest).collect::<Vec<_>>()
     };
     let rest = missing(&world);
-    assert_eq!(rest.len(), 2, "one change reads no more manifests");
+    assert_eq!(rest.len(), 2, "one operation must queue only a limited number of children");
 
     let ReplicationReport { region, image: stored, incarnation, .. } =
         report(&world, &list, ReplicationOutcome::Complete);
@@ -149,7 +157,7 @@ fn a_large_index_queues_its_children_in_batches() {
     };
     let earlier = WaitingImage { wanted_at: Timestamp(START.0 - 1), ..stored.clone() };
     world.ok(listed(&earlier, &rest));
-    assert_eq!(missing(&world), rest, "it was read before the list came again");
+    assert_eq!(missing(&world), rest, "children that were read for an earlier push of the index must not be queued");
     world.ok(listed(&stored, &rest));
     assert!(missing(&world).is_empty());
     let too_many = vec![list.digest; MAX_REPLICATIONS + 1];
@@ -181,7 +189,11 @@ fn failures_emit_one_event_and_are_retried_with_backoff() {
     assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Complete);
     assert_eq!((replication_events(&world), waiting(&world)), (vec![Some(full), None], vec![]));
     apply_outcome(&mut world, &app, ReplicationOutcome::Failed(full));
-    assert_eq!(record(&world, &app).unwrap().state, ReplicationState::Complete, "it is there");
+    assert_eq!(
+        record(&world, &app).unwrap().state,
+        ReplicationState::Complete,
+        "a late failure must not undo a complete replication"
+    );
 }
 
 #[test]
@@ -195,7 +207,7 @@ fn a_report_about_an_earlier_push_is_ignored() {
     world.ok(Op::DeleteImages { repository: name("own/app"), images });
     assert_eq!((record(&world, &app), waiting(&world)), (None, vec![]));
     world.ok(Op::RecordReplication(vec![early.clone()]));
-    assert_eq!(record(&world, &app), None, "nothing comes back (16)");
+    assert_eq!(record(&world, &app), None, "a late report must not bring back the record of a deleted image");
     world.now = START.plus(Duration::from_secs(1));
     for byte in 0..2 {
         let push = world.push_blob("own/app", blob(byte), 100);
@@ -218,7 +230,7 @@ fn an_image_reported_as_unwanted_is_dequeued_only_if_no_rule_selects_it() {
     let app = image(&[1], None);
     push(&mut world, Some("v1"), &app);
     apply_outcome(&mut world, &app, ReplicationOutcome::Unwanted);
-    assert!(record(&world, &app).is_some(), "who said so had not heard of the rule");
+    assert!(record(&world, &app).is_some(), "an image that a rule selects must stay queued despite the report");
     let expect_revision = revision(&world);
     world.ok(Op::DeleteDocument { id: DocumentId::of::<Replication>(""), expect_revision });
     apply_outcome(&mut world, &app, ReplicationOutcome::Unwanted);
@@ -237,7 +249,7 @@ fn a_region_without_nodes_becomes_a_home_only_when_replication_completes() {
     let app = image(&[1], None);
     push(&mut world, None, &app);
     let homes = |world: &World| world.tables().blob(&blob(1)).unwrap().unwrap().homes;
-    assert_eq!(homes(&world), ["local"], "nobody is there to keep a promise");
+    assert_eq!(homes(&world), ["local"], "a region without nodes must not become a home yet");
     apply_outcome(&mut world, &app, ReplicationOutcome::Complete);
     assert_eq!(homes(&world), ["local", FAR]);
 }
@@ -305,7 +317,7 @@ fn a_stopped_backfill_drops_its_remaining_images() {
     world.ok(extend(number, &[&one, &other]));
     apply_outcome(&mut world, &one, ReplicationOutcome::Complete);
     apply_outcome(&mut world, &other, ReplicationOutcome::Unwanted);
-    assert!(record(&world, &other).is_some(), "it is wanted");
+    assert!(record(&world, &other).is_some(), "an image that a rule selects must stay queued");
     assert_eq!(backfill(world.ok(Op::StopBackfill { number })).status, BackfillStatus::Stopping);
     apply_outcome(&mut world, &other, ReplicationOutcome::Unwanted);
     assert_eq!(record(&world, &other), None);

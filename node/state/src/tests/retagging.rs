@@ -58,7 +58,11 @@ fn a_new_tag_replicates_an_image_that_is_older_than_the_rule() {
         push(&mut world, Some("v1"), &list);
         push(&mut world, None, &list);
         world.pull("hub/a", Some("v1"), &cached);
-        assert_eq!((record(&world, APP, &list), record(&world, "hub/a", &cached)), (None, None), "no tag is new");
+        assert_eq!(
+            (record(&world, APP, &list), record(&world, "hub/a", &cached)),
+            (None, None),
+            "nothing must be queued while no tag is new"
+        );
 
         push(&mut world, Some("v2"), &list);
         world.pull("hub/a", Some("v2"), &cached);

@@ -25,7 +25,7 @@ fn the_initial_ring_is_not_stored_as_a_row() {
     assert!(world.replica.rows(RINGS).is_empty());
     assert_eq!(world.cluster().map.share(NodeId(1)), 1.0);
     world.join(2);
-    assert!(world.replica.rows(RINGS).is_empty(), "who joins has no share yet");
+    assert!(world.replica.rows(RINGS).is_empty(), "a joining node must not change the ring");
     world.set_node_state(2, Active).unwrap();
     assert_eq!(epochs(&world), [2, 1]);
 }
@@ -39,7 +39,7 @@ fn every_change_of_a_share_raises_the_epoch_and_nothing_else_does() {
     world.set_node_state(2, Draining).unwrap();
     assert_eq!(epochs(&world)[0], 4);
     world.set_node_state(2, Removed).unwrap();
-    assert_eq!(epochs(&world)[0], 4, "its share was gone");
+    assert_eq!(epochs(&world)[0], 4, "removing a drained node must not raise the epoch");
     world.set_node_state(3, Lost).unwrap();
     assert_eq!(epochs(&world)[0], 5);
     world.ok(Op::SetWeight { node: NodeId(1), weight: 2 });
@@ -59,12 +59,12 @@ fn an_epoch_settles_when_every_node_with_a_share_has_reported() {
     assert_eq!(epochs(&world), [3, 2, 1]);
     world.placed(1, 3).unwrap();
     world.placed(2, 2).unwrap();
-    assert_eq!(epochs(&world), [3, 2, 1], "node 3 has not said anything");
+    assert_eq!(epochs(&world), [3, 2, 1], "no epoch may settle before node 3 has reported");
     world.placed(3, 2).unwrap();
     assert_eq!(epochs(&world), [3, 2]);
     world.placed(2, 3).unwrap();
     world.placed(2, 2).unwrap();
-    assert_eq!(epochs(&world), [3, 2], "what was placed once stays so");
+    assert_eq!(epochs(&world), [3, 2], "a report of an older epoch must not undo a newer one");
     world.placed(3, 3).unwrap();
     assert_eq!(epochs(&world), [3]);
     assert_eq!(world.placed(3, 4), Err(Refusal::Moved));
@@ -74,7 +74,7 @@ fn an_epoch_settles_when_every_node_with_a_share_has_reported() {
     world.placed(1, 4).unwrap();
     assert_eq!(epochs(&world), [4, 3]);
     world.set_node_state(3, Lost).unwrap();
-    assert_eq!(epochs(&world), [5, 4], "who placed nothing is gone");
+    assert_eq!(epochs(&world), [5, 4], "an epoch must not wait for a lost node");
     world.placed(1, 5).unwrap();
     assert_eq!(epochs(&world), [5]);
 }
@@ -108,7 +108,7 @@ fn at_eight_unsettled_epochs_only_lost_or_removed_nodes_change_the_ring() {
     for key in (0..256u64).map(|n| RingKey::of(&n.to_le_bytes())) {
         let asked = map.read_set(key, 2);
         for owner in before.owners("local", key, 2).iter().filter(|node| ![4, 5].contains(&node.0)) {
-            assert!(asked.contains(&owner), "{owner} had a copy");
+            assert!(asked.contains(&owner), "reads must still ask the former owner {owner}");
         }
     }
     // Once the older epochs settle, ring changes are accepted again.

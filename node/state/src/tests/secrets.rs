@@ -76,9 +76,16 @@ fn a_new_secret_value_raises_the_version_of_the_rules_that_use_it() {
         world.ok(put(stored.revision, stored));
         rules(&world)
     };
-    assert_eq!(change(&|secret| secret.description = None), (before, other), "the value is the same");
+    assert_eq!(
+        change(&|secret| secret.description = None),
+        (before, other),
+        "a change that keeps the secret's value must not affect any rule"
+    );
     let (after, untouched) = change(&|secret| secret.versions[0].value.bytes = vec![9]);
-    assert!(after.0 > before.0 && after.1 == before.1, "nobody has changed the rule itself");
+    assert!(
+        after.0 > before.0 && after.1 == before.1,
+        "a new value must raise the rule's version, but keep its time of update"
+    );
     assert_eq!(untouched, other);
     let deletion = Some(Deletion { requested_at: START, purge_at: START });
     assert!(change(&|secret| secret.deletion = deletion).0.0 > after.0);
@@ -115,9 +122,17 @@ fn options_are_versioned_and_deleted_with_their_rule() {
     assert_eq!(rules.options(&prefix("hub")), &options);
     let changed = rules.get(&prefix("hub")).unwrap();
     assert!(changed.version > read.version && changed.revalidate_after == minute);
-    assert_eq!(world.run(set(prefix("hub"), read.version, None)), Err(Refusal::Moved), "read before it changed");
+    assert_eq!(
+        world.run(set(prefix("hub"), read.version, None)),
+        Err(Refusal::Moved),
+        "options for an older version of the rule must be refused"
+    );
     world.ok(set(prefix("hub"), changed.version, None));
-    assert_eq!(world.tables().rules().unwrap().get(&prefix("hub")).unwrap().revalidate_after, minute, "it stays");
+    assert_eq!(
+        world.tables().rules().unwrap().get(&prefix("hub")).unwrap().revalidate_after,
+        minute,
+        "an omitted `revalidate_after` must keep its value"
+    );
     world.ok(Op::DeleteCacheRule { prefix: prefix("hub") });
     world.ok(Op::CreateCacheRule(Box::new(rule("hub"))));
     assert_eq!(world.tables().rules().unwrap().options(&prefix("hub")), &CacheRuleOptions::default());
@@ -219,5 +234,5 @@ fn a_repository_filled_with_a_credential_stays_private_until_it_is_deleted() {
     world.ok(Op::DeleteRepository { name: name("team/app"), force: true });
     assert!(!is_private(&world, "team/app"));
     world.pull("team/app", Some("v1"), &image(&[1], None));
-    assert!(!is_private(&world, "team/app"), "it came through a rule without a credential");
+    assert!(!is_private(&world, "team/app"), "a repository that is recreated without a credential must not be private");
 }

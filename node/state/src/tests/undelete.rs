@@ -165,7 +165,11 @@ fn a_restore_moves_a_reused_tag_only_on_request() {
     assert_eq!((tags(&world, &app), tags(&world, &next)), (vec![tag("v1")], vec![tag("latest")]));
     delete(&mut world, &app);
     restore(&mut world, &app, Some("latest")).unwrap();
-    assert_eq!((tags(&world, &app), tags(&world, &next)), (vec![tag("latest")], vec![]), "it was asked for");
+    assert_eq!(
+        (tags(&world, &app), tags(&world, &next)),
+        (vec![tag("latest")], vec![]),
+        "a restore must move the tag that it names"
+    );
     delete(&mut world, &app);
     push(&mut world, Some("latest"), &next);
     world.ok(Op::PutMutability { name: name(APP), mutability: Mutability::Immutable });
