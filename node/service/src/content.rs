@@ -1,7 +1,6 @@
 //! Services for the registry's content: repositories, images, layers, referrers, blocked images, lifecycle policies and
 //! replication.
 
-pub(crate) mod blocks;
 pub(crate) mod images;
 pub(crate) mod inspect;
 pub(crate) mod layers;

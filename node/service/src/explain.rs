@@ -10,6 +10,7 @@ use flotilla_registry::{access::Action, cache_rule::Target, mapping::Namespace};
 use crate::{
     Access, Caller, Decision, Permit, Prefetch, Pull, ServiceError,
     access::{MissingPermission, PULL, RequestedContent},
+    servable::Servable,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,6 +86,7 @@ pub struct ExplainRequest<'a> {
 
 pub struct Explain {
     access: Arc<Access>,
+    servable: Arc<Servable>,
     pull: Arc<Pull>,
     prefetch: Arc<Prefetch>,
 }
@@ -104,8 +106,8 @@ impl ExplainedStep {
 }
 
 impl Explain {
-    pub(crate) fn new(access: Arc<Access>, pull: Arc<Pull>, prefetch: Arc<Prefetch>) -> Self {
-        Self { access, pull, prefetch }
+    pub(crate) fn new(access: Arc<Access>, servable: Arc<Servable>, pull: Arc<Pull>, prefetch: Arc<Prefetch>) -> Self {
+        Self { access, servable, pull, prefetch }
     }
 
     /// Runs through the steps of a pull. It continues after a failed step wherever possible, so that the operator sees
@@ -128,7 +130,7 @@ impl Explain {
         let mut examined = self.pull.examine(&target, &request.reference, request.live).await?;
         let mut decision = self.decision(request, &target)?;
         if decision.finding == StepResult::Ok {
-            match self.pull.check_key(&target.repository).await {
+            match self.servable.check_key(&target.repository).await {
                 Err(ServiceError::KeyUnusable(why) | ServiceError::KeyUnreachable(why)) => {
                     let hint = "`aws kms describe-key` shows the key's state, and `aws kms enable-key` enables it";
                     decision = ExplainedStep::failed(Step::Decision, why, hint);
@@ -166,7 +168,7 @@ impl Explain {
         repository: &Name,
         digest: Option<Digest>,
     ) -> Result<ExplainedStep, ServiceError> {
-        let gates = &self.pull.gates;
+        let gates = &self.servable.gates;
         let decision = match digest {
             Some(digest) => gates.decide(repository, &digest).await?,
             None => Decision::default(),

@@ -29,6 +29,7 @@ mod pull;
 mod pull_counts;
 mod push;
 mod scans;
+mod servable;
 mod services;
 mod settings;
 #[cfg(any(test, feature = "test-support"))]

@@ -42,7 +42,7 @@ mod typed_host;
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name, Reference, Tag};
 use flotilla_peer::Router;
 use flotilla_registry::{
@@ -56,13 +56,8 @@ use prometheus_client::registry::Registry;
 use tokio::time::Instant;
 
 use self::{
-    blob::BlobProver,
-    context::{PullContext, unless_offline},
-    import::Importer,
-    lists::ListFetcher,
-    manifest::ManifestResolver,
-    metrics::Kind,
-    provisional::Provisional,
+    blob::BlobProver, context::PullContext, import::Importer, lists::ListFetcher, manifest::ManifestResolver,
+    metrics::Kind, provisional::Provisional,
 };
 pub use self::{
     config::{IsolatedPulls, PullConfig},
@@ -75,13 +70,11 @@ pub(crate) use self::{
     manifest::{PullEvent, PullEventKind},
 };
 use crate::{
-    DataKeys, Parts, Permit, PullCounter, RequestedContent, ServiceError,
-    access::PolicyEngine,
-    content::blocks::Blocks,
-    gates::{Gates, PULL_WAIT},
+    Parts, Permit, PullCounter, RequestedContent, ServiceError,
+    gates::PULL_WAIT,
     limits::Limits,
     proposer::Proposer,
-    scans::blobs::ScanBlobs,
+    servable::{Servable, unless_offline},
 };
 
 /// Capacity of each in-memory cache of upstream answers, such as "not found" or a blob's length. An evicted entry costs
@@ -101,10 +94,7 @@ pub struct Pull {
     blobs: Arc<BlobProver>,
     lists: Arc<ListFetcher>,
     mismapped: TtlCache<String, ()>,
-    scan_blobs: Arc<ScanBlobs>,
-    pub(crate) gates: Arc<Gates>,
-    keys: Arc<DataKeys>,
-    pub(crate) counter: Arc<PullCounter>,
+    counter: Arc<PullCounter>,
 }
 
 impl Pull {
@@ -112,17 +102,15 @@ impl Pull {
         parts: &Parts,
         config: PullConfig,
         limits: Limits,
-        policy: Arc<PolicyEngine>,
+        servable: Arc<Servable>,
+        counter: Arc<PullCounter>,
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Arc<Self> {
-        let counter = PullCounter::start(parts, proposer.clone());
-        let scan_blobs = Arc::new(ScanBlobs::new(parts));
-        let gates = Arc::new(Gates::new(parts, policy, scan_blobs.clone(), proposer.clone(), registry));
-        let context = Arc::new(PullContext::new(parts, config, limits, proposer, registry));
+        let context = Arc::new(PullContext::new(parts, config, limits, servable, proposer, registry));
         let importer = Arc::new(Importer::new(context.clone()));
         let provisional = Arc::new(Provisional::new(context.clone(), importer.clone()));
-        let blobs = Arc::new(BlobProver::new(parts, context.clone(), provisional.clone()));
+        let blobs = Arc::new(BlobProver::new(context.clone(), provisional.clone()));
         let manifests = ManifestResolver::start(parts, context.clone(), importer.clone(), provisional);
         let lists = Arc::new(ListFetcher::new(context.clone(), importer, manifests.clone()));
         if context.config.isolated_pulls == IsolatedPulls::Refuse {
@@ -130,17 +118,7 @@ impl Pull {
             context.host.tasks.spawn("isolation", async move { listener.track_catch_up().await });
         }
         let mismapped = TtlCache::new(MAX_MISMAPPED_HOSTS);
-        Arc::new(Self {
-            context,
-            manifests,
-            blobs,
-            lists,
-            mismapped,
-            scan_blobs,
-            gates,
-            keys: parts.keys.clone(),
-            counter,
-        })
+        Arc::new(Self { context, manifests, blobs, lists, mismapped, counter })
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
@@ -150,17 +128,6 @@ impl Pull {
     /// Returns whether this node has been without a leader for so long that its state may be out of date.
     pub fn is_isolated(&self) -> bool {
         self.context.is_isolated()
-    }
-
-    /// Returns the blob's length if the repository may serve it.
-    pub(crate) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
-        self.blobs.link(repository, digest)
-    }
-
-    /// Returns whether the blob is lost for good: it was pushed or replicated and so had to be kept, but no node has a
-    /// copy.
-    pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
-        self.blobs.is_unrecoverable(target, digest).await
     }
 
     /// Writes pending facts about recent pulls to the replicated state, so that a restart does not lose them:
@@ -194,25 +161,12 @@ impl Pull {
         }
     }
 
-    pub(crate) fn blocks(&self) -> &Arc<Blocks> {
-        &self.context.blocks
-    }
-
-    pub(crate) fn scan_blobs(&self) -> &Arc<ScanBlobs> {
-        &self.scan_blobs
-    }
-
-    /// Checks that the repository's KMS key, if it has one, allows pulls and pushes.
-    pub(crate) async fn check_key(&self, repository: &Name) -> Result<(), ServiceError> {
-        self.keys.check_repository(repository).await
-    }
-
     /// Checks the repository's key. If the content is stored only under the repository's alias, returns a target for
     /// that, unless its key closes it.
     async fn admit(&self, target: &Target, requested: RequestedContent<'_>) -> Result<Option<Target>, ServiceError> {
-        self.check_key(&target.repository).await?;
+        self.context.servable.check_key(&target.repository).await?;
         match self.alias_holding(target, requested)? {
-            Some(alias) if self.check_key(&alias.repository).await.is_ok() => Ok(Some(alias)),
+            Some(alias) if self.context.servable.check_key(&alias.repository).await.is_ok() => Ok(Some(alias)),
             _ => Ok(None),
         }
     }
@@ -236,7 +190,7 @@ impl Pull {
     /// Returns the [`Target`] for a local repository name. If a cache rule covers the name, the target includes the
     /// upstream to fetch from.
     pub fn target(&self, name: &Name) -> Target {
-        self.context.target(name)
+        self.context.servable.target(name)
     }
 
     /// Maps the name that a client requested to exactly one repository, without any network request. This is the only
@@ -336,7 +290,7 @@ impl Pull {
         };
         let served = match served {
             Ok(manifest) if self.context.view.load().documents.has_gates() => {
-                Box::pin(self.gates.admit(permit.caller(), &target.repository, &manifest, deadline))
+                Box::pin(self.context.servable.gates.admit(permit.caller(), &target.repository, &manifest, deadline))
                     .await
                     .map(|()| manifest)
             }

@@ -39,8 +39,7 @@ pub use self::{
     manifest::{NewManifest, Pushed},
 };
 use crate::{
-    Access, DataKeys, Parts, Permit, Pull, ServiceError, access::UploadClaims, content::blocks::Blocks,
-    proposer::Proposer,
+    Access, DataKeys, Parts, Permit, Pull, ServiceError, access::UploadClaims, proposer::Proposer, servable::Servable,
 };
 
 /// The account setting that lets clients mount blobs from other repositories.
@@ -54,15 +53,22 @@ pub struct Push {
     /// The health of the other nodes, used to detect that an upload's node is down.
     health: Published<Health>,
     access: Arc<Access>,
+    servable: Arc<Servable>,
+    /// Fetches the blobs that a client did not upload, because the upstream has them.
     pull: Arc<Pull>,
-    blocks: Arc<Blocks>,
     keys: Arc<DataKeys>,
     proposer: Proposer,
     owner: Arc<UploadOwner>,
 }
 
 impl Push {
-    pub(crate) fn new(parts: &Parts, access: Arc<Access>, pull: Arc<Pull>, proposer: Proposer) -> Self {
+    pub(crate) fn new(
+        parts: &Parts,
+        access: Arc<Access>,
+        servable: Arc<Servable>,
+        pull: Arc<Pull>,
+        proposer: Proposer,
+    ) -> Self {
         let owner = Arc::new(UploadOwner::new(parts, proposer.clone()));
         Self {
             node: parts.node.node,
@@ -71,7 +77,7 @@ impl Push {
             peers: parts.peers.clone(),
             health: parts.health.clone(),
             access,
-            blocks: pull.blocks().clone(),
+            servable,
             keys: parts.keys.clone(),
             pull,
             proposer,
@@ -160,7 +166,7 @@ impl Push {
     ) -> Result<ByteLen, ServiceError> {
         let (upload, incarnation) = self.open(permit, repository, upload).await?;
         repository::check_rule(&self.view.load(), repository)?;
-        self.pull.check_key(repository).await?;
+        self.servable.check_key(repository).await?;
         let step = UploadStep::Finish { from, repository: repository.clone(), incarnation, digest: *digest };
         self.send(&upload, step, body).await
     }
@@ -181,18 +187,18 @@ impl Push {
     ) -> Result<bool, ServiceError> {
         let incarnation = self.ensure_repository(permit, repository).await?;
         let view = self.view.load();
-        if self.pull.link(repository, digest)?.is_some() {
-            return Ok(self.pull.stored_len(&self.pull.target(repository), digest).await?.is_some());
+        if self.servable.link(repository, digest)?.is_some() {
+            return Ok(self.servable.stored_len(&self.servable.target(repository), digest).await?.is_some());
         }
         let Some(from) = from else { return Ok(false) };
         let is_on = view.tables().settings()?.account_settings.get(MOUNTING).is_some_and(|value| value == "ENABLED");
-        let Some(size) = self.pull.link(from, digest)?.filter(|_| is_on) else { return Ok(false) };
+        let Some(size) = self.servable.link(from, digest)?.filter(|_| is_on) else { return Ok(false) };
         // A mount from a private repository would make this one private too, and so close all its images to anonymous
         // callers for good. An upload does not.
         if view.tables().is_private(from)? {
             return Ok(false);
         }
-        if self.blocks.check_blob(&view, from, digest).is_err() || self.pull.check_key(from).await.is_err() {
+        if self.servable.blocks.check_blob(from, digest).is_err() || self.servable.check_key(from).await.is_err() {
             return Ok(false);
         }
         drop(view);

@@ -6,8 +6,8 @@ use prometheus_client::registry::Registry;
 use crate::{
     Access, AccessConfig, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleSessions, Events, Explain, Gates,
     Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull,
-    PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanInputs, Scans, Secrets,
-    Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer,
+    PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans,
+    Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer, servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
@@ -63,33 +63,38 @@ impl Services {
         let key_uses = KeyUses::start(&parts.host, proposer.clone());
         let issuers = config.access.oidc.clone();
         let access = Arc::new(Access::new(parts, config.access, proposer.clone(), key_uses.clone(), registry));
-        let pull = Pull::new(parts, config.pull, limits, access.policy_engine(), proposer.clone(), registry);
+        let pull_counts = PullCounter::start(parts, proposer.clone());
+        let scan_blobs = Arc::new(ScanBlobs::new(parts));
+        let gates = Arc::new(Gates::new(parts, access.policy_engine(), scan_blobs.clone(), proposer.clone(), registry));
+        let servable = Arc::new(Servable::new(parts, gates.clone()));
+        let pull =
+            Pull::new(parts, config.pull, limits, servable.clone(), pull_counts.clone(), proposer.clone(), registry);
         let prefetch = Prefetch::start(parts, pull.clone(), proposer.clone(), registry);
         let configuration = Configuration::new(parts, proposer.clone());
         let warm = Arc::new(Warmer::new(parts, access.clone(), pull.clone()));
         let rules = Arc::new(Rules::new(parts, config.rules, access.clone(), proposer.clone()));
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         Arc::new(Self {
-            gates: pull.gates.clone(),
-            pull_counts: pull.counter.clone(),
+            gates,
             principals: Principals::new(parts, proposer.clone()),
             key_uses,
             sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
             console: ConsoleSessions::new(parts, access.clone(), audit.clone()),
-            scans: Scans::new(parts, access.policy_engine(), pull.scan_blobs().clone(), proposer.clone()),
-            scan_inputs: Arc::new(ScanInputs::new(parts, pull.clone(), rules.clone(), proposer.clone())),
+            scans: Scans::new(parts, access.policy_engine(), scan_blobs.clone(), proposer.clone()),
+            scan_inputs: Arc::new(ScanInputs::new(parts, scan_blobs, pull.clone(), rules.clone(), proposer.clone())),
             rules,
-            explain: Explain::new(access.clone(), pull.clone(), prefetch.clone()),
+            explain: Explain::new(access.clone(), servable.clone(), pull.clone(), prefetch.clone()),
             prefetch,
             warm: warm.clone(),
             warmings: Arc::new(BackgroundWarmer::new(parts, access.clone(), warm, proposer.clone())),
-            push: Push::new(parts, access.clone(), pull.clone(), proposer.clone()),
+            push: Push::new(parts, access.clone(), servable.clone(), pull.clone(), proposer.clone()),
             secrets: Secrets::new(parts, proposer.clone()),
             templates: Templates::new(parts, proposer.clone()),
             repositories: Repositories::new(parts, access.policy_engine(), keys.clone(), proposer.clone()),
             keys,
-            images: Images::new(parts, proposer.clone(), pull.clone()),
-            inspector: Inspector::new(parts, pull.clone()),
+            images: Images::new(parts, proposer.clone(), servable.clone(), pull.clone(), pull_counts.clone()),
+            pull_counts,
+            inspector: Inspector::new(parts, servable),
             lifecycle: Arc::new(Lifecycle::new(parts, configuration.clone(), proposer.clone())),
             configuration,
             replications: Replications::new(parts, proposer.clone()),

@@ -13,12 +13,16 @@ use flotilla_registry::{
 use flotilla_runtime::Published;
 use flotilla_state::{ArchiveRecord, DeletedImage, ImageDeletion, Op, Outcome, Tables, View};
 
-use crate::{Parts, Permit, Pull, ServiceError, content::repositories, proposer::Proposer};
+use crate::{
+    Parts, Permit, Pull, PullCounter, ServiceError, content::repositories, proposer::Proposer, servable::Servable,
+};
 
 pub struct Images {
     pub(crate) view: Published<View>,
     proposer: Proposer,
+    pub(crate) servable: Arc<Servable>,
     pub(crate) pull: Arc<Pull>,
+    counter: Arc<PullCounter>,
 }
 
 /// An image with the tags that point to it.
@@ -61,8 +65,14 @@ pub struct RestoredImage {
 }
 
 impl Images {
-    pub(crate) fn new(parts: &Parts, proposer: Proposer, pull: Arc<Pull>) -> Self {
-        Self { view: parts.view.clone(), proposer, pull }
+    pub(crate) fn new(
+        parts: &Parts,
+        proposer: Proposer,
+        servable: Arc<Servable>,
+        pull: Arc<Pull>,
+        counter: Arc<PullCounter>,
+    ) -> Self {
+        Self { view: parts.view.clone(), proposer, servable, pull, counter }
     }
 
     /// Lists at most `limit` images that pass `filter`, in digest order, starting after `after`. If there are more,
@@ -139,12 +149,12 @@ impl Images {
         repository: &Name,
         digest: &Digest,
     ) -> Result<Option<ByteLen>, ServiceError> {
-        self.pull.check_key(repository).await?;
-        if let Some(size) = self.pull.link(repository, digest)? {
+        self.servable.check_key(repository).await?;
+        if let Some(size) = self.servable.link(repository, digest)? {
             return Ok(Some(size));
         }
         self.proposer.barrier().await?;
-        Ok(self.pull.link(repository, digest)?)
+        Ok(self.servable.link(repository, digest)?)
     }
 
     /// Pulls one image of the target's repository, importing it through the cache rule if it is not stored.
@@ -166,8 +176,8 @@ impl Images {
         if id.digest.is_some_and(|digest| digest != served.digest) {
             return Err(no_image(&target.repository, id));
         }
-        self.pull.counter.count(&target.repository, &served.media_type);
-        if let Some(counter) = self.pull.counter.traffic.served_bytes(target) {
+        self.counter.count(&target.repository, &served.media_type);
+        if let Some(counter) = self.counter.traffic.served_bytes(target) {
             counter.inc_by(served.bytes.len() as u64);
         }
         Ok(ImageManifest { digest: served.digest, media_type: served.media_type, manifest: served.bytes })
@@ -251,7 +261,7 @@ impl Images {
         digest: &Digest,
         tag: Option<Tag>,
     ) -> Result<RestoredImage, ServiceError> {
-        self.pull.blocks().check(&self.view.load(), repository, tag.as_ref(), Some(digest))?;
+        self.servable.blocks.check(repository, tag.as_ref(), Some(digest))?;
         let op = Op::RestoreImage { repository: repository.clone(), digest: *digest, tag };
         match self.proposer.propose(permit, op).await? {
             Outcome::Blobs(digests) => {

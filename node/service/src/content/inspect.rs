@@ -19,7 +19,7 @@ use futures_util::future::join_all;
 use serde::Deserialize;
 use tokio::time::timeout;
 
-use crate::{Parts, Permit, Pull, ServiceError};
+use crate::{Parts, Permit, ServiceError, servable::Servable};
 
 /// Maximum number of children, blobs, annotations and labels that are described, each.
 const MAX_ENTRIES: usize = 256;
@@ -37,7 +37,7 @@ pub struct Inspector {
     view: Published<View>,
     health: Published<Health>,
     transfer: Arc<Transfer>,
-    pull: Arc<Pull>,
+    servable: Arc<Servable>,
 }
 
 #[derive(Default)]
@@ -80,8 +80,8 @@ struct Labelled {
 }
 
 impl Inspector {
-    pub(crate) fn new(parts: &Parts, pull: Arc<Pull>) -> Self {
-        Self { view: parts.view.clone(), health: parts.health.clone(), transfer: parts.transfer.clone(), pull }
+    pub(crate) fn new(parts: &Parts, servable: Arc<Servable>) -> Self {
+        Self { view: parts.view.clone(), health: parts.health.clone(), transfer: parts.transfer.clone(), servable }
     }
 
     /// Describes an image. The labels and the platform come from its configuration blob, which is read only if
@@ -96,7 +96,7 @@ impl Inspector {
         digest: &Digest,
         may_read_blobs: bool,
     ) -> Result<InspectedImage, ServiceError> {
-        self.pull.check_key(repository).await?;
+        self.servable.check_key(repository).await?;
         let view = self.view.load();
         let missing = || Refusal::NoImage { repository: repository.clone(), digest: Some(*digest), tag: None };
         let record = view.tables().image(repository, digest)?.ok_or_else(missing)?;
@@ -104,8 +104,8 @@ impl Inspector {
         let manifest = Manifest::parse(Some(&record.media_type.0), &bytes)
             .map_err(|_| ServiceError::Unexpected("parsing a stored manifest"))?;
         let (mut blobs, children) = (view.tables().blobs_of(repository, &manifest)?, manifest.children);
-        let decision = self.pull.gates.decide(repository, digest).await?;
-        let refusal = match self.pull.blocks().check(&view, repository, None, Some(digest)) {
+        let decision = self.servable.gates.decide(repository, digest).await?;
+        let refusal = match self.servable.blocks.check(repository, None, Some(digest)) {
             Err(blocked @ ServiceError::Blocked { .. }) => Some(blocked.to_string()),
             checked => checked.map(|()| decision.refusal.map(|objection| objection.reason))?,
         };
@@ -129,7 +129,7 @@ impl Inspector {
         blobs.truncate(MAX_ENTRIES);
         let mut linked = BTreeMap::new();
         for blob in &blobs {
-            linked.extend(self.pull.link(repository, &blob.digest)?.map(|len| (blob.digest, len)));
+            linked.extend(self.servable.link(repository, &blob.digest)?.map(|len| (blob.digest, len)));
         }
         let holders = self.holders(&view, &linked).await;
         let config = blobs.first().and_then(|config| linked.get_key_value(&config.digest));

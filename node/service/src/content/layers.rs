@@ -47,7 +47,7 @@ impl Images {
         let mut unresolved = BTreeSet::new();
         for digest in digests {
             let Some(size) = self.layer(permit, repository, digest).await? else { continue };
-            if self.pull.needs_upload(repository, digest).await? {
+            if self.servable.needs_upload(repository, digest).await? {
                 continue;
             }
             layers.insert(*digest, StoredLayer { size, media_type: None, is_archived: false });

@@ -4,15 +4,13 @@
 
 mod delivery;
 mod links;
-mod lost;
 
 use std::{sync::Arc, time::Duration};
 
 use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name};
-use flotilla_peer::Health;
 use flotilla_registry::cache_rule::{Origin, Target};
-use flotilla_runtime::{Flight, Lead, Published, SingleFlight, TtlCache};
+use flotilla_runtime::{Flight, Lead, SingleFlight, TtlCache};
 use flotilla_transfer::{Blob, BlobRequest, OnDelivered, TransferError};
 use flotilla_upstream::{Priority, UpstreamError};
 use tokio::sync::{oneshot, watch};
@@ -24,7 +22,7 @@ use super::{
     priority::{PriorityTable, WorkPriority},
     provisional::Provisional,
 };
-use crate::{Caller, Parts, ServiceError, limits::Payer};
+use crate::{Caller, ServiceError, limits::Payer};
 
 /// How long this node remembers that an upstream has confirmed having a blob. It is long enough to download a large
 /// blob.
@@ -86,7 +84,6 @@ struct ProofTask<'a> {
 pub(super) struct BlobProver {
     context: Arc<PullContext>,
     provisional: Arc<Provisional>,
-    health: Published<Health>,
     proofs: SingleFlight<(Name, Digest), ProofResult>,
     /// The priority of the upstream requests for each entry in `proofs`. Such an entry is a running check that an
     /// upstream has a blob.
@@ -97,9 +94,6 @@ pub(super) struct BlobProver {
     /// The downloads from untrusted upstreams that are running on this node, keyed by host and digest. An untrusted
     /// upstream is only believed to have a blob after it has sent the entire blob.
     deliveries: SingleFlight<(String, Digest), ()>,
-    /// Caches which blobs the images of a repository refer to. Below cluster version 6, [`BlobProver::link`] checks
-    /// this before a cached blob is served. Without the cache, each check would read all of the repository's manifests.
-    named_links: TtlCache<(Name, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
     /// Caches the blob lengths that upstreams have reported. Each entry also records, in `Proven`, the upstream that
     /// was asked and the version of the cache rule. An entry is ignored once the repository's upstream or rule version
@@ -111,16 +105,14 @@ pub(super) struct BlobProver {
 }
 
 impl BlobProver {
-    pub(super) fn new(parts: &Parts, context: Arc<PullContext>, provisional: Arc<Provisional>) -> Self {
+    pub(super) fn new(context: Arc<PullContext>, provisional: Arc<Provisional>) -> Self {
         Self {
             context,
             provisional,
-            health: parts.health.clone(),
             proofs: SingleFlight::default(),
             proof_priorities: PriorityTable::default(),
             links: SingleFlight::default(),
             deliveries: SingleFlight::default(),
-            named_links: TtlCache::new(CACHE_CAPACITY),
             current_proof: TtlCache::new(CACHE_CAPACITY),
             blob_lengths: TtlCache::new(CACHE_CAPACITY),
             pending_links: watch::Sender::new(0),
@@ -143,7 +135,7 @@ impl BlobProver {
         digest: &Digest,
     ) -> Result<ServedBlob, ServiceError> {
         self.context.check_isolated()?;
-        self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
+        self.context.servable.blocks.check_blob(&target.repository, digest)?;
         let blob = self.find_blob(caller, caller.priority(), target, digest).await;
         blob.map(|blob| served(self.charge_ranges(caller, blob))).map_err(|failure| {
             self.context.refine_not_found(target, failure.into_blob_error(&target.repository, digest))
@@ -159,7 +151,7 @@ impl BlobProver {
     ) -> Result<Blob, Failure> {
         let mut wanted = BlobRequest { digest: *digest, len: None, origin: target.origin.clone(), priority };
         for _ in 0..MAX_ATTEMPTS {
-            if let Some(size) = self.link(&target.repository, digest)? {
+            if let Some(size) = self.context.servable.link(&target.repository, digest)? {
                 wanted.len = Some(size);
                 return self.open_linked(caller, &wanted).await;
             }
@@ -179,7 +171,7 @@ impl BlobProver {
             return Err(Failure::Busy);
         }
         self.context.barrier().await?;
-        wanted.len = Some(self.link(&target.repository, digest)?.ok_or(Failure::Absent)?);
+        wanted.len = Some(self.context.servable.link(&target.repository, digest)?.ok_or(Failure::Absent)?);
         self.open_linked(caller, &wanted).await
     }
 
@@ -262,7 +254,7 @@ impl BlobProver {
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         let mut opened = self.open(caller, wanted).await;
         let is_unavailable = matches!(opened, Err(Failure::Absent | Failure::Transfer(TransferError::Upstream(_))));
-        if is_unavailable && Box::pin(self.wait_for_holder(&wanted.digest)).await? {
+        if is_unavailable && Box::pin(self.context.servable.wait_for_holder(&wanted.digest)).await? {
             opened = Box::pin(self.open(caller, wanted)).await;
         }
         match opened {
@@ -373,7 +365,9 @@ impl BlobProver {
         priority: &WorkPriority<(Name, Digest)>,
     ) -> Result<Option<(ProofResult, Option<Blob>)>, Failure> {
         // Another request may have finished the same check a moment ago.
-        if self.link(&target.repository, &wanted.digest)?.is_some() || self.is_proven(target, origin, &wanted.digest) {
+        if self.context.servable.link(&target.repository, &wanted.digest)?.is_some()
+            || self.is_proven(target, origin, &wanted.digest)
+        {
             return Ok(None);
         }
         if !self.context.transfer.is_trusted(origin, &wanted.digest) {
@@ -430,7 +424,7 @@ impl BlobProver {
         digest: &Digest,
     ) -> Result<ByteLen, ServiceError> {
         self.context.check_isolated()?;
-        self.context.blocks.check_blob(&self.context.view.load(), &target.repository, digest)?;
+        self.context.servable.blocks.check_blob(&target.repository, digest)?;
         let len = self.find_blob_len(caller, target, digest).await;
         len.map_err(|failure| {
             self.context.refine_not_found(target, failure.into_blob_error(&target.repository, digest))
@@ -438,12 +432,16 @@ impl BlobProver {
     }
 
     async fn find_blob_len(&self, caller: &Caller, target: &Target, digest: &Digest) -> Result<ByteLen, Failure> {
-        if let Some(size) = self.link(&target.repository, digest)? {
-            return if self.is_unrecoverable(target, digest).await? { Err(Failure::Absent) } else { Ok(size) };
+        if let Some(size) = self.context.servable.link(&target.repository, digest)? {
+            return if self.context.servable.is_unrecoverable(target, digest).await? {
+                Err(Failure::Absent)
+            } else {
+                Ok(size)
+            };
         }
         let Some(origin) = &target.origin else {
             self.context.barrier().await?;
-            return self.link(&target.repository, digest)?.ok_or(Failure::Absent);
+            return self.context.servable.link(&target.repository, digest)?.ok_or(Failure::Absent);
         };
         let key = (target.repository.clone(), *digest);
         let proven = self.current_proof(origin)?;
@@ -461,7 +459,11 @@ impl BlobProver {
             Err(error) => {
                 let failure = error.into();
                 let linked = self.is_linked_after_all(target, digest, &failure).await?;
-                return if linked { self.link(&target.repository, digest)?.ok_or(failure) } else { Err(failure) };
+                return if linked {
+                    self.context.servable.link(&target.repository, digest)?.ok_or(failure)
+                } else {
+                    Err(failure)
+                };
             }
         };
         // If a trusted upstream reports no length, use the length from the replicated state. Never do this for an

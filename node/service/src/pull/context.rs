@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use flotilla_oci::{Name, Reference, Tag};
+use flotilla_oci::{Name, Tag};
 use flotilla_registry::{
     Prefix, Refusal,
     cache_rule::{Origin, Target},
@@ -22,7 +22,7 @@ use prometheus_client::registry::Registry;
 
 pub(super) use self::alias::shares;
 use super::{PullConfig, failure::Failure, metrics::Metrics};
-use crate::{Parts, ServiceError, access::CREATE, content::blocks::Blocks, limits::Limits, proposer::Proposer};
+use crate::{Parts, ServiceError, access::CREATE, limits::Limits, proposer::Proposer, servable::Servable};
 
 /// The tolerated difference between the nodes' clocks. Timestamps in the replicated state come from other nodes, so
 /// they can lie slightly in this node's future. A timestamp that is further ahead than this is not trusted (invariant
@@ -36,7 +36,7 @@ pub(super) struct PullContext {
     pub transfer: Arc<Transfer>,
     pub origins: Arc<Origins>,
     pub proposer: Proposer,
-    pub blocks: Arc<Blocks>,
+    pub servable: Arc<Servable>,
     pub limits: Limits,
     pub metrics: Metrics,
     upstreams: Upstreams,
@@ -52,6 +52,7 @@ impl PullContext {
         parts: &Parts,
         config: PullConfig,
         limits: Limits,
+        servable: Arc<Servable>,
         proposer: Proposer,
         registry: &mut Registry,
     ) -> Self {
@@ -63,16 +64,11 @@ impl PullContext {
             transfer: parts.transfer.clone(),
             origins: parts.origins.clone(),
             proposer,
-            blocks: Arc::new(Blocks::new(parts.host.clock.clone())),
+            servable,
             limits,
             upstreams: parts.upstreams.clone(),
             is_caught_up: AtomicBool::new(false),
         }
-    }
-
-    pub(super) fn target(&self, name: &Name) -> Target {
-        let view = self.view.load();
-        unless_offline(&view, view.rules.resolve(name))
     }
 
     pub(super) async fn barrier(&self) -> Result<(), Failure> {
@@ -104,16 +100,6 @@ impl PullContext {
     pub(super) fn is_circuit_open(&self, origin: &Origin) -> bool {
         let view = self.view.load();
         view.rules.get(&origin.rule).is_some_and(|rule| self.upstreams.circuit_open(&rule.upstream_host))
-    }
-
-    /// Checks that no operator has blocked the repository, tag or digest. A block applies even if the policies allow
-    /// the pull.
-    ///
-    /// # Errors
-    /// `Blocked` if one of them is blocked.
-    pub(super) fn check_blocked(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
-        let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
-        self.blocks.check(&self.view.load(), repository, reference.tag(), digest)
     }
 
     /// Replaces a "not found" error with one that explains the cause, if the cause is one of these:
@@ -153,15 +139,6 @@ impl PullContext {
             true => ServiceError::Offline { repository, rule },
             false => ServiceError::Filtered { repository, rule },
         }
-    }
-}
-
-/// Removes the upstream (`origin`) from a target whose cache rule is offline, so that no later step can contact it.
-pub(super) fn unless_offline(view: &View, target: Target) -> Target {
-    let rule = target.origin.as_ref().map(|origin| &origin.rule).filter(|rule| view.is_offline(rule)).cloned();
-    match rule {
-        Some(rule) => Target { origin: None, filtered_by: Some(rule), ..target },
-        None => target,
     }
 }
 

@@ -72,15 +72,11 @@ impl Pull {
     /// # Errors
     /// `Blocked` if either one is blocked.
     pub(crate) fn check_stored_not_blocked(&self, target: &Target, reference: &Reference) -> Result<(), ServiceError> {
-        self.context.check_blocked(&target.repository, reference)?;
+        self.context.servable.blocks.check_reference(&target.repository, reference)?;
         let view = self.context.view.load();
         let cached = self.cache_state(&view, target, reference).map_err(Failure::into_error)?;
-        self.blocks().check(
-            &view,
-            &target.repository,
-            reference.tag(),
-            cached.manifest().map(|manifest| &manifest.digest),
-        )
+        let digest = cached.manifest().map(|manifest| &manifest.digest);
+        self.context.servable.blocks.check(&target.repository, reference.tag(), digest)
     }
 
     fn cache_state(&self, view: &View, target: &Target, reference: &Reference) -> Result<CacheState, Failure> {

@@ -122,7 +122,7 @@ impl Importer {
         tag: Option<&Tag>,
         image: &VerifiedManifest,
     ) -> Result<ImportOutcome, Failure> {
-        self.context.blocks.check(&self.context.view.load(), &target.repository, tag, Some(&image.digest))?;
+        self.context.servable.blocks.check(&target.repository, tag, Some(&image.digest))?;
         if !read.has_quorum {
             self.log_import_availability(false);
             return Ok(ImportOutcome::NotRecorded);

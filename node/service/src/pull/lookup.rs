@@ -5,13 +5,13 @@
 
 use std::time::Duration;
 
-use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name, Reference};
 use flotilla_registry::cache_rule::Target;
 use tokio::time::timeout;
 
 use super::{Freshness, Pull, ServedManifest, alias::is_outage, failure::Failure};
-use crate::{Permit, ServiceError, settings::rules::content::allows_push};
+use crate::{Permit, ServiceError};
 
 /// How long the lookup of a push waits for the upstream.
 const UPSTREAM_WAIT: Duration = Duration::from_secs(4);
@@ -54,7 +54,7 @@ impl Pull {
             Some(outcome) => return outcome,
             None => None,
         };
-        self.check_key(&target.repository).await?;
+        self.context.servable.check_key(&target.repository).await?;
         self.context.check_isolated()?;
         match (self.stored_manifest(&target.repository, reference).await, refusal) {
             (Err(Failure::Absent), Some(refusal)) if lookup == Lookup::Subject => Err(refusal),
@@ -87,14 +87,14 @@ impl Pull {
         lookup: Lookup,
     ) -> Result<ByteLen, ServiceError> {
         let repository = &target.repository;
-        self.check_key(repository).await?;
+        self.context.servable.check_key(repository).await?;
         self.context.check_isolated()?;
-        self.context.blocks.check(&self.context.view.load(), repository, None, None)?;
-        if let Some(len) = self.stored_len(target, digest).await? {
+        self.context.servable.blocks.check(repository, None, None)?;
+        if let Some(len) = self.context.servable.stored_len(target, digest).await? {
             return Ok(len);
         }
-        let asks_upstream = lookup != Lookup::Push
-            && self.context.blocks.check_blob(&self.context.view.load(), repository, digest).is_ok();
+        let asks_upstream =
+            lookup != Lookup::Push && self.context.servable.blocks.check_blob(repository, digest).is_ok();
         // The cached lengths are not used. The client will skip its upload, so the upstream must be working now.
         if let Some(origin) = target.origin.as_ref().filter(|_| asks_upstream) {
             let caller = permit.caller();
@@ -107,34 +107,7 @@ impl Pull {
             }
         }
         self.context.proposer.barrier().await?;
-        let len = self.stored_len(target, digest).await?;
+        let len = self.context.servable.stored_len(target, digest).await?;
         len.ok_or_else(|| ServiceError::NoBlob { repository: repository.clone(), digest: *digest })
-    }
-
-    /// Returns the length of a blob if the repository has a link to it, and the blob is neither evicted nor lost.
-    pub(crate) async fn stored_len(&self, target: &Target, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
-        let Some(len) = self.link(&target.repository, digest)? else { return Ok(None) };
-        let is_durable = self.context.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable());
-        let is_stored = match is_durable {
-            true => !self.is_unrecoverable(target, digest).await?,
-            false => self.has_copy(digest).await,
-        };
-        Ok(is_stored.then_some(len))
-    }
-
-    /// Returns whether a linked blob is lost, or evicted from a repository that accepts pushes.
-    pub(crate) async fn needs_upload(&self, repository: &Name, digest: &Digest) -> Result<bool, StoreError> {
-        let target = self.target(repository);
-        let accepts_pushes = target.rule().map_or(Ok(true), |rule| allows_push(&self.context.view.load(), rule))?;
-        match accepts_pushes {
-            true => Ok(self.stored_len(&target, digest).await?.is_none()),
-            false => self.is_unrecoverable(&target, digest).await,
-        }
-    }
-
-    async fn has_copy(&self, digest: &Digest) -> bool {
-        let transfer = &self.context.transfer;
-        transfer.holds(digest).await.unwrap_or(false)
-            || transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty())
     }
 }

@@ -34,7 +34,7 @@ impl Push {
     ) -> Result<ByteLen, ServiceError> {
         let (upload, _) = self.open(permit, repository, upload).await?;
         if !matches!(step, UploadStep::Cancel) {
-            self.pull.check_key(repository).await?;
+            self.servable.check_key(repository).await?;
         }
         self.send(&upload, step, body).await
     }

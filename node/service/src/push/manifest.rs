@@ -78,7 +78,7 @@ impl Push {
         };
         let names = if tags.is_empty() { vec![None] } else { tags.iter().map(Some).collect() };
         for tag in names {
-            self.blocks.check(&self.view.load(), repository, tag, Some(&digest))?;
+            self.servable.blocks.check(repository, tag, Some(&digest))?;
         }
         let incarnation = self.ensure_repository(permit, repository).await?;
         Box::pin(self.fetch_skipped_blobs(permit, repository, &manifest)).await?;
@@ -140,7 +140,7 @@ impl Push {
         repository: &Name,
         manifest: &Manifest,
     ) -> Result<(), ServiceError> {
-        let target = self.pull.target(repository);
+        let target = self.servable.target(repository);
         if target.origin.is_none() {
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl Push {
         if is_stored {
             return Ok(());
         }
-        let served = self.pull.blob(permit, &self.pull.target(repository), digest).await?;
+        let served = self.pull.blob(permit, &self.servable.target(repository), digest).await?;
         if wait_until_stored(transfer, served.blob, digest).await? { Ok(()) } else { Err(PushError::Full.into()) }
     }
 

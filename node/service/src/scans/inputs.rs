@@ -40,17 +40,15 @@ pub struct ScanInputs {
 }
 
 impl ScanInputs {
-    pub(crate) fn new(parts: &Parts, pull: Arc<Pull>, rules: Arc<Rules>, proposer: Proposer) -> Self {
+    pub(crate) fn new(
+        parts: &Parts,
+        blobs: Arc<ScanBlobs>,
+        pull: Arc<Pull>,
+        rules: Arc<Rules>,
+        proposer: Proposer,
+    ) -> Self {
         let system = Caller::internal(PrincipalArn::system(), RequestId(parts.host.entropy.u128()));
-        Self {
-            blobs: pull.scan_blobs().clone(),
-            keys: parts.keys.clone(),
-            view: parts.view.clone(),
-            pull,
-            rules,
-            proposer,
-            system,
-        }
+        Self { blobs, keys: parts.keys.clone(), view: parts.view.clone(), pull, rules, proposer, system }
     }
 
     /// Opens a blob of an image. A missing one is fetched like a prefetch, and charged to the lowest rate limits.

@@ -244,7 +244,7 @@ impl BlobProver {
         let (digest, mut pause) = (&wanted.digest, POLL.first);
         loop {
             let claim = self.claim_delivery(&host, digest).await;
-            if self.link(&target.repository, digest)?.is_some()
+            if self.context.servable.link(&target.repository, digest)?.is_some()
                 || self.is_proven(target, origin, digest)
                 || self.context.transfer.is_trusted(origin, digest)
             {

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use flotilla_base::{ByteLen, store::StoreError};
+use flotilla_base::ByteLen;
 use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Refusal,
@@ -45,29 +45,6 @@ impl Drop for PendingLink {
 }
 
 impl BlobProver {
-    /// Returns the blob's length if the repository may serve it. That requires a *link*: the record that the repository
-    /// has the blob.
-    ///
-    /// Below cluster version 6, a repository that caches an upstream may have false links. In those versions, a node
-    /// creates a link even if the upstream only answers with a redirect, which does not prove that it has the blob. So
-    /// a link in such a repository counts only if one of the repository's images refers to the blob.
-    ///
-    /// The upgrade to version 6 deletes the links that fail this test (`state/apply/unproven_links.rs`).
-    pub(in crate::pull) fn link(&self, repository: &Name, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
-        let view = self.context.view.load();
-        let tables = view.tables();
-        let Some(link) = tables.link(repository, digest)? else { return Ok(None) };
-        if view.meta.has_strict_proofs() || self.named_links.get(&(repository.clone(), *digest)).is_some() {
-            return Ok(Some(link.size));
-        }
-        if !tables.may_be_unproven(repository, digest)? {
-            return Ok(Some(link.size));
-        }
-        let named = tables.referenced_blobs(repository)?;
-        named.iter().for_each(|blob| self.named_links.put((repository.clone(), *blob), (), PROOF_TTL));
-        Ok(named.contains(digest).then_some(link.size))
-    }
-
     /// Returns a callback that records the blob as part of the repository.
     ///
     /// Call it only after the whole blob has been streamed to a client and has matched its digest. Only that proves
@@ -133,7 +110,7 @@ impl BlobProver {
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
             // In a rollout, many nodes finish the same blob one after another. Only the first needs to record it.
-            if !prover.link(&link.repository, &digest).is_ok_and(|recorded| recorded.is_some()) {
+            if !prover.context.servable.link(&link.repository, &digest).is_ok_and(|recorded| recorded.is_some()) {
                 prover.record_link(link).await;
             }
             delivery.iter().for_each(|delivery| delivery.linked());
@@ -176,14 +153,15 @@ impl BlobProver {
             return Ok(false);
         }
         let barrier = self.context.barrier().await;
-        if self.link(&target.repository, digest)?.is_some() {
+        if self.context.servable.link(&target.repository, digest)?.is_some() {
             return Ok(true);
         }
         if !is_inconclusive {
             return barrier.map(|()| false);
         }
         let mut view = self.context.view.clone();
-        let is_linked = |_: &View| self.link(&target.repository, digest).is_ok_and(|link| link.is_some());
+        let is_linked =
+            |_: &View| self.context.servable.link(&target.repository, digest).is_ok_and(|link| link.is_some());
         Ok(timeout(LINK_WAIT, view.wait_until(is_linked)).await.is_ok_and(|view| view.is_some()))
     }
 

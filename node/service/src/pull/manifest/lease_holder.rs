@@ -305,7 +305,7 @@ impl ManifestResolver {
                     return ended.ok_or(None)?.map_err(Some);
                 }
                 let view = self.context.view.load();
-                let target = self.context.target(repository);
+                let target = self.context.servable.target(repository);
                 let stored = view.tables().tag(repository, tag).map_err(|error| Some(error.into()))?;
                 let (Some(stored), Some(origin)) = (stored, &target.origin) else { return Err(None) };
                 let is_known = self.is_fresh(&view, origin, repository, tag, &stored)

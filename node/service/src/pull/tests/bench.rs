@@ -29,8 +29,8 @@ use prometheus_client::registry::Registry;
 
 use super::upstream::Upstream;
 use crate::{
-    Caller, LimitsConfig, NodeIdentity, Parts, Permit, Pull, PullConfig, ServedBlob, ServedManifest, ServiceError,
-    proposer::Proposer,
+    Caller, Gates, LimitsConfig, NodeIdentity, Parts, Permit, Pull, PullConfig, PullCounter, ScanBlobs, ServedBlob,
+    ServedManifest, ServiceError, access::PolicyEngine, proposer::Proposer, servable::Servable,
 };
 
 /// A trusted upstream host: a HEAD response proves that it has a blob. The rules `dh` and `dh2` use it.
@@ -192,19 +192,14 @@ impl Bench {
             peers: Peers::new(others.clone(), consensus.view()),
             health: Publisher::new(Health::default()).1,
         };
-        let pull = Pull::new(
-            &parts,
-            config,
-            crate::limits::Limits::new(limits.callers, &mut registry),
-            Arc::new(crate::access::PolicyEngine::new(
-                parts.host.clock.clone(),
-                &parts.host.entropy,
-                parts.view.clone(),
-                Default::default(),
-            )),
-            Proposer::new(&parts),
-            &mut registry,
-        );
+        let (limits, proposer) = (crate::limits::Limits::new(limits.callers, &mut registry), Proposer::new(&parts));
+        let policy =
+            PolicyEngine::new(parts.host.clock.clone(), &parts.host.entropy, parts.view.clone(), Default::default());
+        let counter = PullCounter::start(&parts, proposer.clone());
+        let scan_blobs = Arc::new(ScanBlobs::new(&parts));
+        let gates = Gates::new(&parts, Arc::new(policy), scan_blobs, proposer.clone(), &mut registry);
+        let servable = Arc::new(Servable::new(&parts, Arc::new(gates)));
+        let pull = Pull::new(&parts, config, limits, servable, counter, proposer, &mut registry);
         let caller = Caller::internal(PrincipalArn::root("123456789012"), RequestId(1));
         Self { pull, upstream, consensus, blobs, refetch, clock, caller, others, registry, _dir: dir }
     }

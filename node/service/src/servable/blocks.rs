@@ -18,7 +18,7 @@ use std::{
 use flotilla_base::{LogIndex, Timestamp, store::StoreError};
 use flotilla_oci::{Digest, Manifest, Name, Reference, Tag};
 use flotilla_registry::document::{Block, Documents};
-use flotilla_runtime::Clock;
+use flotilla_runtime::{Clock, Published};
 use flotilla_state::View;
 use parking_lot::Mutex;
 
@@ -32,6 +32,7 @@ const RECOMPUTE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Blocks {
     clock: Clock,
+    view: Published<View>,
     blocked_set: Mutex<Option<Arc<BlockedSet>>>,
 }
 
@@ -59,21 +60,22 @@ struct BlockedBlob {
 }
 
 impl Blocks {
-    pub(crate) fn new(clock: Clock) -> Self {
-        Self { clock, blocked_set: Mutex::default() }
+    pub(super) fn new(clock: Clock, view: Published<View>) -> Self {
+        Self { clock, view, blocked_set: Mutex::default() }
     }
 
-    /// Checks that no operator has blocked the repository. Also checks `tag` and `digest`, if they are given.
+    /// Checks that no operator has blocked the repository. Also checks `tag` and `digest`, if they are given. A block
+    /// applies even if the policies allow the request.
     ///
     /// # Errors
     /// `Blocked` if any of them is blocked.
     pub(crate) fn check(
         &self,
-        view: &View,
         repository: &Name,
         tag: Option<&Tag>,
         digest: Option<&Digest>,
     ) -> Result<(), ServiceError> {
+        let view = &self.view.load();
         if is_empty(view) {
             return Ok(());
         }
@@ -89,15 +91,22 @@ impl Blocks {
         block.map_or(Ok(()), |block| Err(blocked_error(block)))
     }
 
+    /// Like [`Blocks::check`], for the tag or the digest that `reference` names.
+    pub(crate) fn check_reference(&self, repository: &Name, reference: &Reference) -> Result<(), ServiceError> {
+        let digest = if let Reference::Digest(digest) = reference { Some(digest) } else { None };
+        self.check(repository, reference.tag(), digest)
+    }
+
     /// Checks that the blob may be served from this repository.
     ///
     /// # Errors
     /// `Blocked` if the repository is blocked, or if every image that references the blob is blocked.
-    pub(crate) fn check_blob(&self, view: &View, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
+    pub(crate) fn check_blob(&self, repository: &Name, digest: &Digest) -> Result<(), ServiceError> {
+        let view = &self.view.load();
         if is_empty(view) {
             return Ok(());
         }
-        self.check(view, repository, None, None)?;
+        self.check(repository, None, None)?;
         let blocked_set = self.blocked_set(view)?;
         let Some(BlockedBlob { block, referenced_by }) = blocked_set.blobs.get(digest) else { return Ok(()) };
         let tables = view.tables();
@@ -136,12 +145,12 @@ impl Blocks {
 }
 
 impl BlockedSet {
-    /// Returns the ban (`Block`) that forbids pulling this manifest from this repository, if any.
+    /// Returns the block that forbids pulling this manifest from this repository, if any.
     ///
-    /// A ban on an index also covers the manifests that the index lists. Such a manifest can still be pulled in two
+    /// A block on an index also covers the manifests that the index lists. Such a manifest can still be pulled in two
     /// cases:
     /// - It has a tag of its own. Set `is_tagged` if it has one or is about to get one.
-    /// - Another index lists it too, and that index is not banned.
+    /// - Another index lists it too, and that index is not blocked.
     fn block_of(
         &self,
         view: &View,

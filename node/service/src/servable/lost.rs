@@ -1,4 +1,4 @@
-//! Handles blobs that belong to a repository, but that no node can currently deliver.
+//! Handles linked blobs that no node can currently deliver.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use flotilla_registry::{NodeState, cache_rule::Target};
 use flotilla_state::ClusterNode;
 use tokio::time::{Instant, sleep};
 
-use super::BlobProver;
+use super::Servable;
 use crate::settings::rules::content::allows_push;
 
 /// How long missing nodes are expected to come back after a disaster recovery.
@@ -21,36 +21,36 @@ const REJOIN_WITHIN: Duration = Duration::from_secs(60);
 const MAX_WAIT: Duration = Duration::from_secs(25);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-impl BlobProver {
+impl Servable {
     /// Returns whether a blob is lost for good: it had to be kept permanently, but no node has a copy.
     ///
     /// Clients must be told that such a blob is missing. Otherwise a client that pushes the image again would skip the
     /// blob's upload.
     ///
     /// Returns `false` for a repository that only caches an upstream, because the upstream can send the blob again.
-    pub(in crate::pull) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
-        let view = self.context.view.load();
+    pub(crate) async fn is_unrecoverable(&self, target: &Target, digest: &Digest) -> Result<bool, StoreError> {
+        let view = self.view.load();
         let is_durable = view.tables().blob(digest)?.is_some_and(|record| record.is_durable());
         if !is_durable || !target.origin.as_ref().map_or(Ok(true), |origin| allows_push(&view, &origin.rule))? {
             return Ok(false);
         }
         drop(view);
-        Ok(Box::pin(self.context.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
+        Ok(Box::pin(self.transfer.is_missing_everywhere(digest)).await && !self.expects_nodes_back()?)
     }
 
     /// Waits for a node that has the blob to rejoin the cluster, and returns whether the blob became available.
     ///
     /// This only makes sense soon after a disaster recovery, while nodes of the surviving region are still rejoining.
     /// At any other time, returns `false` at once.
-    pub(super) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
+    pub(crate) async fn wait_for_holder(&self, digest: &Digest) -> Result<bool, StoreError> {
         let deadline = Instant::now() + MAX_WAIT;
         let mut is_expected = self.expects_nodes_back()?;
         while is_expected && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
             is_expected = self.expects_nodes_back()?;
-            let surveyed = self.context.transfer.survey_all_nodes(&[*digest]).await;
+            let surveyed = self.transfer.survey_all_nodes(&[*digest]).await;
             if surveyed.iter().any(|found| !found.holders.is_empty())
-                || self.context.transfer.holds(digest).await.unwrap_or(false)
+                || self.transfer.holds(digest).await.unwrap_or(false)
             {
                 return Ok(true);
             }
@@ -59,8 +59,8 @@ impl BlobProver {
     }
 
     fn expects_nodes_back(&self) -> Result<bool, StoreError> {
-        let (view, health) = (self.context.view.load(), self.health.load());
-        let is_recent = |at| self.context.host.clock.now().since(at) < REJOIN_WITHIN;
+        let (view, health) = (self.view.load(), self.health.load());
+        let is_recent = |at| self.clock.now().since(at) < REJOIN_WITHIN;
         let promotion = view.tables().promotion()?.filter(|promotion| is_recent(promotion.at));
         let Some(promoted) = promotion.and_then(|promotion| view.cluster.get(promotion.node)) else { return Ok(false) };
         let is_back = |former: &ClusterNode| {
