@@ -6,9 +6,6 @@ use flotilla_state::View;
 
 use crate::ReplicationConfig;
 
-/// The first cluster version in which all nodes can send a blob at a limited rate.
-const MIN_LEVEL: u16 = 5;
-
 /// Limits the bandwidth that a region uses to copy blobs from other regions, for replication and repair. Each node gets
 /// a fixed, equal share of the limit. The nodes do not coordinate, so an idle node's share goes unused.
 pub struct CrossRegionLimiter {
@@ -46,18 +43,14 @@ impl CrossRegionLimiter {
         Some(ByteLen((bandwidth.0 / nodes).max(1)))
     }
 
-    /// Returns the number of nodes that share this region's bandwidth limit. `holders` are the nodes that have the blob
-    /// to be copied.
-    ///
-    /// Returns `None` if the limit does not apply:
-    /// - One of `holders` is in this region, so the copy does not cross regions.
-    /// - The cluster version is too old to support rate-limited copies.
+    /// Returns the number of nodes that share this region's bandwidth limit. Returns `None` if one of the blob's
+    /// `holders` is in this region, so that the copy does not cross regions.
     fn sharing_nodes(&self, holders: &[NodeId]) -> Option<u64> {
         let view = self.view.load();
         let map = &view.cluster.map;
         let region = map.region_of(self.node)?;
         let is_near = holders.iter().any(|holder| map.region_of(*holder) == Some(region));
-        if is_near || view.meta.level < MIN_LEVEL {
+        if is_near {
             return None;
         }
         u64::try_from(map.ring_members(region).len().max(1)).ok()

@@ -69,9 +69,6 @@ impl Collection {
         let (mut after, mut ended, mut uncounted) = (None, 0, UncountedLayers::default());
         loop {
             let view = self.view.load();
-            if view.meta.level < (Op::UnlinkBlobs { links: Vec::new(), older_than }).properties().level {
-                return Ok(());
-            }
             let page = view.tables().links_page(after.as_ref(), PAGE_SIZE)?;
             let mut links = Vec::new();
             for (link, record) in &page {
@@ -102,10 +99,6 @@ impl Collection {
         let (mut after, mut condemned, mut forgotten) = (None, 0, 0);
         loop {
             let view = self.view.load();
-            // Skip this while the cluster may have nodes of an older release, which cannot apply the operation.
-            if view.meta.level < Op::Condemn(Vec::new()).properties().level {
-                return Ok(());
-            }
             let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
             let digests_for = |action| {
                 let of = |(_, record): &&(Digest, BlobRecord)| {

@@ -37,7 +37,7 @@ pub(super) struct ImportBasis {
     /// asked. This is the tag's deletion count from before that request. The import is refused if the count has
     /// changed.
     ///
-    /// `None` if the tag already exists, or if the cluster's version is too old to count deletions.
+    /// `None` if the tag already exists.
     pub deletions: Option<u64>,
     pub resolved: ResolvedOrigin,
     /// Whether a majority of the nodes was reachable just before this state was read.
@@ -89,7 +89,7 @@ impl Importer {
             Some(tag) => tables.tag(&target.repository, tag)?,
             None => None,
         };
-        let new = tag.filter(|_| stored.is_none() && view.meta.counts_deletions());
+        let new = tag.filter(|_| stored.is_none());
         let deletions = new.map(|tag| tables.deletions(&target.repository, tag)).transpose()?;
         Ok(ImportBasis { origin, repository, tag: stored, deletions, resolved, has_quorum: true })
     }
