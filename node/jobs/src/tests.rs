@@ -47,13 +47,17 @@ async fn a_node_that_joins_fetches_what_it_owns_and_its_epoch_settles() {
     for blob in &blobs {
         let (owners, holders) = (fleet.owners(blob), fleet.holders(blob).await);
         assert!(owners.iter().all(|owner| holders.contains(owner)), "{owners:?} {holders:?}");
-        assert_eq!(holders.contains(&N3), owners.contains(&N3), "it takes nothing that it does not own");
+        assert_eq!(holders.contains(&N3), owners.contains(&N3), "the new node must fetch only the blobs that it owns");
         on_third_node += u64::from(holders.contains(&N3));
     }
     assert!((20..60).contains(&on_third_node), "{on_third_node}");
     fleet.node(N3).wait_for_runs(1).await;
     let progress = fleet.node(N3).job.progress().load();
-    assert_eq!((progress.repair.blobs, progress.rebalance.moved_blobs), (0, on_third_node), "nothing was in danger");
+    assert_eq!(
+        (progress.repair.blobs, progress.rebalance.moved_blobs),
+        (0, on_third_node),
+        "the copies must count as rebalancing, not as repair"
+    );
     fleet.assert_no_upstream_was_asked();
 }
 
@@ -129,7 +133,7 @@ async fn copying_is_throttled_and_resumes_after_a_restart() {
     assert_eq!(progress.phase, RepairPhase::Copying);
     assert!(left.is_some());
 
-    assert!(fleet.node(N2).host.tasks.finish(Duration::from_secs(1)).await, "a run does not hold up the node's end");
+    assert!(fleet.node(N2).host.tasks.finish(Duration::from_secs(1)).await, "a repair run must not delay shutdown");
     fleet.restart(N2).await;
     fleet.wait_until_settled().await;
     for blob in &blobs {
@@ -152,11 +156,15 @@ async fn cached_blobs_that_do_not_fit_are_skipped_and_the_epoch_settles() {
     for blob in &blobs {
         held += u64::from(fleet.holders(blob).await.contains(&N2));
     }
-    assert_eq!(held, 4, "a part of its room is left for its clients");
+    assert_eq!(held, 4, "repair must leave part of the disk free for pulls");
     fleet.node(N2).wait_for_runs(1).await;
     let progress = fleet.node(N2).job.progress().load();
     assert_eq!((progress.no_room_blobs, progress.failed_blobs, progress.phase), (6, 0, RepairPhase::Idle));
-    assert_eq!((progress.repair.moved_blobs, progress.repair.blobs_left()), (4, 0), "nothing is awaited");
+    assert_eq!(
+        (progress.repair.moved_blobs, progress.repair.blobs_left()),
+        (4, 0),
+        "skipped blobs must not count as left to copy"
+    );
 }
 
 #[tokio::test(start_paused = true)]

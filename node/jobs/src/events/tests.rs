@@ -211,13 +211,13 @@ async fn a_rejected_event_delays_only_its_own_repository() {
     bench.hook.state().refuses.insert(0);
     let _leader = bench.leader();
     bench.record_events("aabab");
-    bench.until("those of the other one", |hook| hook.accepted.len() == 2).await;
+    bench.until("the other repository's events must be delivered", |hook| hook.accepted.len() == 2).await;
     tokio::time::sleep(HOUR / 2).await;
     assert_eq!((bench.hook.state().accepted.as_slice(), bench.position()), (&[2, 4][..], Some(0)));
     bench.hook.state().refuses.clear();
-    bench.until("all of them", |hook| hook.accepted.len() == 5).await;
+    bench.until("all events must be delivered", |hook| hook.accepted.len() == 5).await;
     assert_eq!(bench.hook.state().accepted, [2, 4, 0, 1, 3]);
-    until("it is noted", || bench.position() == Some(5)).await;
+    until("the rule's position must be saved", || bench.position() == Some(5)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -230,7 +230,7 @@ async fn a_receiver_that_was_down_gets_every_event_in_order() {
     tokio::time::sleep(HOUR / 2).await;
     assert!(bench.hook.state().accepted.is_empty());
     bench.hook.state().is_down = false;
-    bench.until("all of them", |hook| hook.accepted.len() == 150).await;
+    bench.until("all events must be delivered", |hook| hook.accepted.len() == 150).await;
     let got = std::mem::take(&mut bench.hook.state().accepted);
     for image in 0..3 {
         assert!(got.iter().filter(|number| *number % 3 == image).is_sorted(), "{got:?}");
@@ -248,18 +248,18 @@ async fn undelivered_events_expire_into_a_private_dead_letter_file() {
     bench.record_events("aab");
     tokio::time::sleep(HOUR / 2).await;
     let letters = || numbers(&disk, "/events/dead-letters.jsonl", |line| &line["event"]);
-    assert!(letters().is_empty(), "they are young");
+    assert!(letters().is_empty(), "events must not expire within half an hour");
     for _ in 0..3 {
         bench.world.now.fetch_add(50 * 60_000, Ordering::Relaxed);
         bench.world.run(Op::Tick).unwrap();
     }
-    until("three letters", || letters().len() == 3).await;
+    until("the three expired events must become dead letters", || letters().len() == 3).await;
     assert_eq!(letters().into_iter().collect::<BTreeSet<_>>(), [0, 1, 2].into());
     assert_eq!(disk.stat(Path::new("/events/dead-letters.jsonl")).unwrap().mode & 0o777, 0o600);
     bench.hook.state().is_down = false;
     bench.record_events("a");
-    bench.until("the next one", |hook| hook.accepted == [3]).await;
-    until("it is noted", || bench.position() == Some(4)).await;
+    bench.until("a new event must be delivered", |hook| hook.accepted == [3]).await;
+    until("the rule's position must be saved", || bench.position() == Some(4)).await;
     assert!(leader.has_metric("flotilla_event_deliveries_total{result=\"dead\"} 3"));
     assert!(leader.has_metric("flotilla_events_waiting{rule=\"ops\"} 0"));
 }
@@ -270,12 +270,12 @@ async fn a_new_leader_continues_without_skipping_events() {
     bench.hook.state().latency = Duration::from_secs(1);
     let (first, second) = (bench.leader(), bench.start(false, &MemoryDisk::default(), EventsConfig::default()));
     bench.record_events(&"ab".repeat(30));
-    bench.until("some of them", |hook| hook.accepted.len() > 20).await;
+    bench.until("the first leader must deliver over 20 events", |hook| hook.accepted.len() > 20).await;
     second.seat.leads.store(true, Ordering::Relaxed);
     tokio::time::sleep(Duration::from_secs(2)).await;
     first.seat.leads.store(false, Ordering::Relaxed);
     let all = |hook: &WebhookState| hook.accepted.iter().collect::<BTreeSet<_>>().len() == 60;
-    bench.until("all of them", all).await;
+    bench.until("all events must be delivered", all).await;
     let got = std::mem::take(&mut bench.hook.state().accepted);
     let mut first_at = BTreeMap::new();
     for (at, number) in got.iter().enumerate() {
@@ -283,10 +283,10 @@ async fn a_new_leader_continues_without_skipping_events() {
     }
     for image in 0..2 {
         let order = first_at.iter().filter(|(number, _)| *number % 2 == image).map(|(_, at)| at);
-        assert!(order.is_sorted(), "each is first told in its turn: {got:?}");
+        assert!(order.is_sorted(), "a repository's events must first arrive in order: {got:?}");
     }
-    assert!(got.len() > 60, "two leaders told some twice, which this test is about");
-    until("it is noted", || bench.position() == Some(60)).await;
+    assert!(got.len() > 60, "the two leaders must overlap and deliver some events twice");
+    until("the rule's position must be saved", || bench.position() == Some(60)).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -295,7 +295,7 @@ async fn deliveries_are_limited_in_concurrency_and_a_stop_saves_the_position() {
     bench.hook.state().latency = Duration::from_secs(10);
     let leader = bench.leader();
     bench.record_events("abcdefgh");
-    bench.until("the first ones", |hook| hook.accepted.len() == 4).await;
+    bench.until("the first four events must be delivered", |hook| hook.accepted.len() == 4).await;
     assert!(leader.host.tasks.finish(Duration::from_secs(1)).await);
     assert_eq!((bench.position(), bench.hook.state().max_in_flight), (Some(4), 4));
 }
@@ -313,7 +313,7 @@ async fn a_rule_disabled_for_too_long_counts_its_missed_events() {
     assert!(bench.hook.state().accepted.is_empty());
     bench.put(|rule| (rule.enabled, rule.repository_prefixes) = (true, vec!["y".into()]));
     bench.record_events("y");
-    bench.until("the one that is wanted", |hook| hook.accepted == [10_100]).await;
+    bench.until("only the event that matches the rule must be delivered", |hook| hook.accepted == [10_100]).await;
     // The log had already dropped 100 events, and recording the newest one dropped another.
     assert!(leader.has_metric("flotilla_events_missed_total 101"));
 }
@@ -339,7 +339,7 @@ async fn the_event_file_has_every_event_once_across_restarts_and_rotation() {
     for round in 1..=3 {
         let node = bench.start(false, &disk, config());
         bench.record_events(&"a".repeat(10));
-        until("all are written", || written().1.len() == round * 10 + 3).await;
+        until("all events must be written to the file", || written().1.len() == round * 10 + 3).await;
         assert!(node.host.tasks.finish(Duration::from_secs(1)).await);
     }
     let (files, numbers) = written();

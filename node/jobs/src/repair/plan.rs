@@ -108,7 +108,7 @@ mod tests {
             assert_eq!(
                 (unheard.action(), unheard.is_durable),
                 (RepairAction::HoldersUnreachable, promised),
-                "whoever is away may have it"
+                "a node that did not respond may have the blob"
             );
         }
         let [slow, lost] = [2, 4].map(|at| MissingBlob { is_throttled: true, ..page[at].clone() });

@@ -188,13 +188,13 @@ mod tests {
         assert_eq!(looks.next(), begin + MAX_SCAN_INTERVAL);
         assert!(looks.is_listening());
         looks.on_change();
-        assert!(!looks.is_listening(), "it is coming");
+        assert!(!looks.is_listening(), "the schedule must stop listening once a scan is planned");
         assert_eq!(looks.next(), begin + SECOND);
         looks.begin(LogIndex(2), looks.next());
-        assert_eq!(looks.after(), Some(&image(8)), "from the newest one on");
+        assert_eq!(looks.after(), Some(&image(8)), "the scan must continue after the newest known image");
         looks.page_read(&image(10));
         looks.end(begin + SECOND);
-        assert_eq!(looks.next(), begin + SECOND * PAUSE_FACTOR, "the news may concern any image");
+        assert_eq!(looks.next(), begin + SECOND * PAUSE_FACTOR, "a change must also cause a full scan after the pause");
         looks.begin(LogIndex(2), looks.next());
         assert_eq!(looks.after(), None);
     }
@@ -221,9 +221,12 @@ mod tests {
         looks.end(end);
         assert_eq!(looks.next(), end + RESCAN_AFTER_FAILURE);
         looks.begin(LogIndex(1), looks.next());
-        assert!(!looks.may_retry(&image(4)) && looks.may_retry(&image(5)), "where the last one left off");
+        assert!(
+            !looks.may_retry(&image(4)) && looks.may_retry(&image(5)),
+            "retries must continue where the last scan stopped"
+        );
         looks.end(end + RESCAN_AFTER_FAILURE);
         looks.begin(LogIndex(1), looks.next());
-        assert!(looks.may_retry(&image(1)), "and again from the first one");
+        assert!(looks.may_retry(&image(1)), "retries must then start again at the first image");
     }
 }

@@ -86,7 +86,7 @@ impl Fleet {
 
     fn repository(&self, name: &str) -> (Name, u64) {
         let name: Name = name.parse().unwrap();
-        let held = self.view().tables().repository(&name).unwrap().expect("it was created");
+        let held = self.view().tables().repository(&name).unwrap().expect("the repository must exist");
         (name, held.incarnation)
     }
 
@@ -131,7 +131,7 @@ impl Fleet {
                 }
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("it goes");
+        tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("the blobs must be collected");
     }
 }
 
@@ -149,12 +149,15 @@ async fn unreferenced_blobs_are_deleted_from_every_disk_after_the_grace_period()
     fleet.advance_clock(MINUTE * 59);
     fleet.collect().await;
     for digest in &blobs {
-        assert!(fleet.is_stored(digest).await && fleet.is_known(digest), "younger than the grace");
+        assert!(fleet.is_stored(digest).await && fleet.is_known(digest), "a blob must stay during the grace period");
     }
     fleet.advance_clock(MINUTE);
     fleet.wait_until_collected(&own).await;
     for digest in &shared {
-        assert!(fleet.is_stored(digest).await && fleet.is_known(digest), "another repository has it");
+        assert!(
+            fleet.is_stored(digest).await && fleet.is_known(digest),
+            "a blob that another repository links must stay"
+        );
     }
     fleet.assert_no_upstream_was_asked();
 }
@@ -164,7 +167,9 @@ async fn open_and_recently_written_blobs_are_not_deleted() {
     let mut fleet = Fleet::of_three().await;
     let blobs = fleet.add_cached_blobs(N1, 3).await;
     let node = fleet.node(N1);
-    let BlobLookup::Complete(reader) = node.blobs.find(&blobs[0]).await.unwrap() else { panic!("it is held") };
+    let BlobLookup::Complete(reader) = node.blobs.find(&blobs[0]).await.unwrap() else {
+        panic!("the node must store the blob")
+    };
     fleet.run(delete_repository("hub/a"));
     fleet.advance_clock(MINUTE * 60);
     let hex = blobs[1].hex();
@@ -192,7 +197,12 @@ async fn a_returning_node_deletes_collected_blobs_instead_of_restoring_them() {
         assert!(!fleet.is_known(digest) && fleet.holders(digest).await == [N3]);
     }
     for digest in &durable {
-        let record = fleet.view().tables().blob(digest).unwrap().expect("until its last copy is gone");
+        let record = fleet
+            .view()
+            .tables()
+            .blob(digest)
+            .unwrap()
+            .expect("a durable blob's record must stay until its last copy is gone");
         assert!(record.condemned);
     }
     fleet.heal();
@@ -248,8 +258,8 @@ async fn a_non_owner_drops_a_durable_blob_once_all_owners_have_it() {
                 tokio::time::sleep(MINUTE).await;
             }
         };
-        tokio::time::timeout(TEST_TIMEOUT, leaves).await.expect("it leaves");
-        assert_eq!(fleet.holders(digest).await.len(), owners.len(), "no owner lost it");
+        tokio::time::timeout(TEST_TIMEOUT, leaves).await.expect("nodes that do not own the blob must delete it");
+        assert_eq!(fleet.holders(digest).await.len(), owners.len(), "every owner must keep its copy");
         if owners.contains(&N1) { stays += 1 } else { left += 1 }
     }
     assert!(left > 0 && stays > 0, "{left} {stays}");
@@ -299,11 +309,11 @@ async fn blobs_of_interrupted_pushes_are_deleted_after_the_grace_period() {
     fleet.advance_clock(MINUTE * 59);
     fleet.collect().await;
     for digest in &left {
-        assert!(fleet.is_stored(digest).await, "younger than the grace");
+        assert!(fleet.is_stored(digest).await, "a blob must stay during the grace period");
     }
     fleet.advance_clock(MINUTE);
     fleet.wait_until_collected(&left).await;
-    assert!(fleet.is_stored(&named).await && fleet.is_known(&named), "an image names it");
+    assert!(fleet.is_stored(&named).await && fleet.is_known(&named), "a blob that an image refers to must stay");
 }
 
 #[tokio::test(start_paused = true)]
@@ -349,10 +359,10 @@ async fn a_push_that_races_with_the_collection_keeps_its_blob() {
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
         };
-        let push = async { tokio::time::timeout(TEST_TIMEOUT, push).await.expect("it is pushed") };
+        let push = async { tokio::time::timeout(TEST_TIMEOUT, push).await.expect("the push must succeed") };
         tokio::join!(fleet.collect(), push);
         fleet.collect().await;
-        let record = fleet.view().tables().blob(&digest).unwrap().expect("a repository has it");
+        let record = fleet.view().tables().blob(&digest).unwrap().expect("the pushed blob must have a record");
         let holders = fleet.holders(&digest).await;
         assert!(!record.condemned && holders.len() >= 2, "moment {moment}: {record:?}, held by {holders:?}");
     }

@@ -60,7 +60,7 @@ async fn a_deleted_key_takes_only_the_blobs_that_no_other_key_protects() {
         tokio::time::timeout(TEST_TIMEOUT, finished).await.unwrap();
     };
     finish().await;
-    assert_eq!(blobs.usage().blobs, 2, "a key that is only pending deletion loses nothing");
+    assert_eq!(blobs.usage().blobs, 2, "no blob must be deleted while its key is only pending deletion");
 
     fleet.advance_clock(wait);
     finish().await;

@@ -19,7 +19,7 @@ async fn wait_until_usage_at_most(fleet: &Fleet, max_bytes: u64) {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, wait_until_usage_at_most).await.expect("cached blobs go");
+    tokio::time::timeout(TEST_TIMEOUT, wait_until_usage_at_most).await.expect("cached blobs must be evicted");
 }
 
 async fn held(fleet: &Fleet, blobs: &[Digest]) -> Vec<bool> {
@@ -45,7 +45,7 @@ async fn above_the_high_watermark_the_oldest_cached_blobs_are_evicted_but_no_dur
     spawn_watermark_eviction(&fleet.node(N1).host, fleet.node(N1).blobs.clone());
     // Wake between two checks of the job. A check during the next write would also count that blob's reservation.
     tokio::time::sleep(PAST_PROTECTION + Duration::from_secs(1)).await;
-    assert_eq!(held(&fleet, &cached).await, [true; 7], "at the watermark is not above it");
+    assert_eq!(held(&fleet, &cached).await, [true; 7], "usage exactly at the high watermark must not evict anything");
     cached.extend(fleet.add_cached_blobs(N1, 1).await);
     wait_until_usage_at_most(&fleet, LEN * 8).await;
     assert_eq!(held(&fleet, &durable).await, [true; 2]);
@@ -58,9 +58,9 @@ async fn a_returning_node_evicts_nothing_until_it_is_active() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
     let views = fleet.world().views.clone();
     let evictable = || EvictionPolicy::new(views.clone()).for_node(N2).evictable(&[Digest::Sha256([1; 32])]);
-    assert_eq!(evictable(), [false], "the state is of a time before it came");
+    assert_eq!(evictable(), [false], "a node that is not in the state yet must not evict");
     fleet.admit("r", N2).await;
-    assert_eq!(evictable(), [false], "it may have what the owners lack");
+    assert_eq!(evictable(), [false], "a joining node must not evict, because the owners may lack its blobs");
     fleet.set_state(N2, NodeState::Active);
     assert_eq!(evictable(), [true]);
 }
@@ -85,7 +85,7 @@ async fn cached_blobs_are_evicted_to_meet_a_rules_budget() {
     let node = fleet.node(N1);
     spawn_budget_eviction(&node.host, node.blobs.clone(), fleet.world().views.clone());
     tokio::time::sleep(PAST_PROTECTION * 10).await;
-    assert_eq!(held(&fleet, &cached).await, [true; 8], "there is none");
+    assert_eq!(held(&fleet, &cached).await, [true; 8], "a rule without a budget must not evict anything");
     let content = CacheRuleContent {
         prefix: "hub".parse().unwrap(),
         allow_push: false,
@@ -97,5 +97,5 @@ async fn cached_blobs_are_evicted_to_meet_a_rules_budget() {
     wait_until_usage_at_most(&fleet, LEN * 7).await;
     assert_eq!(held(&fleet, &durable).await, [true; 3]);
     let left = held(&fleet, &cached).await.into_iter().filter(|is_held| *is_held).count();
-    assert_eq!(left, 4, "down to the part of it that the low watermark is");
+    assert_eq!(left, 4, "eviction must stop at the low watermark's share of the budget");
 }

@@ -251,7 +251,7 @@ impl Fleet {
         let passed = u64::try_from(time.as_millis()).unwrap();
         let now = self.world.now.fetch_add(passed, Ordering::Relaxed) + passed;
         self.run(Op::Tick);
-        assert_eq!(self.view().meta.time, Timestamp(now), "at most an hour at once");
+        assert_eq!(self.view().meta.time, Timestamp(now), "state time advances by at most an hour at once");
     }
 
     /// Sets whether barriers succeed, which simulates having or losing the majority.
@@ -321,7 +321,7 @@ impl Fleet {
             let of = |digest| view.tables().blob(digest).unwrap().unwrap().placement;
             digests.iter().all(|digest| of(digest) == *placement)
         });
-        tokio::time::timeout(TEST_TIMEOUT, recorded).await.expect("it is recorded").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, recorded).await.expect("the blobs' placement must be recorded").unwrap();
     }
 
     pub(super) fn assert_no_upstream_was_asked(&self) {
@@ -347,7 +347,10 @@ impl Node {
 
     pub(super) async fn progress_until(&self, is: impl FnMut(&RepairProgress) -> bool) {
         let mut progress = self.job.progress();
-        tokio::time::timeout(TEST_TIMEOUT, progress.wait_until(is)).await.expect("the job gets there").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, progress.wait_until(is))
+            .await
+            .expect("the repair job must reach the expected progress")
+            .unwrap();
     }
 
     /// Returns whether each blob may be evicted. Asks twice, because the first call only makes the owners of pushed

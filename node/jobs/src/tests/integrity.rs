@@ -66,7 +66,7 @@ impl Fleet {
         let digest = fleet.add_cached_blobs(N3, 1).await[0];
         fleet.node(N1).transfer.replicate(&digest, ByteLen(LEN), &[N3]).await.unwrap();
         fleet.run(fleet.push_in("r", digest, N1));
-        until("both keepers have it", async || fleet.is_intact(N2, &digest)).await;
+        until("the second owner must get a copy", async || fleet.is_intact(N2, &digest)).await;
         [N1, N2].iter().for_each(|node| fleet.node(*node).job.run_now());
         fleet.wait_for_placement(&[digest], &Placement::Placed).await;
         (fleet, digest)
@@ -81,7 +81,10 @@ async fn a_scrub_is_throttled_resumes_after_a_restart_and_repeats_periodically()
     let mut blobs = fleet.add_cached_blobs(N1, 40).await;
     blobs.sort_unstable();
     let (scrub, begun) = (fleet.scrub(N1).await, Instant::now());
-    until("half is read", async || scrub.report().scrub.is_some_and(|scrub| scrub.bytes_read >= 20 * LEN)).await;
+    until("the scrub must read half of the blobs", async || {
+        scrub.report().scrub.is_some_and(|scrub| scrub.bytes_read >= 20 * LEN)
+    })
+    .await;
     assert!(begun.elapsed() > Duration::from_secs(15), "{:?}", begun.elapsed());
     assert!(fleet.node(N1).host.tasks.finish(Duration::from_secs(10)).await);
 
@@ -90,7 +93,11 @@ async fn a_scrub_is_throttled_resumes_after_a_restart_and_repeats_periodically()
     let scrub = fleet.scrub(N1).await;
     until("the scrub ends", async || scrub.report().verified_at.is_some()).await;
     let report = scrub.report();
-    assert_eq!((report.damaged, report.blobs[0].digest), (1, blobs[39]), "it does not read the first half again");
+    assert_eq!(
+        (report.damaged, report.blobs[0].digest),
+        (1, blobs[39]),
+        "the resumed scrub must not read the first half again"
+    );
 
     let hour = Duration::from_secs(3_600);
     (1..period.as_secs() / 3_600).for_each(|_| fleet.advance_clock(hour));
@@ -105,7 +112,7 @@ async fn a_scrub_is_throttled_resumes_after_a_restart_and_repeats_periodically()
 async fn a_missing_file_is_replaced_within_one_repair_round() {
     let mut fleet = Fleet::with_nodes(&[("r", N2), ("r", N3)]).await;
     let digest = fleet.add_durable_blobs(N1, 1).await[0];
-    until("three copies", async || fleet.holders(&digest).await.len() == 3).await;
+    until("three nodes must have a copy", async || fleet.holders(&digest).await.len() == 3).await;
     sleep(Duration::from_secs(60)).await;
     fleet.node(N2).host.disk.remove(&sealed_path(&digest)).unwrap();
     sleep(Duration::from_secs(RepairConfig::default().every_seconds)).await;
@@ -119,18 +126,22 @@ async fn a_non_owner_removes_its_copy_only_once_the_owners_copies_are_intact() {
     // Let the collection that follows a settled ring finish. The next one is ten minutes away, so it cannot interfere.
     sleep(Duration::from_secs(60)).await;
     let blobs = fleet.add_durable_blobs(N1, 20).await;
-    let digest =
-        *blobs.iter().find(|digest| !fleet.durable_owners(digest).contains(&N1)).expect("a blob of the others");
+    let digest = *blobs
+        .iter()
+        .find(|digest| !fleet.durable_owners(digest).contains(&N1))
+        .expect("some blob must have only other owners");
     let owners = fleet.durable_owners(&digest);
-    until("three copies", async || owners.iter().all(|node| fleet.is_intact(*node, &digest))).await;
+    until("every owner must have an intact copy", async || owners.iter().all(|node| fleet.is_intact(*node, &digest)))
+        .await;
     owners.iter().for_each(|node| fleet.node(*node).job.run_now());
     fleet.wait_for_placement(&[digest], &Placement::Placed).await;
     owners.iter().for_each(|node| fleet.flip_byte(*node, &digest));
 
     let remove = async || fleet.node(N1).transfer.remove_local(&[digest], &OpenBarrier).await;
     assert_eq!(remove().await, [Removal::Unconfirmed]);
-    until("the keepers are repaired", async || owners.iter().all(|node| fleet.is_intact(*node, &digest))).await;
-    until("the copy goes", async || remove().await == [Removal::Removed]).await;
+    until("the owners' copies must be repaired", async || owners.iter().all(|node| fleet.is_intact(*node, &digest)))
+        .await;
+    until("the edge copy must be removed", async || remove().await == [Removal::Removed]).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -138,8 +149,9 @@ async fn a_copy_of_a_pushed_blob_is_not_evicted_while_the_owners_copies_are_dama
     let (fleet, digest) = Fleet::with_a_far_copy().await;
     [N1, N2].iter().for_each(|node| fleet.flip_byte(*node, &digest));
     assert_eq!(fleet.node(N3).may_evict(&[digest]).await, [false]);
-    until("the keepers are repaired", async || [N1, N2].iter().all(|node| fleet.is_intact(*node, &digest))).await;
-    until("the copy may go", async || fleet.node(N3).may_evict(&[digest]).await == [true]).await;
+    until("the owners' copies must be repaired", async || [N1, N2].iter().all(|node| fleet.is_intact(*node, &digest)))
+        .await;
+    until("the edge copy must become evictable", async || fleet.node(N3).may_evict(&[digest]).await == [true]).await;
 }
 
 #[tokio::test(start_paused = true)]

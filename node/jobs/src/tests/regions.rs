@@ -53,7 +53,7 @@ async fn a_region_stores_only_its_durable_blobs_and_those_its_clients_pulled() {
         fleet.run(fleet.push_in("r", *digest, N2));
     }
     let evictable = async |node| fleet.node(node).may_evict(&pushed).await;
-    assert_eq!(evictable(N3).await, [false; 8], "not all who are to keep them have them");
+    assert_eq!(evictable(N3).await, [false; 8], "a pushed blob must not be evictable before all its owners have it");
     fleet.rerun_repair().await;
     fleet.wait_for_placement(&pushed, &Placement::Placed).await;
     fleet.rerun_repair().await;
@@ -66,7 +66,7 @@ async fn a_region_stores_only_its_durable_blobs_and_those_its_clients_pulled() {
     assert_eq!(
         (evictable(N1).await, evictable(N3).await),
         (vec![false; 8], vec![true; 8]),
-        "an edge copy there is a cached one"
+        "only the other region's copies of pushed blobs must be evictable"
     );
 
     // Make the blobs durable in the second region too.

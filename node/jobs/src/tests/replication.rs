@@ -103,7 +103,8 @@ impl Fleet {
         let stalled = self.hub.stall(MIDDLE);
         let blob = self.store_blob(content(1).repeat(LARGE / content(1).len()).into()).await;
         let image = self.push_image_of(&[blob], LARGE as u64);
-        let (sender, receiver) = tokio::time::timeout(TEST_TIMEOUT, stalled).await.expect("it is on its way").unwrap();
+        let (sender, receiver) =
+            tokio::time::timeout(TEST_TIMEOUT, stalled).await.expect("the blob's transfer must start").unwrap();
         assert_eq!(sender, N1);
         (image, blob, receiver)
     }
@@ -148,7 +149,7 @@ impl Fleet {
     async fn wait_for_failed_attempt(&self, image: &Digest) {
         let tried = |view: &View| {
             let record = view.tables().replication(&name(), image, FAR_REGION).unwrap().unwrap();
-            assert_eq!(record.state, ReplicationState::Waiting, "nothing is wrong with it");
+            assert_eq!(record.state, ReplicationState::Waiting, "a failed attempt must leave the image waiting");
             record.attempts > 0
         };
         self.until(tried).await;
@@ -156,7 +157,10 @@ impl Fleet {
 
     async fn until(&self, is: impl FnMut(&View) -> bool) {
         let mut views = self.world().views.clone();
-        tokio::time::timeout(TEST_TIMEOUT, views.wait_until(is)).await.expect("it gets there").unwrap();
+        tokio::time::timeout(TEST_TIMEOUT, views.wait_until(is))
+            .await
+            .expect("the state must meet the expected condition")
+            .unwrap();
     }
 
     async fn assert_held_by_owners(&self, blobs: &[Digest]) {
@@ -247,7 +251,10 @@ async fn a_full_region_reports_the_failure_and_catches_up_when_it_has_room() {
     let (image, blobs) = fleet.push().await;
     fleet.wait_for_state(&image, ReplicationState::Failed(ReplicationFailure::StorageFull)).await;
     for node in [N11, N12] {
-        assert!(fleet.node(node).host.tasks.finish(Duration::from_secs(1)).await, "the job does not hold up the end");
+        assert!(
+            fleet.node(node).host.tasks.finish(Duration::from_secs(1)).await,
+            "the replication job must not delay shutdown"
+        );
         fleet.set_capacity(node, ByteLen::gib(1));
         fleet.restart(node).await;
     }

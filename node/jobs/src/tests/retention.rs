@@ -54,13 +54,16 @@ async fn unused_untagged_images_are_deleted_along_with_emptied_repositories() {
     fleet.run(Op::PutMutability { name: "hub/frozen".parse().unwrap(), mutability });
     let run = async || delete_unused(&**fleet.world(), &fleet.world().views, HOUR * 2).await.unwrap();
     fleet.advance_clock(HOUR);
-    assert_eq!(run().await, DeletedCounts::default(), "it is not long ago");
+    assert_eq!(run().await, DeletedCounts::default(), "nothing must be deleted within the retention period");
     fleet.advance_clock(HOUR);
     let young = fleet.import("app", Some("v2"));
     assert_eq!(run().await, DeletedCounts { images: 3, repositories: 1 });
     assert!(fleet.is_image("app", &tagged) && fleet.is_image("app", &young) && !fleet.is_image("app", &untagged));
     assert!(!fleet.is_image("old", &alone) && !fleet.is_repository("old"));
-    assert!(!fleet.is_image("frozen", &frozen) && fleet.is_repository("frozen"), "somebody has changed its settings");
+    assert!(
+        !fleet.is_image("frozen", &frozen) && fleet.is_repository("frozen"),
+        "an emptied repository with changed settings must stay"
+    );
 
     // Without its rule the image could not be fetched again, so it is kept.
     let last = fleet.import("last", None);

@@ -98,8 +98,11 @@ mod tests {
         let signed_in = SignedIn { principal, ends_at, ..SignedIn::anonymous(Scope::Everything) };
         verified.put(marks[0], LogIndex(5), &signed_in);
         assert!(verified.get(&marks[0], LogIndex(5), Timestamp(9)).is_some());
-        assert!(verified.get(&marks[0], LogIndex(6), Timestamp(9)).is_none(), "something has changed");
-        assert!(verified.get(&marks[0], LogIndex(5), Timestamp(10)).is_none(), "it has ended");
+        assert!(
+            verified.get(&marks[0], LogIndex(6), Timestamp(9)).is_none(),
+            "a change of the state must invalidate the sign-in"
+        );
+        assert!(verified.get(&marks[0], LogIndex(5), Timestamp(10)).is_none(), "an expired sign-in must be invalid");
         for other in &marks[1..] {
             assert!(verified.get(other, LogIndex(5), Timestamp(9)).is_none());
         }

@@ -65,9 +65,9 @@ mod tests {
         let mut refusals = RefusalLimiter::default();
         let caller = |last: &str| CallerKey::new(Some(format!("2001:db8::{last}").parse().unwrap()), "anonymous");
         let lines = (0..100).filter(|n| refusals.should_log(caller(&n.to_string()))).count() as u64;
-        assert_eq!(lines, MAX_LINES_PER_CALLER, "one machine, whatever its address");
+        assert_eq!(lines, MAX_LINES_PER_CALLER, "the addresses of one IPv6 network must share a limit");
         let other = CallerKey::new(Some("10.0.0.1".parse().unwrap()), "anonymous");
-        assert!(refusals.should_log(other), "another one has its own");
+        assert!(refusals.should_log(other), "another caller must have its own limit");
         let crowd = (0..10_000u32).filter(|n| refusals.should_log(CallerKey::new(Some(IpAddr::V4((*n).into())), "")));
         assert_eq!(crowd.count() as u64, MAX_CALLERS as u64 - 2 + MAX_LINES_PER_CALLER);
         let counted = refusals.end_window();

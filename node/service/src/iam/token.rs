@@ -224,7 +224,10 @@ mod tests {
             letters[at] = if letters[at] == b'A' { b'B' } else { b'A' };
             let forged = String::from_utf8(letters).unwrap();
             if URL_SAFE_NO_PAD.decode(&forged).is_ok() {
-                assert!(open(&keyring, Purpose::Login, ClusterId(7), &forged, Timestamp(0)).is_err(), "letter {at}");
+                assert!(
+                    open(&keyring, Purpose::Login, ClusterId(7), &forged, Timestamp(0)).is_err(),
+                    "a token with letter {at} changed must be rejected"
+                );
             }
         }
     }

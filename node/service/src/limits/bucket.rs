@@ -111,7 +111,7 @@ mod tests {
         assert!(
             bucket.take(Rate::PerMinute(0), 1, 5).is_err() && bucket.check_not_empty(Rate::PerMinute(0), 5).is_err()
         );
-        assert!(bucket.is_full(5), "it takes no memory");
+        assert!(bucket.is_full(5), "the bucket must stay full, so that it need not be stored");
         for _ in 0..1000 {
             bucket.take(Rate::Unlimited, u64::MAX, 5).unwrap();
             bucket.force_take(Rate::Unlimited, u64::MAX, 5);

@@ -93,9 +93,9 @@ async fn a_flood_of_sources_resets_no_bucket_uses_bounded_memory_and_spares_prin
             limits.charge_miss(&limits.payer(&caller(PrincipalArn::anonymous(), Some(address))), false).is_ok(),
         );
     }
-    assert!(limits.charge_miss(&attacker, false).is_err(), "its bucket is what it was");
+    assert!(limits.charge_miss(&attacker, false).is_err(), "the flood must not reset an exhausted bucket");
     assert_eq!(limits.networks.len(), MAX_NETWORKS);
-    assert!(allowed <= MAX_NETWORKS + 16 * 16, "who found no room shared: {allowed}");
+    assert!(allowed <= MAX_NETWORKS + 16 * 16, "sources that do not fit in the table must share buckets: {allowed}");
     assert!(limits.networks.bytes() < 8 << 20, "{} B", limits.networks.bytes());
     let principal = limits.payer(&caller(PrincipalArn::user("1", "ci"), None));
     limits.charge_miss(&principal, true).unwrap();

@@ -99,7 +99,7 @@ mod tests {
         assert_eq!(
             priorities.join(&"a", Priority::Anonymous).for_upstream().priority(),
             Priority::Authenticated,
-            "it goes on for him"
+            "the work must keep its raised priority while any request waits"
         );
         drop(first);
         assert!(lock(&priorities.0).is_empty());

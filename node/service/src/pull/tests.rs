@@ -113,7 +113,7 @@ async fn an_unchanged_tag_costs_one_head_and_is_fresh_again() {
     bench.pull.manifests.flush().await;
     let view = bench.consensus.view().load();
     let tag = view.tables().tag(&"dh/nginx".parse().unwrap(), &"1".parse().unwrap()).unwrap().unwrap();
-    assert!(tag.validated_at > tag.moved_at, "and known to the cluster");
+    assert!(tag.validated_at > tag.moved_at, "the revalidation must be recorded in the state");
 }
 
 #[tokio::test]
@@ -149,7 +149,7 @@ async fn cached_tags_are_served_stale_when_the_upstream_fails() {
         assert_eq!(refreshed.validation == Validation::MissingUpstream, status == 404, "{refreshed:?}");
         bench.upstream.take_requests();
         assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Stale);
-        assert!(bench.upstream.take_requests().is_empty(), "{status}: it is left alone for a while");
+        assert!(bench.upstream.take_requests().is_empty(), "{status}: the upstream must not be asked again at once");
     }
 }
 
@@ -164,7 +164,11 @@ async fn a_slow_revalidation_serves_the_stale_tag_and_updates_it_later() {
     let served = bench.manifest("dh/nginx", "1").await.unwrap();
     assert_eq!((served.digest, served.freshness), (old, Freshness::Stale));
     bench.upstream.set_open(true);
-    assert_eq!(bench.refresh("dh/nginx", "1").await.digest, Some(new), "who waits joins the check that runs");
+    assert_eq!(
+        bench.refresh("dh/nginx", "1").await.digest,
+        Some(new),
+        "a refresh must get the result of the running check"
+    );
 }
 
 #[tokio::test]
@@ -181,7 +185,7 @@ async fn negative_results_are_cached_and_upstream_errors_are_not_reported_as_not
         let denied = bench.manifest("dh/nginx", "private").await;
         assert!(matches!(denied, Err(ServiceError::Upstream(_))), "{denied:?}");
     }
-    assert_eq!(bench.upstream.count("GET"), asked + 1, "a refusal is remembered as an absence is");
+    assert_eq!(bench.upstream.count("GET"), asked + 1, "the upstream's denial must be cached like a missing tag");
     bench.upstream.answer_all_with(Some(503));
     let trouble = bench.manifest("dh/nginx", "other").await;
     assert!(matches!(trouble, Err(ServiceError::Upstream(_))), "{trouble:?}");
@@ -244,7 +248,7 @@ async fn a_blob_cached_for_one_repository_does_not_leak_to_another() {
     bench.upstream.put_blob(UNTRUSTED, "liar/app", digest, &Bytes::from(vec![0; secret.len()]));
     let lie = bench.blob("ex/liar/app", &digest).await.unwrap();
     assert_eq!(lie.source, Source::Passthrough);
-    assert_eq!(read_all(lie).await, None, "cut before its end");
+    assert_eq!(read_all(lie).await, None, "a body with the wrong digest must be cut off before its end");
     assert!(!bench.is_linked("ex/liar/app", &digest));
     // A local repository that no cache rule covers does not get the blob either.
     assert!(is_absent(&bench.blob("own/app", &digest).await));
@@ -283,7 +287,7 @@ async fn a_passed_through_blob_uses_one_upstream_slot_and_is_linked_after_verifi
     for (host, name) in [(UNTRUSTED, "ex/some/app"), (TRUSTED, "dh/some/app")] {
         bench.upstream.put_blob(host, "some/app", digest, &bytes);
         let pulled = tokio::time::timeout(TEST_TIMEOUT, bench.blob(name, &digest)).await;
-        let pulled = pulled.expect("it does not wait for itself").unwrap();
+        let pulled = pulled.expect("the pull must not wait for its own upstream slot").unwrap();
         assert_eq!(pulled.source, Source::Passthrough);
         assert!(!bench.is_linked(name, &digest));
         assert_eq!(read_all(pulled).await.unwrap(), bytes);
@@ -338,7 +342,7 @@ async fn a_blob_is_linked_even_if_the_client_disconnects() {
     bench.upstream.put_blob(TRUSTED, "some/app", digest, &bytes);
     bench.upstream.set_open(false);
     tokio::select! {
-        _ = bench.blob("dh/some/app", &digest) => panic!("upstream has not answered"),
+        _ = bench.blob("dh/some/app", &digest) => panic!("the pull must wait for the upstream's answer"),
         () = bench.upstream.wait_for_request("GET") => {}
     }
     bench.upstream.set_open(true);
@@ -412,7 +416,10 @@ async fn images_are_passed_through_when_consensus_is_stopped() {
     assert_eq!((served.bytes, served.freshness), (bytes, Freshness::Passthrough));
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().freshness, Freshness::Hit);
     let unknown = bench.manifest("dh/nginx", "2").await;
-    assert!(matches!(unknown, Err(ServiceError::Unavailable { .. })), "unknown is not absent (13): {unknown:?}");
+    assert!(
+        matches!(unknown, Err(ServiceError::Unavailable { .. })),
+        "a tag that cannot be looked up must not be reported as absent: {unknown:?}"
+    );
 }
 
 #[tokio::test]
@@ -450,5 +457,8 @@ async fn a_new_filter_applies_to_pulls_that_were_already_mapped() {
         Err(ServiceError::Filtered { .. })
     ));
     assert!(bench.upstream.take_requests().is_empty());
-    assert!(matches!(bench.manifest("dh2/nginx", "1").await, Ok(served) if served.digest == digest), "another rule's");
+    assert!(
+        matches!(bench.manifest("dh2/nginx", "1").await, Ok(served) if served.digest == digest),
+        "the filter must not affect another rule"
+    );
 }

@@ -119,11 +119,14 @@ async fn any_node_accepts_parts_of_an_upload_and_two_nodes_store_the_blob() {
         assert!(node.blobs.is_complete(&content_digest).await.unwrap());
     }
     let view = one.consensus.view().load();
-    assert!(view.tables().link(&repository, &content_digest).unwrap().is_some(), "recorded by the node of the upload");
+    assert!(
+        view.tables().link(&repository, &content_digest).unwrap().is_some(),
+        "the upload's node must record the link"
+    );
     let gone = at_two.status(permit(&caller), &repository, &upload).await;
     assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");
     let again = at_two.finish(permit(&caller), &repository, &upload, &content_digest, None, bytes("world")).await;
-    assert_eq!(again.unwrap(), ByteLen(11), "for who did not hear it");
+    assert_eq!(again.unwrap(), ByteLen(11), "a repeated finish must succeed, because its reply may have been lost");
 
     // The push is not acknowledged unless a second node has a copy.
     let upload = at_one.begin(permit(&caller), &repository).await.unwrap();
@@ -136,7 +139,10 @@ async fn any_node_accepts_parts_of_an_upload_and_two_nodes_store_the_blob() {
     assert!(!is_linked());
     hub.heal();
     let finished = at_one.finish(permit(&caller), &repository, &upload, &other, None, bytes("other")).await;
-    assert!(finished.unwrap() == ByteLen(5) && is_linked(), "the same request later");
+    assert!(
+        finished.unwrap() == ByteLen(5) && is_linked(),
+        "the repeated request must succeed once the nodes are connected"
+    );
 }
 
 /// A push that a promotion discarded leaves its blobs like this: on a disk, but not recorded in the state.
@@ -153,7 +159,7 @@ async fn an_unrecorded_blob_on_disk_is_adopted_without_an_upload() {
 
     let push = &one.services.push;
     assert_eq!(push.missing_blobs(permit(&caller), &[stray, nowhere]).await.unwrap(), [nowhere]);
-    assert!(!one.blobs.is_complete(&stray).await.unwrap(), "who only asks has nothing copied");
+    assert!(!one.blobs.is_complete(&stray).await.unwrap(), "asking for missing blobs must not copy any");
     for _ in 0..2 {
         assert!(push.adopt_blob(permit(&caller), &repository, &stray).await.unwrap());
     }
@@ -162,7 +168,11 @@ async fn an_unrecorded_blob_on_disk_is_adopted_without_an_upload() {
     assert_eq!(link.map(|link| link.size), Some(ByteLen(5)));
     assert!(!push.adopt_blob(permit(&caller), &repository, &nowhere).await.unwrap());
     hub.cut(ONE, TWO);
-    assert_eq!(push.missing_blobs(permit(&caller), &[stray, nowhere]).await.unwrap(), [nowhere], "it is here by now");
+    assert_eq!(
+        push.missing_blobs(permit(&caller), &[stray, nowhere]).await.unwrap(),
+        [nowhere],
+        "the adopted blob must now be on this node"
+    );
 }
 
 #[tokio::test]
@@ -199,7 +209,9 @@ async fn an_upload_on_a_silent_node_is_first_unavailable_and_then_unknown() {
     let upload = two.services.push.begin(permit(&caller), &repository).await.unwrap();
     let status = async || {
         let status = one.services.push.status(permit(&caller), &repository, &upload);
-        tokio::time::timeout(Duration::from_secs(60), status).await.expect("an answer without the other node")
+        tokio::time::timeout(Duration::from_secs(60), status)
+            .await
+            .expect("the status call must end without the other node")
     };
     // Requests reach the second node, but its responses are lost.
     hub.cut_one_way(TWO, ONE);
@@ -217,5 +229,5 @@ async fn an_upload_on_a_silent_node_is_first_unavailable_and_then_unknown() {
     assert!(matches!(gone, Err(ServiceError::Push(PushError::UnknownUpload))), "{gone:?}");
     hub.heal();
     one.health.publish(Health::default());
-    assert_eq!(status().await.unwrap(), ByteLen(0), "it is back, and so is the upload");
+    assert_eq!(status().await.unwrap(), ByteLen(0), "the upload must be usable again once its node is back");
 }

@@ -69,6 +69,6 @@ mod tests {
         tokio::time::advance(Duration::from_secs(240)).await;
         assert!((0..10).all(|_| begin("2001:db8::1").is_ok()));
         limiter.give_back(open.pop().unwrap());
-        assert!(begin("2001:db8::1").is_err(), "an attempt of the last window does not pay for one in this");
+        assert!(begin("2001:db8::1").is_err(), "an attempt from the last window must not be refunded to this one");
     }
 }

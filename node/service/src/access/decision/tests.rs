@@ -52,7 +52,7 @@ fn a_robot_may_only_pull_from_its_own_repositories() {
     }
     for action in IMPORTS {
         assert_eq!(may(action, Cause::Pull, &own), Ok(()), "{action}");
-        assert_eq!(may(action, Cause::Call, &own), Err(Denial::Action), "{action} by itself");
+        assert_eq!(may(action, Cause::Call, &own), Err(Denial::Action), "a robot must not call {action} directly");
         assert_eq!(may(action, Cause::Pull, &foreign), Err(Denial::Repository), "{action}");
         assert_eq!(may(action, Cause::Pull, &Resource::Registry), Err(Denial::Action), "{action}");
     }

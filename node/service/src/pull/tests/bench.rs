@@ -207,7 +207,7 @@ impl Bench {
     /// Makes this node answer the requests that it sends to other nodes.
     pub(super) fn answer_peer_requests(&self) {
         let router = self.pull.mount(Router::new(self.consensus.view()));
-        assert!(self.others.0.set(router).is_ok(), "once");
+        assert!(self.others.0.set(router).is_ok(), "the router must be set only once");
     }
 
     /// Returns whether the metrics output contains `line`.

@@ -35,13 +35,16 @@ async fn a_blocked_image_is_not_fetched_and_a_tag_does_not_move_to_it() {
     let by_digest = block(&bench, "dh/nginx", Some(&bad.to_string())).await;
     bench.advance(EXPIRED);
     let held = bench.manifest("dh/nginx", "1").await.unwrap();
-    assert_eq!((held.digest, held.freshness), (good, Freshness::Stale), "the image of before is served");
+    assert_eq!((held.digest, held.freshness), (good, Freshness::Stale), "the tag must keep its previous image");
     bench.upstream.take_requests();
     for name in ["dh/nginx", "dh/library/nginx", "dh2/nginx"] {
         assert!(is_blocked(bench.manifest(name, &bad.to_string()).await), "{name}");
     }
     assert!(bench.upstream.take_requests().is_empty());
-    assert!(is_blocked(bench.manifest("dh2/nginx", "1").await), "its first pull by a tag");
+    assert!(
+        is_blocked(bench.manifest("dh2/nginx", "1").await),
+        "the first pull of a tag that names a blocked image must be refused"
+    );
     unblock(&bench, by_digest).await;
     assert_eq!(bench.manifest("dh/nginx", &bad.to_string()).await.unwrap().digest, bad);
 
@@ -97,7 +100,7 @@ async fn a_blob_is_refused_when_only_blocked_images_reference_it() {
     assert!(is_blocked(bench.manifest("dh/nginx", "bad").await));
     assert!(is_blocked(bench.blob("dh/nginx", &digests[1]).await));
     assert!(is_blocked(bench.blob_len("dh/nginx", &digests[1]).await));
-    assert!(is_blocked(bench.blob("dh2/nginx", &digests[1]).await), "by any name");
+    assert!(is_blocked(bench.blob("dh2/nginx", &digests[1]).await), "the blob must be blocked in every repository");
     assert_eq!(read_all(bench.blob("dh/nginx", &digests[0]).await.unwrap()).await.unwrap(), shared);
     assert!(bench.manifest("dh/nginx", "good").await.is_ok());
     unblock(&bench, id).await;

@@ -21,7 +21,7 @@ async fn an_evicted_blob_is_fetched_again_and_never_reported_as_not_found() {
     bench.blobs.remove(&digest).await.unwrap();
     bench.upstream.take_requests();
     assert_eq!(bench.blob_len("dh/some/app", &digest).await.unwrap(), ByteLen(70_000));
-    assert!(bench.upstream.take_requests().is_empty(), "the link knows how long it is");
+    assert!(bench.upstream.take_requests().is_empty(), "the blob's length must come from its link");
     bench.upstream.answer_all_with(Some(503));
     let gone = bench.blob("dh/some/app", &digest).await.err().unwrap();
     assert!(matches!(gone, ServiceError::Upstream(_)), "{gone:?}");

@@ -15,15 +15,17 @@ async fn an_isolated_node_serves_cached_images_unless_configured_to_refuse() {
         assert_eq!(
             first.is_err(),
             isolated_pulls == IsolatedPulls::Refuse,
-            "it may have missed something while it was off"
+            "a node must refuse pulls before it has caught up only if so configured"
         );
         let served = async {
             while bench.manifest("dh/nginx", "1").await.is_err() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(60), served).await.expect("it hears what it missed");
-        assert!(!bench.pull.is_isolated(), "it leads");
+        tokio::time::timeout(Duration::from_secs(60), served)
+            .await
+            .expect("the node must catch up and serve the image");
+        assert!(!bench.pull.is_isolated(), "the leader must not count as isolated");
         bench.consensus.stop().await;
         tokio::time::pause();
         tokio::time::advance(Duration::from_secs(10)).await;

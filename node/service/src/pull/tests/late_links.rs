@@ -48,6 +48,9 @@ async fn the_upstream_error_is_returned_if_no_link_arrives() {
     let bench = Bench::new().await;
     let (_, digest) = cache_then_fail_upstream(&bench).await;
     let result = tokio::time::timeout(TEST_TIMEOUT, bench.blob("dh/some/app", &digest)).await;
-    let result = result.expect("an answer").err().unwrap();
-    assert!(matches!(result, ServiceError::Upstream(_)), "what is held for another proves nothing (6): {result:?}");
+    let result = result.expect("the pull must end").err().unwrap();
+    assert!(
+        matches!(result, ServiceError::Upstream(_)),
+        "a blob that is cached for another repository must not be served: {result:?}"
+    );
 }

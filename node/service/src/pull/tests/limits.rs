@@ -53,7 +53,7 @@ async fn the_miss_limit_affects_neither_cache_hits_nor_other_callers() {
         assert!(is_limited(&bench.blob_as(caller, "dh/app", &digest_of(b"layer")).await, Limit::Misses));
         assert_eq!(bench.manifest_as(caller, "dh/app", "1").await.unwrap().freshness, Freshness::Hit);
     }
-    assert!(bench.upstream.take_requests().is_empty(), "upstream hears of nothing that is refused");
+    assert!(bench.upstream.take_requests().is_empty(), "a refused pull must not reach the upstream");
     let others = [bench.anonymous("192.0.3.1"), bench.anonymous("2001:db8::1"), bench.user("ci"), bench.user("dev")];
     for (caller, tag) in others.iter().zip(["3", "4", "5", "6"]) {
         assert_eq!(bench.manifest_as(caller, "dh/app", tag).await.unwrap().freshness, Freshness::Miss, "{caller:?}");
@@ -84,8 +84,11 @@ async fn joining_a_running_fetch_does_not_count_as_a_miss() {
         bench.manifest_as(&caller, "dh/app", "1").await.unwrap();
         assert_eq!(bench.blob_as(&caller, "dh/app", &digest).await.unwrap().freshness, Freshness::Hit);
     }
-    assert!(is_absent(&bench.manifest_as(&caller, "dh/app", "none").await), "the third");
-    assert!(is_absent(&bench.manifest_as(&caller, "dh/app", "none").await), "a known absence asks nobody");
+    assert!(is_absent(&bench.manifest_as(&caller, "dh/app", "none").await), "the third miss must be within the limit");
+    assert!(
+        is_absent(&bench.manifest_as(&caller, "dh/app", "none").await),
+        "a cached absence must not count as a miss"
+    );
     assert!(is_limited(&bench.manifest_as(&caller, "dh/app", "none2").await, Limit::Misses));
 }
 
@@ -116,7 +119,7 @@ async fn new_repositories_are_limited_and_a_missing_image_creates_none() {
         bench.upstream.put_manifest(TRUSTED, &format!("library/{name}"), "2", &manifest("2", &[]));
     }
     assert!(is_absent(&bench.manifest_as(&caller, "dh/none", "1").await));
-    assert!(!bench.is_repository("dh/none"), "a repository comes with its first manifest, or not at all");
+    assert!(!bench.is_repository("dh/none"), "a missing image must not create a repository");
     for name in ["dh/a", "dh/b"] {
         bench.manifest_as(&caller, name, "1").await.unwrap();
         assert!(bench.is_repository(name));
@@ -137,13 +140,16 @@ async fn exceeding_the_upstream_byte_limit_blocks_the_next_miss() {
     let (caller, other) = (bench.anonymous("192.0.2.1"), bench.anonymous("192.0.3.1"));
     let first = digest_of(&blobs[0]);
     let pulled = bench.blob_as(&caller, "dh/app", &first).await.unwrap();
-    assert_eq!(read_all(pulled).await.unwrap(), blobs[0], "larger than the bucket, and served whole");
+    assert_eq!(read_all(pulled).await.unwrap(), blobs[0], "a blob larger than the byte limit must be served whole");
     bench.wait_for_link("dh/app", &first).await;
     let second = digest_of(&blobs[1]);
     assert!(is_limited(&bench.blob_as(&caller, "dh/app", &second).await, Limit::UpstreamBytes));
     assert_eq!(bench.blob_as(&caller, "dh/app", &first).await.unwrap().freshness, Freshness::Hit);
     read_all(bench.blob_as(&other, "ex/some/app", &digest_of(&blobs[2])).await.unwrap()).await.unwrap();
-    assert!(is_limited(&bench.blob_as(&other, "dh/app", &second).await, Limit::UpstreamBytes), "of any upstream");
+    assert!(
+        is_limited(&bench.blob_as(&other, "dh/app", &second).await, Limit::UpstreamBytes),
+        "the byte limit must cover all upstreams together"
+    );
 }
 
 /// An attack: anonymous callers from many networks request content that the upstream never starts to send.
@@ -180,10 +186,10 @@ async fn stalled_anonymous_misses_leave_upstream_slots_for_signed_in_callers() {
         assert_eq!(read_all(pulled).await.unwrap(), layer);
         bench.advance(EXPIRED);
         let held = bench.manifest_as(&bench.anonymous("192.0.2.1"), "dh/held", "1").await.unwrap();
-        assert_eq!(held.freshness, Freshness::Miss, "whoever pulls it, a held tag is validated");
+        assert_eq!(held.freshness, Freshness::Miss, "a cached tag must be revalidated for an anonymous caller too");
     };
-    tokio::time::timeout(TEST_TIMEOUT, pulls).await.expect("it does not wait behind the attack");
-    assert_eq!(bench.upstream.count_matching("/attacked/"), 4, "of 8 places");
+    tokio::time::timeout(TEST_TIMEOUT, pulls).await.expect("the pulls must not wait behind the stalled misses");
+    assert_eq!(bench.upstream.count_matching("/attacked/"), 4, "anonymous misses must take only 4 of the 8 slots");
     attacks.shutdown().await;
     bench.upstream.hold_back(None);
 }
@@ -204,7 +210,7 @@ async fn a_signed_in_caller_raises_the_priority_of_a_queued_anonymous_fetch() {
         let stalled = format!("{prefix}{host_part}app");
         let mut stall = Box::pin(bench.manifest_as(&attacker, &stalled, "1"));
         tokio::select! {
-            _ = &mut stall => panic!("upstream has not answered"),
+            _ = &mut stall => panic!("the stalled pull must wait for the upstream's answer"),
             () = bench.upstream.wait_for_matching(host_part, 1) => {}
         }
         let mut first = Box::pin(bench.manifest_as(&attacker, name, "1"));
@@ -221,14 +227,16 @@ async fn a_signed_in_caller_raises_the_priority_of_a_queued_anonymous_fetch() {
             assert_eq!(bench.manifest_as(&user, name, "1").await.unwrap().bytes, app);
             assert_eq!(read_all(bench.blob_as(&user, name, &digest).await.unwrap()).await.unwrap(), layer);
         };
-        tokio::time::timeout(TEST_TIMEOUT, joined).await.expect("it rises with who joins");
-        assert_eq!(first.await.unwrap().bytes, app, "and takes those with it who waited");
+        tokio::time::timeout(TEST_TIMEOUT, joined)
+            .await
+            .expect("a signed-in caller must raise the priority of the fetch");
+        assert_eq!(first.await.unwrap().bytes, app, "the caller that waited first must be served too");
         assert_eq!(read_all(first_blob.await.unwrap()).await.unwrap(), layer);
         drop(stall);
         bench.upstream.hold_back(None);
         let asked = bench.upstream.take_requests();
         let gets = asked.iter().filter(|asked| asked.contains("/some/app/") && asked.starts_with("GET")).count();
-        assert_eq!(gets, 2, "one for each, whoever waits: {asked:?}");
+        assert_eq!(gets, 2, "the manifest and the blob must each be fetched once: {asked:?}");
     }
 }
 

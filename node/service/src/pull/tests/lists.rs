@@ -105,7 +105,10 @@ async fn only_cached_tags_are_listed_when_the_upstream_fails() {
         assert_eq!(tags(&bench).await.unwrap(), "1", "{status}");
     }
     let unknown = tag_page(&bench, &bench.target("dh/team/other"), None, 1).await;
-    assert!(matches!(unknown, Err(ServiceError::Upstream(_))), "an outage is not an absence: {unknown:?}");
+    assert!(
+        matches!(unknown, Err(ServiceError::Upstream(_))),
+        "an outage must not be reported as a missing repository: {unknown:?}"
+    );
 }
 
 #[tokio::test]

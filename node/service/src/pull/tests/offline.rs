@@ -48,7 +48,11 @@ async fn an_offline_rule_serves_cached_content_without_upstream_requests() {
             assert!(matches!(missing, Some(ServiceError::Offline { .. })), "{missing:?}");
         }
         assert_eq!(bench.upstream.take_requests(), Vec::<String>::new());
-        assert_eq!(bench.refetch.evictable(&[layer, unknown]), [false, true], "it could not be fetched again");
+        assert_eq!(
+            bench.refetch.evictable(&[layer, unknown]),
+            [false, true],
+            "an offline rule's blob must not be evictable"
+        );
         set_rule_content(&bench, |_| {}).await;
         bench.propose(everywhere("DISABLED")).await;
     }
@@ -66,8 +70,12 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     set_rule_content(&bench, |content| content.on_upstream_missing = OnUpstreamMissing::Hide).await;
     bench.upstream.take_requests();
     assert!(is_absent(&bench.manifest("dh/nginx", "1").await));
-    assert!(bench.upstream.take_requests().is_empty(), "it was just asked");
-    assert_eq!(bench.manifest("dh/nginx", &image.to_string()).await.unwrap().digest, image, "only the tag is gone");
+    assert!(bench.upstream.take_requests().is_empty(), "the upstream's recent answer must be reused");
+    assert_eq!(
+        bench.manifest("dh/nginx", &image.to_string()).await.unwrap().digest,
+        image,
+        "the hidden tag's image must still be served by digest"
+    );
     set_rule_content(&bench, |_| {}).await;
     assert_eq!(bench.manifest("dh/nginx", "1").await.unwrap().digest, image);
 
@@ -77,8 +85,8 @@ async fn a_tag_that_is_gone_upstream_is_served_or_hidden_as_the_rule_says() {
     other.manifest("dh/nginx", "1").await.unwrap();
     other.upstream.answer_all_with(Some(404));
     other.advance(EXPIRED);
-    assert!(is_absent(&other.manifest("dh/nginx", "1").await), "by the answer itself");
+    assert!(is_absent(&other.manifest("dh/nginx", "1").await), "the pull that gets the 404 must already hide the tag");
     other.upstream.answer_all_with(Some(503));
     let pulled = other.manifest("dh/nginx", "1").await;
-    assert!(is_absent(&pulled), "what upstream said last counts: {pulled:?}");
+    assert!(is_absent(&pulled), "the tag must stay hidden during an outage: {pulled:?}");
 }

@@ -24,7 +24,10 @@ async fn pull_without_majority(bench: &Bench, name: &str, tag: &str) {
 
 async fn wait_for_view(bench: &Bench, is: impl Fn(&View) -> bool) {
     let mut view = bench.consensus.view();
-    tokio::time::timeout(TEST_TIMEOUT, view.wait_until(is)).await.expect("it is recorded").unwrap();
+    tokio::time::timeout(TEST_TIMEOUT, view.wait_until(is))
+        .await
+        .expect("the state must meet the expected condition")
+        .unwrap();
 }
 
 #[tokio::test]
@@ -79,10 +82,21 @@ async fn provisional_tags_expire_and_provisional_images_are_tied_to_their_rule()
     pull_without_majority(&bench, "dh2/some/app", "1").await;
     bench.advance(EXPIRED);
     let new = bench.upstream.put_manifest(TRUSTED, "some/app", "1", &manifest("new", &[]));
-    assert_eq!(bench.manifest("dh/some/app", "1").await.unwrap().digest, new, "a tag counts for its time");
+    assert_eq!(
+        bench.manifest("dh/some/app", "1").await.unwrap().digest,
+        new,
+        "a provisional tag must expire after its TTL"
+    );
     let old = digest_of(&manifest("old", &[])).to_string();
-    assert_eq!(bench.manifest("dh2/some/app", &old).await.unwrap().source, Source::Local, "a digest for ever");
+    assert_eq!(
+        bench.manifest("dh2/some/app", &old).await.unwrap().source,
+        Source::Local,
+        "a provisional image must not expire"
+    );
     bench.propose(flotilla_state::Op::DeleteCacheRule { prefix: "dh2".parse().unwrap() }).await;
     bench.propose(bench::rule("dh2", UNTRUSTED)).await;
-    assert!(is_absent(&bench.manifest("dh2/some/app", &old).await), "another upstream gave it");
+    assert!(
+        is_absent(&bench.manifest("dh2/some/app", &old).await),
+        "an image from the rule's former upstream must not be served"
+    );
 }

@@ -74,5 +74,5 @@ async fn a_tag_created_and_deleted_during_the_upstream_request_is_fetched_again(
     let (served, ()) = tokio::join!(pull, meddle);
     let served = served.unwrap();
     assert_eq!((served.digest, served.freshness), (digest_of(&a), Freshness::Miss));
-    assert_eq!(bench.upstream.count("GET"), 2, "what upstream said before the deletion does not count");
+    assert_eq!(bench.upstream.count("GET"), 2, "an answer from before the tag's deletion must not be used");
 }

@@ -43,8 +43,8 @@ async fn two_nodes_that_ask_each_other_do_not_wait_for_each_other() {
             }
         };
         let answer = bench.pull.manifests.query_holder(other, &target, &reference, Priority::Authenticated);
-        let answer = timeout(TEST_TIMEOUT, answer).await.expect("an answer");
-        assert!(answer.is_none(), "it has to claim the lease again: {answer:?}");
+        let answer = timeout(TEST_TIMEOUT, answer).await.expect("the query must end");
+        assert!(answer.is_none(), "the node must get no result, and so claim the lease again: {answer:?}");
     }
 }
 
@@ -57,9 +57,13 @@ async fn a_forged_loop_does_not_delay_revalidation_for_others() {
     bench.advance(EXPIRED);
     let attacker = bench.anonymous("198.51.100.1");
     let attack = forged().scope(bench.manifest_as(&attacker, "dh/nginx", "1")).await.unwrap();
-    assert_eq!(attack.freshness, Freshness::Stale, "what is held is served also in a circle");
+    assert_eq!(attack.freshness, Freshness::Stale, "a cached tag must be served despite the loop");
     let served = bench.manifest("dh/nginx", "1").await.unwrap();
-    assert_eq!((served.digest, served.freshness), (new, Freshness::Miss), "the next one asks at once");
+    assert_eq!(
+        (served.digest, served.freshness),
+        (new, Freshness::Miss),
+        "the next caller must revalidate the tag at once"
+    );
 }
 
 #[tokio::test]
@@ -93,7 +97,7 @@ async fn a_forged_loop_does_not_fail_other_callers_of_a_shared_fetch() {
         for one in &mut pulls {
             assert!(timeout(SHORT, one).await.is_err());
         }
-        assert!(timeout(SHORT, &mut pull).await.is_err(), "it waits with the attacker");
+        assert!(timeout(SHORT, &mut pull).await.is_err(), "the pull must wait for the fetch that the attacker started");
         bench.upstream.hold_back(None);
         for one in attacks {
             one.await.unwrap_err();
@@ -138,8 +142,8 @@ async fn a_proof_is_not_valid_for_callers_under_a_replaced_rule() {
     bench.upstream.wait_for_request(&format!("HEAD /{TRUSTED}/v2/some/app/blobs/")).await;
     replace_rule(&bench).await;
     let mut second = Box::pin(bench.blob("dh/some/app", &digest));
-    assert!(timeout(SHORT, &mut second).await.is_err(), "it joins the proof");
+    assert!(timeout(SHORT, &mut second).await.is_err(), "the second pull must wait for the running proof");
     bench.upstream.hold_back(None);
-    assert!(first.await.is_ok(), "he began when it was right");
-    assert!(is_absent(&second.await), "the upstream of the rule as it is does not have it");
+    assert!(first.await.is_ok(), "the pull that began under the old rule must succeed");
+    assert!(is_absent(&second.await), "the old rule's proof must not count under the new rule");
 }
