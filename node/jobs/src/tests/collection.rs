@@ -283,9 +283,19 @@ async fn a_pull_finds_a_durable_blob_on_a_node_outside_the_ring() {
     let mut fleet = Fleet::founded(RepairConfig::default()).await;
     fleet.admit("r", N2).await;
     let digest = fleet.upload(N2, PUSHED).await.unwrap();
+    assert_eq!(fleet.holders(&digest).await, [N2], "only the returning node must have the blob");
     fleet.run(fleet.link("a", digest, &[N1]));
+    assert!(fleet.view().tables().blob(&digest).unwrap().unwrap().is_durable());
+
     let wanted = BlobRequest { digest, len: Some(ByteLen(LEN)), origin: None, priority: Priority::default() };
-    fleet.node(N1).transfer.open(&wanted).await.map(drop).unwrap();
+    let mut body = fleet.node(N1).transfer.open(&wanted).await.unwrap().into_stream();
+    let mut read = Vec::new();
+    while let Some(chunk) = body.chunk().await {
+        read.extend_from_slice(&chunk.unwrap());
+    }
+    assert!(content(PUSHED) == read, "the pull must return the blob's bytes");
+    let ring: Vec<NodeId> = fleet.view().cluster.map.ring_members("r").iter().map(|node| node.id).collect();
+    assert_eq!(ring, [N1], "the returning node must still be outside the ring");
 }
 
 /// The pushes stop at different stages: after one copy, after two copies, and after recording the blob but before
