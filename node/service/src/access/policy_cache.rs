@@ -14,7 +14,7 @@ use flotilla_registry::{
 };
 use flotilla_runtime::TtlCache;
 use flotilla_state::View;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Maximum number of compiled policies in the cache. The largest take a few tens of KiB each.
 const MAX_COMPILED_POLICIES: usize = 2_000;
@@ -55,10 +55,6 @@ pub(super) struct IamIdentity {
     pub(super) policies: Policies,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl PolicyCache {
     pub(super) fn new(view: &View) -> Self {
         let compiled = TtlCache::new(MAX_COMPILED_POLICIES);
@@ -67,12 +63,12 @@ impl PolicyCache {
     }
 
     pub(super) fn snapshot(&self, view: &View) -> Arc<PolicySnapshot> {
-        let current = lock(&self.snapshot).clone();
+        let current = self.snapshot.lock().clone();
         if current.matches_view(view) {
             return current;
         }
         let next = Arc::new(PolicySnapshot::new(&self.compiled, view, current.number + 1));
-        let mut snapshot = lock(&self.snapshot);
+        let mut snapshot = self.snapshot.lock();
         // Check whether another thread has stored a snapshot meanwhile. If so, the number in `next` is already taken,
         // and numbers must be unique. Use the stored snapshot if it fits `view`, or else build one with a new number.
         if snapshot.number >= next.number {

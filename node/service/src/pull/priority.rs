@@ -5,7 +5,7 @@ use std::{
 };
 
 use flotilla_upstream::{Priority, SharedPriority};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Tracks the priority of upstream fetches that several requests share. Each fetch runs at the highest priority of the
@@ -22,10 +22,6 @@ pub(super) struct WorkPriority<K: Eq + Hash> {
     table: Table<K>,
 }
 
-fn lock<K: Eq + Hash>(table: &Table<K>) -> MutexGuard<'_, HashMap<K, Weak<WorkPriority<K>>>> {
-    table.lock()
-}
-
 impl<K: Eq + Hash> Default for PriorityTable<K> {
     fn default() -> Self {
         Self(Table::default())
@@ -38,7 +34,7 @@ impl<K: Eq + Hash + Clone> PriorityTable<K> {
     ///
     /// Call this before starting or joining the work, so that no request's priority is missed.
     pub(super) fn join(&self, key: &K, priority: Priority) -> Arc<WorkPriority<K>> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if let Some(shared) = table.get(key).and_then(Weak::upgrade) {
             shared.priority.send_if_modified(|highest| {
                 let rises = priority > *highest;
@@ -75,7 +71,7 @@ impl<K: Eq + Hash> WorkPriority<K> {
 
 impl<K: Eq + Hash> Drop for WorkPriority<K> {
     fn drop(&mut self) {
-        let mut table = lock(&self.table);
+        let mut table = self.table.lock();
         // Remove the entry only if it is unused. Newer work may already have stored its own entry under the same key.
         if table.get(&self.key).is_some_and(|shared| shared.strong_count() == 0) {
             table.remove(&self.key);
@@ -102,7 +98,7 @@ mod tests {
             "the work must keep its raised priority while any request waits"
         );
         drop(first);
-        assert!(lock(&priorities.0).is_empty());
+        assert!(priorities.0.lock().is_empty());
         assert_eq!(priorities.join(&"a", Priority::Anonymous).for_upstream().priority(), Priority::Anonymous);
     }
 }
