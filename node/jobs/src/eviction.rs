@@ -1,4 +1,4 @@
-//! Evicts cached blobs in advance, so that downloads rarely wait for disk space. Above the high watermark, blobs are
+//! Evicts cached blobs in advance, so that fills rarely wait for disk space. Above the high watermark, blobs are
 //! evicted until the low watermark is reached. The blobs of a cache rule that exceeds its disk budget are evicted too.
 //! `storage` decides which blobs can be evicted, and in which order.
 
@@ -13,7 +13,7 @@ use flotilla_storage::{BlobStore, EvictionEnd, EvictionGoal, EvictionOutcome, Ev
 use tokio::time::Instant;
 
 /// How often to check whether the disk is full enough to start evicting. Little can change between two checks: even
-/// downloads at 1 GiB/s fill only about 1 % of a 500 GB disk.
+/// fills at 1 GiB/s take only about 1 % of a 500 GB disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The longer pause after nothing more could be evicted, or after a disk error.
 const BACKOFF: Duration = Duration::from_secs(60);

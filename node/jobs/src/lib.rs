@@ -8,7 +8,7 @@
 //! Invariants (numbered as in `docs/invariants.md`):
 //! - A change of the hash ring completes only when every node has the permanent blobs assigned to it (invariant 17).
 //! - Before a node leaves, the nodes that take over its blobs verify their copies (invariant 7).
-//! - A copy comes from a node that has the blob, and is verified like any other download (invariant 2).
+//! - A copy comes from a node that has the blob, and is verified like any other fill (invariant 2).
 //! - Nothing that is still referenced is deleted (invariant 8).
 //! - Only cache warming and scanning contact an upstream.
 //! - Work is throttled so that pulls come first. A job keeps only one page of records in memory (invariant 12).

@@ -2,9 +2,10 @@
 //!
 //! - Each node that has Trivy runs one `worker`. It keeps the node's `databases` current, claims the next task from the
 //!   replicated queue, and runs that `task`.
-//! - The leader runs the `scheduler`, which queues the images that a new database or a new rule concerns.
+//! - The leader runs the `scheduler`, which queues the images that must be scanned again because of a new database or a
+//!   new rule.
 //!
-//! All progress is in the replicated state, so both can be interrupted anywhere.
+//! All progress is in the replicated state, so the worker and the scheduler can be interrupted anywhere.
 
 mod alerts;
 mod databases;

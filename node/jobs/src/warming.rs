@@ -8,7 +8,7 @@ use flotilla_service::BackgroundWarmer;
 
 use crate::{RaftGroup, leader_ticker::LeaderTicker};
 
-/// The pause between two rounds of work on the warming jobs. Downloads that have started continue during it.
+/// The pause between two rounds of work on the warming jobs. Fills that have started continue during it.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Starts the background task that fetches the images of warming jobs into the cache. It runs until the node stops, but

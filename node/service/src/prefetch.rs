@@ -6,8 +6,7 @@
 //! because clients download only three layers at a time.
 //!
 //! No list of pending work is stored. Instead, [`sweep`] finds unfinished images after a restart. An image is
-//! unfinished if one of its blobs is not yet recorded as belonging to the repository. Eviction keeps that record, so an
-//! evicted blob is not prefetched again.
+//! unfinished if one of its blobs has no link yet. Eviction keeps the link, so an evicted blob is not prefetched again.
 
 mod admission;
 mod completeness;

@@ -5,16 +5,16 @@
 //!
 //! - [`ListFetcher`] lists tags and referrers.
 //! - [`ManifestResolver`] resolves tags and digests to manifests.
-//! - [`BlobProver`] opens blobs and checks that a repository may serve them.
+//! - [`BlobProver`] opens blobs, and obtains proofs for them.
 //! - [`Provisional`] keeps fetched images in memory while the cluster has no majority to record them.
 //! - [`Importer`] records an upstream's manifest in the replicated state.
 //! - [`PullContext`] holds the handles that all parts share.
 //!
-//! Each part owns its caches, and uses only parts that are listed after it. Only [`Pull`] uses [`BlobProver`].
+//! Each part owns its caches, and uses only parts that are listed after it. Only [`Pull`] uses [`BlobProver`]. All ask
+//! [`Servable`] what a repository may serve.
 //!
 //! Invariants (the numbers refer to `docs/invariants.md`):
-//! - A repository serves only content that is known to belong to it (invariant 6). Either the replicated state records
-//!   this (a *link*), or the repository's upstream has just shown it (a *proof*). A proof is then recorded as a link.
+//! - A repository serves a blob only with a link or a proof (invariant 6).
 //! - An upstream failure never fails a pull of cached content (invariant 4).
 //! - Before reporting "not found", this node catches up with the leader and asks the upstream (invariant 13).
 //! - An import moves a tag only if the tag has not changed since the upstream was contacted (invariant 14).
@@ -88,6 +88,7 @@ const CACHE_CAPACITY: usize = 16_384;
 const MAX_MISMAPPED_HOSTS: usize = 256;
 const MISMAPPED_WARN_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Serves manifests, blobs and listings to clients, and fetches from the upstream what is missing.
 pub struct Pull {
     context: Arc<PullContext>,
     manifests: Arc<ManifestResolver>,
@@ -131,8 +132,8 @@ impl Pull {
     }
 
     /// Writes pending facts about recent pulls to the replicated state, so that a restart does not lose them:
-    /// - Which repository each pulled blob belongs to. Without that record, the next pull would have to ask the
-    ///   upstream again. This step takes at most [`blob::SHUTDOWN_LINK_TIMEOUT`].
+    /// - The links of pulled blobs. Without them, the next pull would need another proof. This step takes at most
+    ///   [`blob::SHUTDOWN_LINK_TIMEOUT`].
     /// - When and how often images were pulled, and when tags were checked against their upstream.
     ///
     /// Call this at shutdown, after the background tasks were asked to finish and before consensus stops.
@@ -313,11 +314,11 @@ impl Pull {
 
     /// Serves a blob. Returns as soon as its length is known, and streams the bytes afterwards.
     ///
-    /// Cancel safe. A download that has already started continues in the background.
+    /// Cancel safe. A fill that has already started continues in the background.
     ///
     /// # Errors
-    /// `NoBlob` if the repository does not have the blob. An outdated local state never causes this error: the node
-    /// first asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
+    /// `NoBlob` if there is neither a link nor a proof. An outdated local state never causes this error: the node first
+    /// asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
         let alias = self.admit(target, RequestedContent::Blob(digest)).await;
         let alias = alias.inspect_err(|error| self.context.metrics.pulled(Kind::Blob, Err(error)))?;

@@ -3,8 +3,7 @@
 //! An upload belongs to the node where it began. The upload id names that node, so any node can accept a request for
 //! the upload and forward it.
 //!
-//! A repository serves a blob only if the replicated state has a *link* between the two. A push can create a link in
-//! three ways:
+//! A push can create a link in three ways:
 //! - It uploads the blob.
 //! - It mounts the blob from a repository that the caller may read, and that is not private.
 //! - It reuses a blob that the cluster already stores (`adopt`). For this, the caller must be allowed to read
@@ -45,6 +44,7 @@ use crate::{
 /// The account setting that lets clients mount blobs from other repositories.
 const MOUNTING: &str = "BLOB_MOUNTING";
 
+/// Accepts uploads, mounts and manifests from clients. It forwards each step of an upload to the node that owns it.
 pub struct Push {
     node: NodeId,
     clock: Clock,
@@ -150,7 +150,7 @@ impl Push {
         self.run_step(permit, repository, upload, UploadStep::Cancel, ByteStream::empty()).await.map(|_| ())
     }
 
-    /// Appends the last bytes, verifies the digest, and adds the blob to the repository. Returns the blob's length.
+    /// Appends the last bytes, verifies the digest, and links the blob. Returns the blob's length.
     ///
     /// # Errors
     /// A [`PushError`] if the upload is unknown or cannot be completed. If the bytes do not match the digest, the error
@@ -174,7 +174,7 @@ impl Push {
     /// Adds a blob of the repository `from` to `repository`, without an upload. The caller must be allowed to read the
     /// blob in `from`.
     ///
-    /// Returns whether `repository` has the blob afterwards. On `false`, the client has to upload it.
+    /// Returns whether `repository` can serve the blob afterwards. On `false`, the client has to upload it.
     ///
     /// # Errors
     /// As [`Push::begin`].
@@ -220,10 +220,10 @@ impl Push {
         }
     }
 
-    /// Removes a blob from a repository.
+    /// Removes a repository's link to a blob.
     ///
     /// # Errors
-    /// `NoBlob` if the repository does not have the blob. [`PushError::BlobInUse`] if an image references it.
+    /// `NoBlob` if the repository has no link to the blob. [`PushError::BlobInUse`] if an image references it.
     pub async fn delete_blob(
         &self,
         permit: Permit<'_>,

@@ -81,7 +81,7 @@ impl Servable {
         Ok(named.contains(digest).then_some(link.size))
     }
 
-    /// Returns the length of a blob if the repository has a link to it, and the blob is neither evicted nor lost.
+    /// Returns the length of a linked blob that is neither evicted nor lost.
     pub(crate) async fn stored_len(&self, target: &Target, digest: &Digest) -> Result<Option<ByteLen>, StoreError> {
         let Some(len) = self.link(&target.repository, digest)? else { return Ok(None) };
         let is_durable = self.view.load().tables().blob(digest)?.is_some_and(|blob| blob.is_durable());

@@ -1,7 +1,7 @@
 //! Counts this node's traffic, and adds it to the cluster's history in the replicated state.
 //!
-//! Requests only add to atomic counters. Each flush of [`crate::PullCounter`] moves their values into the bucket of that
-//! moment, so traffic may be booked up to a minute late. A crash loses the counts that were not sent.
+//! Requests only add to atomic counters. Each flush of [`crate::PullCounter`] moves their values into the bucket of
+//! that moment, so traffic may be booked up to a minute late. A crash loses the counts that were not sent.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering, time::Duration};
 

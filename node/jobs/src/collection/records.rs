@@ -60,8 +60,8 @@ impl UncountedLayers {
 }
 
 impl Collection {
-    /// Cleans up after unfinished pushes. A pushed blob is removed from its repository if it is older than the grace
-    /// period and no manifest references it.
+    /// Cleans up after unfinished pushes. A pushed blob's link is removed if it is older than the grace period and no
+    /// manifest references the blob.
     ///
     /// Blobs that were only pulled from an upstream are not affected.
     pub(super) async fn unlink_orphaned_blobs(&self) -> Result<(), RunError> {

@@ -187,7 +187,8 @@ impl Replicas {
     /// - The ring assigns the blob to this node, and this region must keep the blob permanently.
     /// - The ring assigns the blob to this node, and this is a disaster recovery region.
     ///
-    /// Other cached blobs need no immediate copy. The node that downloads them passes them on to the assigned nodes.
+    /// Other cached blobs need no immediate copy. The node that fetches them from the upstream passes them on to the
+    /// assigned nodes.
     ///
     /// `holders` in the result lists the other nodes of this region that are recorded as having the blob.
     fn wanted_now(&self, digest: Digest, is_damaged: bool) -> Result<Option<MissingBlob>, RunError> {

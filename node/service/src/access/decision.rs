@@ -2,7 +2,8 @@
 //!
 //! Invariants:
 //! - Except for root, an action is denied unless this module or a policy allows it.
-//! - An explicit Deny in a policy applies to all principals (invariant 10 in `docs/invariants.md`).
+//! - An explicit Deny in a policy applies to all principals (invariant 10 in `docs/invariants.md`). The only exception
+//!   is [`ALWAYS_ALLOWED`], which is checked first.
 
 #[cfg(test)]
 mod tests;

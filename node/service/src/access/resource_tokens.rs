@@ -27,7 +27,7 @@ pub(crate) struct UploadClaims {
     /// Ties the upload to the repository as it was when the upload began. A repository gets a new incarnation number
     /// when it is deleted and created again, and the upload is then invalid.
     ///
-    /// `None` if the upload id was issued below cluster version 6.
+    /// `None` if the upload id was issued below level 6.
     pub(crate) incarnation: Option<u64>,
 }
 

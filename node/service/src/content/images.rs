@@ -138,7 +138,7 @@ impl Images {
         Ok(found)
     }
 
-    /// Returns the size of a blob, or `None` if the repository does not have it. Before returning `None`, this node
+    /// Returns the size of a blob, or `None` if the repository has no link to it. Before returning `None`, this node
     /// catches up with the leader.
     ///
     /// # Errors
@@ -203,7 +203,7 @@ impl Images {
     /// Deletes a tag or manifest as the OCI distribution API does.
     ///
     /// This differs from [`Images::delete`] only for an image that an index lists. `delete` refuses to remove such an
-    /// image's last tag. This function removes the tag, provided that the cluster version is at least 6.
+    /// image's last tag. This function removes the tag, provided that the level is at least 6.
     ///
     /// # Errors
     /// `Refused(NoRepository)` if the repository does not exist.

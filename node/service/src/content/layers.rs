@@ -19,7 +19,7 @@ const PAGE_SIZE: usize = 50;
 /// determines whether a layer is archived.
 const MEDIA_TYPE_PAGES: usize = 20;
 
-/// A layer or configuration blob that a repository has.
+/// A linked layer or configuration blob.
 #[derive(Clone, Debug)]
 pub struct StoredLayer {
     pub size: ByteLen,
@@ -30,7 +30,7 @@ pub struct StoredLayer {
 }
 
 impl Images {
-    /// Describes each layer in `digests`. Layers that the repository does not have are left out.
+    /// Describes each layer in `digests`. Layers without a link are left out.
     ///
     /// # Errors
     /// Fails if the state cannot be read, or if this node cannot catch up with the leader.

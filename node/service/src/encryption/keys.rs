@@ -25,6 +25,7 @@ const ASSIGN_ACTIONS: [Action; 2] = [Action("kms:DescribeKey"), Action("kms:Crea
 const MAX_NAMED: usize = 10;
 const PAGE_SIZE: usize = 1_000;
 
+/// Manages the KMS keys in the replicated state. [`DataKeys`] supplies them to this node's blob store.
 pub struct Keys {
     host: Host,
     view: Published<View>,
@@ -160,7 +161,7 @@ impl Keys {
     /// Creates the cluster's own key if there is none. From then on, nodes expect blobs to be encrypted.
     ///
     /// # Errors
-    /// `Refused(TooEarly)` below cluster version 9.
+    /// `Refused(TooEarly)` below level 9.
     pub async fn prepare(&self, _: Permit<'_>) -> Result<(), ServiceError> {
         if self.view.load().documents.uses_encryption() {
             return Ok(());
@@ -176,8 +177,8 @@ impl Keys {
         }
     }
 
-    /// Resolves the key that a new repository or a template asks for. Below cluster version 9 there are no keys, and
-    /// the request is stored as it is.
+    /// Resolves the key that a new repository or a template asks for. Below level 9 there are no keys, and the request
+    /// is stored as it is.
     ///
     /// # Errors
     /// `KeyUnusable` if the key does not exist or is not enabled, `KeyUnreachable` if the external service cannot be

@@ -75,7 +75,7 @@ impl Prefetch {
         let (admission, limits) = (&self.admission, self.pull.limits());
         let _guard = admission.check_lock.lock().await;
         // A blob that is already partly on this node needs no new disk space. It normally costs no upstream bytes
-        // either. The exception is an untrusted upstream, which must send the whole blob to prove that it has it.
+        // either. The exception is a proof from an operator-added host.
         let has_begun = self.blobs.available_len(digest) > ByteLen(0);
         let is_trusted = target.origin.as_ref().is_some_and(|origin| self.transfer.is_trusted(origin, digest));
         let cost = Cost {

@@ -73,7 +73,7 @@ impl Prefetch {
         Ok(Some(blobs))
     }
 
-    /// Returns for each image whether it is complete. That means that the repository has a record of each of its blobs,
+    /// Returns for each image whether it is complete. That means that the repository has a link to each of its blobs,
     /// and that a reachable node stores each of them.
     ///
     /// # Errors

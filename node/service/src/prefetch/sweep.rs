@@ -21,7 +21,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(10);
 const PAUSE_FACTOR: u32 = 50;
 /// How long the leader waits after an image's import before it takes over an unfinished prefetch. Until then, the node
 /// that imported the image does the prefetch. That is preferred, because that node knows the caller and can charge the
-/// downloads to the caller's rate limits.
+/// fills to the caller's rate limits.
 const IMPORTER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 /// Unfinished prefetches are resumed only for images that were imported or pulled this recently. Other images are not
 /// worth the upstream's bandwidth.

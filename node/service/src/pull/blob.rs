@@ -1,6 +1,4 @@
-//! Serves blobs. A repository may serve a blob only if it has a *link*: a record in the replicated state that the blob
-//! belongs to it. Without a link, the pull needs a *proof*: the repository's own upstream must show that it has the
-//! blob. A successful proof is then recorded as a link.
+//! Serves blobs, and obtains the proofs for them. See [`BlobProver`].
 
 mod delivery;
 mod links;
@@ -24,50 +22,41 @@ use super::{
 };
 use crate::{Caller, ServiceError, limits::Payer};
 
-/// How long this node remembers that an upstream has confirmed having a blob. It is long enough to download a large
-/// blob.
-///
-/// A repository normally serves only the blobs that the replicated state lists for it. The remembered confirmation lets
-/// it serve a new blob before that entry is written.
+/// How long this node remembers a proof, which lets the repository serve the blob until its link is recorded. It is
+/// long enough for the fill of a large blob.
 const PROOF_TTL: Duration = Duration::from_secs(3600);
 
 /// How long a blob length reported by an upstream is cached.
 const LENGTH_TTL: Duration = Duration::from_secs(60);
 
-/// Maximum attempts to open a blob. Concurrent pulls of a blob share one download, or one check that the upstream has
-/// it. An attempt fails if that shared work happens to end at the same moment.
+/// Maximum attempts to open a blob. Concurrent pulls share one fill or proof, and an attempt fails if that happens to
+/// end at the same moment.
 const MAX_ATTEMPTS: usize = 4;
 
-/// How long shutdown waits for recent pulls to be recorded. For each pulled blob, the node still has to record which
-/// repository has it. That takes a disk sync and one Raft proposal.
+/// How long shutdown waits for pending links. Each takes a disk sync and one Raft proposal.
 pub(super) const SHUTDOWN_LINK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A note that the upstream `origin` has confirmed that it has a blob.
-///
-/// Normally a repository serves only the blobs that the replicated state lists for it. This note lets it serve the blob
-/// before that record is written. The note becomes invalid when the repository's upstream or cache rule changes.
+/// The origin and the rule version under which a proof was obtained. The proof is void once either has changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Proven {
     origin: Origin,
     rule_version: u64,
 }
 
-/// The result of checking that a repository's upstream has a blob. Concurrent requests for the same blob and repository
-/// share one check.
+/// The result of a proof. Concurrent requests for the same blob and repository share it.
 #[derive(Clone, Debug)]
 enum ProofResult {
-    /// The upstream is trusted, and confirmed that it has the blob.
+    /// The upstream is believed, and has confirmed the blob.
     Confirmed,
-    /// The upstream is untrusted, and is sending the blob right now to prove that it has it. Other requests can read
-    /// the bytes from the store as they arrive. The value names the upstream repository that is sending them.
+    /// An operator-added host is sending the blob from this origin into a fill, which other requests can follow.
     Delivering(Origin),
-    /// An untrusted upstream must still prove that it has the blob, by sending it. No download is available to provide
-    /// that proof. So one of the waiting requests must stream the blob from the upstream straight to its client.
+    /// An operator-added host must still send the blob, and no fill can take it. So one of the waiting requests must
+    /// stream it straight to its client.
     MustDeliver,
     Failed(Failure),
 }
 
-/// The parameters of one proof, which checks that the repository's upstream has the blob.
+/// The parameters of one proof.
 struct ProofTask<'a> {
     caller: &'a Caller,
     target: &'a Target,
@@ -76,31 +65,30 @@ struct ProofTask<'a> {
     priority: Arc<WorkPriority<(Name, Digest)>>,
 }
 
-/// Opens blobs for pulls.
+/// Opens blobs for pulls. If the repository has no link to a blob, it first obtains a proof.
 ///
-/// A repository may serve a blob only if the replicated state records that the repository has it. That record is called
-/// a *link*. If the link is missing, this type first verifies that the repository's upstream has the blob, and then
-/// creates the link.
+/// A *proof* shows that a repository's own upstream has a blob. Without it, anyone who knew a digest could read a blob
+/// that was cached for another repository (invariant 6 in `docs/invariants.md`). What it takes depends on the host:
+/// - A well-known public registry from the built-in list is believed. A successful HEAD or GET is enough.
+/// - Any other host is an *operator-added host*. It could claim to have any digest, so it must send the whole blob (see
+///   [`delivery`]). From level 6 the cluster records that, and then believes the host about this blob.
+///
+/// A proof counts only for the origin and the rule version that obtained it. It is recorded as a link once the blob's
+/// bytes have matched the digest.
 pub(super) struct BlobProver {
     context: Arc<PullContext>,
     provisional: Arc<Provisional>,
     proofs: SingleFlight<(Name, Digest), ProofResult>,
-    /// The priority of the upstream requests for each entry in `proofs`. Such an entry is a running check that an
-    /// upstream has a blob.
+    /// The priority of each running proof.
     proof_priorities: PriorityTable<(Name, Digest)>,
-    /// The running downloads that still have to be recorded. Once a download has finished and matched its digest, this
-    /// node records that the repository has the blob. Such a record is called a link.
+    /// The pending links whose bytes have not matched the digest yet.
     links: SingleFlight<(Name, Digest), ()>,
-    /// The downloads from untrusted upstreams that are running on this node, keyed by host and digest. An untrusted
-    /// upstream is only believed to have a blob after it has sent the entire blob.
+    /// The deliveries that are running on this node, by host and digest.
     deliveries: SingleFlight<(String, Digest), ()>,
     current_proof: TtlCache<(Name, Digest), Proven>,
-    /// Caches the blob lengths that upstreams have reported. Each entry also records, in `Proven`, the upstream that
-    /// was asked and the version of the cache rule. An entry is ignored once the repository's upstream or rule version
-    /// has changed.
+    /// The blob lengths that upstreams have reported. Like a proof, an entry is void once its [`Proven`] is outdated.
     blob_lengths: TtlCache<(Name, Digest), (Proven, ByteLen)>,
-    /// Number of pulled blobs that are not yet recorded as belonging to their repository, because the download or the
-    /// Raft proposal is still running.
+    /// Number of links that still wait for their fill or their Raft proposal.
     pending_links: watch::Sender<usize>,
 }
 
@@ -119,8 +107,7 @@ impl BlobProver {
         }
     }
 
-    /// Waits until all pulled blobs are recorded as belonging to their repositories, but at most for
-    /// [`SHUTDOWN_LINK_TIMEOUT`].
+    /// Waits until all pending links are recorded, but at most for [`SHUTDOWN_LINK_TIMEOUT`].
     pub(super) async fn wait_for_links(&self) {
         let mut linking = self.pending_links.subscribe();
         if tokio::time::timeout(SHUTDOWN_LINK_TIMEOUT, linking.wait_for(|linking| *linking == 0)).await.is_err() {
@@ -175,11 +162,9 @@ impl BlobProver {
         self.open_linked(caller, &wanted).await
     }
 
-    /// Opens a blob that is not yet recorded as belonging to the repository. First checks that the repository's
-    /// upstream has the blob. Concurrent requests share one check.
+    /// Obtains a proof, or shares a running one, and opens the blob.
     ///
-    /// Returns `None` if the caller must start over. By then, another request may have recorded the blob for this
-    /// repository, so the caller should look that up again.
+    /// Returns `None` if the caller must start over, and look for a link again.
     async fn open_by_proof(
         self: &Arc<Self>,
         caller: &Caller,
@@ -208,16 +193,15 @@ impl BlobProver {
         };
         let result = flight.wait_for(Option::is_some).await.ok().and_then(|result| result.clone());
         match result {
-            // Another request confirmed that the upstream has the blob, but under a different cache rule or credential.
-            // That does not count for this request, so try again.
+            // Another request obtained the proof under a different cache rule or credential, so try again.
             Some(ProofResult::Confirmed) if !self.is_proven(target, origin, digest) => {}
             Some(ProofResult::Confirmed) => return self.open(caller, wanted).await.map(Some),
             Some(ProofResult::MustDeliver) => {
                 self.context.limits.charge_miss(&self.context.limits.payer(caller), false)?;
                 return self.must_deliver(caller, target, origin, wanted).await;
             }
-            // Another request was already asking the upstream for the blob, and this one waited for its result. That
-            // request was turned away by a capacity limit. This caller may have a higher priority, so try again.
+            // The shared proof was turned away by a capacity limit. This caller may have a higher priority, so try
+            // again.
             Some(ProofResult::Failed(failure))
                 if failure.is_priority_specific() && wanted.priority > Priority::Anonymous => {}
             // Another client's request failed because caches seemed to forward it in a circle. This request only waited
@@ -236,19 +220,17 @@ impl BlobProver {
                     self.charge_passthrough(caller, &blob);
                     return Ok(Some(blob));
                 }
-                // No download was found, normally because it has just finished. Its task is then about to record that
-                // the repository has the blob. Wait for that record, and let the caller try again.
+                // No fill was found, normally because it has just finished and its link is about to be recorded. Wait
+                // for that, and let the caller try again.
                 self.wait_for_pending_link(target, digest).await;
             }
-            // Another request was checking the upstream on behalf of this one, but ended without a result. Let the
-            // caller try again.
+            // The shared proof ended without a result. Let the caller try again.
             None => {}
         }
         Ok(None)
     }
 
-    /// Opens a blob that is recorded as belonging to the repository. If no node has a copy any more, the blob is
-    /// fetched from the upstream again.
+    /// Opens a linked blob. If no node has a copy any more, the blob is fetched from the upstream again.
     ///
     /// Fails with `Absent` if the upstream no longer has it, and with `Lost` if there is no upstream to ask.
     async fn open_linked(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
@@ -265,8 +247,8 @@ impl BlobProver {
         }
     }
 
-    /// Opens a blob that the repository is already allowed to serve. If this starts a download, it counts against the
-    /// caller's rate limit for cache misses. Joining a running download does not count as a miss.
+    /// Opens a blob that the repository is already allowed to serve. If this starts a fill, it counts against the
+    /// caller's rate limit for cache misses. Following a running fill does not count as a miss.
     async fn open(&self, caller: &Caller, wanted: &BlobRequest) -> Result<Blob, Failure> {
         if let Some(blob) = self.context.transfer.open_if_started(wanted).await? {
             self.charge_passthrough(caller, &blob);
@@ -279,8 +261,8 @@ impl BlobProver {
         Ok(blob)
     }
 
-    /// Counts the blob's size against the rate limit of `payer`, who started the download. A blob that is already
-    /// complete on this node costs nothing.
+    /// Counts the blob's size against the rate limit of `payer`, who started the fill. A blob that is already complete
+    /// on this node costs nothing.
     fn charge_bytes(&self, payer: &Payer, blob: &Blob) {
         match blob {
             Blob::Local(reader) if reader.completion().is_none() => {}
@@ -289,17 +271,17 @@ impl BlobProver {
     }
 
     /// Counts the blob against the caller's byte limit if it is streamed from the upstream without being stored. Such a
-    /// download serves only this caller. Reading along with someone else's download is free.
+    /// download serves only this caller. Following a fill is free.
     fn charge_passthrough(&self, caller: &Caller, blob: &Blob) {
         if let Blob::PassThrough { len, .. } = blob {
             self.context.limits.charge_bytes(&self.context.limits.payer(caller), *len);
         }
     }
 
-    /// Counts the ranges that are fetched ahead of a running download against the caller's byte limit.
+    /// Counts the ranges that are fetched ahead of a running fill against the caller's byte limit.
     ///
-    /// The limit does not refuse them, because the download of a large blob may just have used it up. They do not count
-    /// as misses either, because a lazy pull reads hundreds of ranges.
+    /// The limit does not refuse them, because the fill of a large blob may just have used it up. They do not count as
+    /// misses either, because a lazy pull reads hundreds of ranges.
     fn charge_ranges(&self, caller: &Caller, mut blob: Blob) -> Blob {
         if let Blob::Local(reader) = &mut blob
             && reader.supplier().is_some()
@@ -310,17 +292,10 @@ impl BlobProver {
         blob
     }
 
-    /// Checks that the repository's own upstream has the blob. Without this check, anyone who knew a digest could read
-    /// a blob that was cached for another repository.
-    ///
-    /// Usually the blob is downloaded from that upstream. If it is already stored and the upstream is trusted, a HEAD
-    /// request is enough.
-    ///
-    /// The check runs in its own task, so it completes even if the client disconnects. All waiting requests get its
+    /// Runs a proof in its own task, so that it completes even if the client disconnects. All waiting requests get its
     /// result.
     ///
-    /// Returns the opened blob. Returns `None` if there was nothing to do, because another request had just finished
-    /// the same check.
+    /// Returns the opened blob, or `None` if another request had just finished the same proof.
     async fn prove(
         self: &Arc<Self>,
         task: ProofTask<'_>,
@@ -353,10 +328,10 @@ impl BlobProver {
         }
     }
 
-    /// Checks that the upstream has the blob, and returns the result. The check may open the blob, which is then
-    /// returned too.
+    /// Obtains a proof, and returns its result with the blob if it was opened. The fill from the upstream usually
+    /// serves as the proof. If the blob is already stored and the upstream is believed, a HEAD request does.
     ///
-    /// Returns `None` if no check is needed any more, because another request has just confirmed the blob.
+    /// Returns `None` if no proof is needed any more.
     async fn run_proof(
         self: &Arc<Self>,
         target: &Target,
@@ -364,7 +339,7 @@ impl BlobProver {
         wanted: &BlobRequest,
         priority: &WorkPriority<(Name, Digest)>,
     ) -> Result<Option<(ProofResult, Option<Blob>)>, Failure> {
-        // Another request may have finished the same check a moment ago.
+        // Another request may have finished the same proof a moment ago.
         if self.context.servable.link(&target.repository, &wanted.digest)?.is_some()
             || self.is_proven(target, origin, &wanted.digest)
         {
@@ -400,10 +375,8 @@ impl BlobProver {
         Ok(Some((ProofResult::Confirmed, Some(blob))))
     }
 
-    /// Downloads the blob from the upstream, as proof that the upstream really has it. If such a download is already
-    /// running, shares that one.
-    ///
-    /// The download's priority is raised whenever a more urgent request starts to wait for it.
+    /// Starts or follows a fill from the upstream that serves as the proof. Its priority is raised whenever a more
+    /// urgent request starts to wait for it.
     async fn open_as_proof(
         &self,
         wanted: &BlobRequest,
@@ -466,9 +439,8 @@ impl BlobProver {
                 };
             }
         };
-        // If a trusted upstream reports no length, use the length from the replicated state. Never do this for an
-        // untrusted upstream. It could pretend to have any blob, and a client could then find out which blobs other
-        // repositories store.
+        // If a believed upstream reports no length, use the one in the state. Any other could pretend to have any blob,
+        // and a client could then find out which blobs other repositories store.
         let known = || self.context.view.load().tables().blob(digest).map(|blob| blob.and_then(|blob| blob.size));
         let known =
             if reported.is_none() && self.context.transfer.is_trusted(origin, digest) { known()? } else { None };

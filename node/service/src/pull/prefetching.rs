@@ -60,8 +60,8 @@ impl Pull {
         self.manifests.serve_manifest(caller, &self.target(repository), &Reference::Tag(tag.clone())).await
     }
 
-    /// Opens a blob in order to prefetch it, at the lowest priority. The download counts against the caller's rate
-    /// limits, but is not recorded as a pull.
+    /// Opens a blob in order to prefetch it, at the lowest priority. The fill counts against the caller's rate limits,
+    /// but is not recorded as a pull.
     pub(crate) async fn prefetch_blob(
         &self,
         caller: &Caller,

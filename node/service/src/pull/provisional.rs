@@ -28,8 +28,8 @@ use crate::ServiceError;
 
 const MAX_IMAGES: usize = 1_024;
 const MAX_MANIFEST_BYTES: ByteLen = ByteLen::mib(32);
-/// Maximum number of unsaved *links*, which are records that a repository has a blob. They wait in memory while the
-/// cluster has no majority to commit them. Each takes a few hundred bytes.
+/// Maximum number of links that wait in memory while the cluster has no majority to commit them. Each takes a few
+/// hundred bytes.
 const MAX_LINKS: usize = 16_384;
 
 /// The pause between attempts to record the entries.
@@ -48,7 +48,7 @@ pub(super) struct ProvisionalImage {
     at: Timestamp,
 }
 
-/// A callback that runs if the state machine refuses to record that a repository has a blob.
+/// A callback that runs if the state machine refuses a link.
 type OnRefused = Arc<dyn Fn(&LinkBlob, &Refusal) + Send + Sync>;
 
 /// Remembers pulled images and blobs that cannot be recorded in the replicated state yet, because no majority of the
@@ -133,8 +133,7 @@ impl Provisional {
         self.ensure_recorder(entries);
     }
 
-    /// Queues a link (the record that a repository has a blob) that could not be committed. Returns `false` if the
-    /// queue is full.
+    /// Queues a link that could not be committed. Returns `false` if the queue is full.
     pub(super) fn keep_provisional_link(self: &Arc<Self>, link: LinkBlob, on_refused: OnRefused) -> bool {
         let mut entries = self.kept.lock();
         if entries.links.len() >= MAX_LINKS {

@@ -244,7 +244,7 @@ async fn a_blob_cached_for_one_repository_does_not_leak_to_another() {
         assert!(is_absent(&bench.blob(name, &digest).await));
         assert!(is_absent(&bench.blob_len(name, &digest).await));
     }
-    // An untrusted upstream claims to have the digest but sends different bytes of the same length.
+    // An operator-added host claims to have the digest but sends different bytes of the same length.
     bench.upstream.put_blob(UNTRUSTED, "liar/app", digest, &Bytes::from(vec![0; secret.len()]));
     let lie = bench.blob("ex/liar/app", &digest).await.unwrap();
     assert_eq!(lie.source, Source::Passthrough);
@@ -318,7 +318,7 @@ async fn a_manifest_has_the_media_type_from_its_own_upstream_and_is_absent_once_
 }
 
 #[tokio::test]
-async fn a_cached_blobs_length_does_not_leak_through_an_untrusted_upstream() {
+async fn a_cached_blobs_length_does_not_leak_through_an_operator_added_host() {
     let bench = Bench::new().await;
     let bytes = Bytes::from(vec![3; 2 << 20]);
     let digest = digest_of(&bytes);

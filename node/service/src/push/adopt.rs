@@ -1,4 +1,4 @@
-//! Adds blobs that are already on some node's disk to a repository, without an upload.
+//! Links blobs that are already on some node's disk, without an upload.
 //!
 //! This is used to restore pushes after a disaster recovery. The records of the most recent pushes may be lost then,
 //! although their blobs survived. See `docs/protocols.md#losing-the-majority`.

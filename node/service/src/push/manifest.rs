@@ -130,7 +130,7 @@ impl Push {
         Ok(())
     }
 
-    /// Fetches the blobs that the repository lacks from its upstream. A client skips the upload of a blob if a HEAD
+    /// Fetches the blobs without a link from the repository's upstream. A client skips the upload of a blob if a HEAD
     /// found it there.
     ///
     /// Stops at the first blob that cannot be fetched. The push is then refused with the list of missing blobs.
@@ -155,7 +155,7 @@ impl Push {
             let allowed = self.access.allow_pull(permit.caller(), &FETCH_BLOB, target.clone(), requested).await;
             let Ok((permit, target)) = allowed else { break };
             let Ok(served) = self.pull.blob(permit, &target, digest).await else { break };
-            // Only the pull may record the link, because it knows whether the upstream has proved to have the blob.
+            // Only the pull may record the link, because it knows whether it has a proof.
             if !wait_until_stored(&self.owner.transfer, served.blob, digest).await?
                 || timeout(LINK_WAIT, self.view.clone().wait_until(is_linked)).await.is_err()
             {
@@ -177,8 +177,8 @@ impl Push {
         for blob in manifest.named_blobs() {
             let size = {
                 let view = self.view.load();
-                // Do not fail yet if the repository lacks this blob. The push is refused later, when the manifest is
-                // recorded, with an error that lists all missing blobs at once.
+                // Do not fail yet if the blob has no link. The push is refused later, when the manifest is recorded,
+                // with an error that lists all missing blobs at once.
                 let Some(link) = view.tables().link(repository, &blob.digest)? else { continue };
                 if view.tables().blob(&blob.digest)?.is_some_and(|blob| !blob.homes.is_empty()) {
                     continue;
@@ -195,8 +195,7 @@ impl Push {
     /// Makes sure that a blob of a pushed image is stored. If no node has it, fetches it from the repository's upstream
     /// again.
     ///
-    /// A client skips uploading a blob that the repository already lists. If that blob was only cached, it may have
-    /// been evicted.
+    /// A client skips uploading a blob that already has a link. If that blob was only cached, it may have been evicted.
     async fn refetch_if_evicted(
         &self,
         permit: Permit<'_>,
@@ -224,8 +223,8 @@ impl Push {
         }
         let mut blobs = Vec::with_capacity(manifest.blobs.len());
         for blob in manifest.named_blobs() {
-            // Skip blobs that the repository does not have. The push will fail later, when the manifest is stored, with
-            // one error that lists all missing blobs.
+            // Skip blobs without a link. The push will fail later, when the manifest is stored, with one error that
+            // lists all missing blobs.
             blobs.extend(view.tables().link(repository, &blob.digest)?.map(|link| (blob.digest, link.size)));
         }
         Ok(self.owner.wait_for_dr_sync(&blobs).await?)

@@ -36,8 +36,8 @@ pub struct ImageFinding<'a> {
 }
 
 impl ImageFindings {
-    /// Returns the findings of the scan's type in the order of [`Finding::key`], and then the suppressed ones. A finding
-    /// that several images of an index share is listed once.
+    /// Returns the findings of the scan's type in the order of [`Finding::key`], and then the suppressed ones. A
+    /// finding that several images of an index share is listed once.
     pub fn list(&self) -> Vec<ImageFinding<'_>> {
         let (mut all, mut seen, mut previous) = (Vec::<ImageFinding<'_>>::new(), BTreeSet::new(), 0);
         for image in &self.images {

@@ -72,8 +72,8 @@ impl ScanInputs {
         Ok(Box::pin(self.pull.prefetch_blob(caller, &self.pull.target(repository), digest)).await?.into_stream())
     }
 
-    /// Returns the repositories to try for a database's `artifact`, in order. There is no second one if the operator has
-    /// chosen the source.
+    /// Returns the repositories to try for a database's `artifact`, in order. There is no second one if the operator
+    /// has chosen the source.
     pub fn database_sources(&self, artifact: &str) -> Vec<Name> {
         let view = self.view.load();
         let mut sources: Vec<Name> =

@@ -1,5 +1,5 @@
 //! Registry-wide configuration: replication, scanning, signing, pull-time exclusions and quotas. Each is stored in the
-//! replicated state as a *document*, a small record that is replaced as a whole.
+//! replicated state as a document.
 
 use std::collections::BTreeMap;
 
@@ -17,6 +17,7 @@ use crate::{Parts, Permit, ServiceError, proposer::Proposer};
 /// same time.
 const MAX_ATTEMPTS: usize = 8;
 
+/// Reads and replaces the documents of the registry's configuration. A change that races with another is tried again.
 #[derive(Clone)]
 pub struct Configuration {
     view: Published<View>,

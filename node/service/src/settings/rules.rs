@@ -88,6 +88,7 @@ pub struct NameResolution {
     pub notes: Vec<String>,
 }
 
+/// Manages the cache rules, which give the repositories below a prefix their upstream.
 pub struct Rules {
     view: Published<View>,
     origins: Arc<Origins>,

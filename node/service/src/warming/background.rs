@@ -2,7 +2,7 @@
 //!
 //! The leader runs the jobs, one at a time. Every few seconds it saves the job's progress in the replicated state, so
 //! that a new leader can continue. An old and a new leader may briefly run the same job. That is harmless, because they
-//! share the downloads.
+//! share the fills.
 //!
 //! Invariant: each image is fetched with the current permissions of whoever started the job (invariant 10 in
 //! `docs/invariants.md`).
@@ -31,7 +31,7 @@ const WARM: Action = Action("flotilla:WarmImage");
 /// Number of images fetched at once. `flotilla cache warm` uses the same number when it runs without `--background`.
 const MAX_CONCURRENT_IMAGES: usize = 3;
 /// The leader works on a job in rounds, and saves the job's progress after each. This long into a round, it stops
-/// starting new image downloads.
+/// starting on new images.
 const TIME_PER_STEP: Duration = Duration::from_secs(5);
 /// How long a finished job is kept.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -42,6 +42,7 @@ const SPARE_BYTES: usize = 10 << 10;
 /// cancellation.
 const MAX_ATTEMPTS: usize = 8;
 
+/// Manages the background warming jobs. On the leader it also runs them, by giving each image to the [`Warmer`].
 pub struct BackgroundWarmer {
     host: Host,
     view: Published<View>,
@@ -149,8 +150,7 @@ impl BackgroundWarmer {
         Ok(record.as_ref().and_then(StoredWarming::of).ok_or(Refusal::NoDocument(id))?)
     }
 
-    /// Cancels a job. Fetched images stay cached, and running downloads finish. Does nothing if the job has already
-    /// ended.
+    /// Cancels a job. Fetched images stay cached, and running fills finish. Does nothing if the job has already ended.
     ///
     /// # Errors
     /// As [`BackgroundWarmer::find`].

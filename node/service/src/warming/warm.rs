@@ -2,7 +2,7 @@
 //! Optionally they are stored on every node.
 //!
 //! Each call works for a few seconds and then reports its progress. The client repeats the call until the image is
-//! complete. A call needs no saved state, because it simply fetches whatever is still missing. Downloads keep running
+//! complete. A call needs no saved state, because it simply fetches whatever is still missing. Fills keep running
 //! between calls.
 
 use std::{
@@ -38,6 +38,7 @@ const MAX_CONCURRENT_COPIES: usize = 8;
 const MAX_MANIFESTS: usize = 256;
 const MAX_BLOBS: usize = 16_384;
 
+/// Warms one image at a time for a caller, by pulling it with that caller's permissions.
 pub struct Warmer {
     node: NodeId,
     view: Published<View>,
@@ -194,7 +195,7 @@ impl Warmer {
     }
 
     /// Makes sure that all blobs of `contents` are stored on this node. Each is requested as in a client's pull, but
-    /// this only waits for the download to finish and does not read the bytes.
+    /// this only waits for the fill to finish and does not read the bytes.
     async fn fetch(
         &self,
         permit: Permit<'_>,
@@ -291,14 +292,14 @@ pub(crate) async fn wait_until_stored(transfer: &Transfer, blob: Blob, digest: &
     match blob {
         Blob::Local(reader) => {
             let is_stored = transfer.wait_for_fill(digest).await;
-            // Keep the reader open until here, because a download that has no readers may be abandoned.
+            // Keep the reader open until here, because a fill that has no readers may be abandoned.
             drop(reader);
             Ok(is_stored)
         }
         // The blob arrives as a plain stream, for one of two reasons:
         // - The disk has no room for it. Give up.
-        // - It is already stored, but its upstream is untrusted and must prove that it has the blob by sending it. Read
-        //   the stream to its end, to complete that proof.
+        // - It is already stored, but an operator-added host is sending it as a proof. Read the stream to its end, to
+        //   complete that proof.
         Blob::PassThrough { mut body, .. } => {
             if transfer.presence(digest).await.map_err(ServiceError::Transfer)? == Presence::Absent {
                 return Ok(false);

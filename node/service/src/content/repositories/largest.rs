@@ -10,7 +10,7 @@ use flotilla_state::View;
 use super::{MAX_SCANNED, Repositories};
 use crate::{Permit, ServiceError};
 
-/// Number of links (records that a repository has a blob) read from the state at a time.
+/// Number of links read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
 /// Maximum length of each of the two lists in [`Largest`].
 const TOP_COUNT: usize = 3;

@@ -1,11 +1,9 @@
-//! Makes an untrusted upstream host prove that it has a blob. Hosts that the operator added are untrusted.
-//!
-//! The only accepted proof is a *delivery*: the host sends the whole blob. One delivery is enough for the whole
-//! cluster. So a cluster-wide lock (a *lease*) allows only one at a time for each host and blob.
+//! Obtains a proof from an operator-added host, by a *delivery*: the host sends the whole blob. One delivery is enough
+//! for the whole cluster, so a lease allows only one at a time for each host and blob.
 //!
 //! There are two cases:
-//! - The blob is not stored yet. It is downloaded into the store, and other clients can read it as it arrives. They may
-//!   be pulling from any repository of the same host, because all bytes come from that host.
+//! - The blob is not stored yet. The delivery is a fill, which other clients can follow. They may be pulling from any
+//!   repository of the same host, because all bytes come from that host.
 //! - The blob is already stored, but came from another source. The host's bytes are streamed to one client. Other
 //!   clients wait until the cluster has recorded the proof.
 
@@ -23,50 +21,41 @@ use tokio::time::{Instant, sleep};
 use super::{BlobProver, ProofResult};
 use crate::{Caller, pull::failure::Failure};
 
-/// How long a request waits for another request to start downloading the same blob, so that the two can share the
-/// download. Only one request at a time may start such a download.
+/// How long a request waits for the holder of the lease to start a fill that it can follow.
 const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
 /// How long to wait for the upstream to start sending the blob. After that, the client gets its response headers
 /// anyway, because containerd gives up if it gets none within 30 s.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Maximum time to wait for another request's download of the blob. After that, this request downloads the blob itself.
+/// Maximum time to wait for another request's delivery. After that, this request starts its own.
 ///
 /// The client receives nothing during the wait. The limit must therefore stay below one minute, after which load
 /// balancers cut off a silent response.
 const WAIT_FOR_LINK: Duration = Duration::from_secs(50);
-/// Only one request at a time may download a blob from an untrusted upstream. This is the pause between a waiting
-/// request's attempts to get its turn. It doubles each time, up to `max`.
+/// The pause between a waiting request's attempts to claim the delivery.
 const POLL: Backoff = Backoff { first: Duration::from_millis(5), max: Duration::from_millis(250) };
 
-/// A cluster-wide lock on downloading one blob from one untrusted host.
-///
-/// Such a host must send the whole blob before a repository may serve it. Otherwise the host could get access to
-/// someone else's cached blob just by claiming to have it. One download is enough proof for all nodes, so the lock
-/// prevents duplicates.
-///
-/// The lock is released when the download fails, or when the blob has been recorded for the repository.
+/// One request's claim on a delivery: a lock on this node and, from level 6, the lease. It is released when the
+/// delivery fails or its link is recorded.
 pub(super) struct Delivery {
     _on_this_node: Lead<(String, Digest), ()>,
     lease: Option<Box<dyn LeaseGuard>>,
 }
 
 impl Delivery {
-    /// Marks the download as done, once the blob has been recorded for the repository. The next node that acquires this
-    /// lock then looks for that record instead of downloading the blob again.
+    /// Marks the delivery as done, once its link is recorded. The next holder of the lease then looks for that record
+    /// instead of starting another delivery.
     pub(super) fn linked(&self) {
         self.lease.iter().for_each(|lease| lease.mark_done());
     }
 }
 
-/// The result of waiting for the right to download a blob from an untrusted upstream.
+/// The result of waiting to deliver.
 enum WaitOutcome {
-    /// The upstream no longer has to prove that it has the blob. During the wait, either the blob was added to the
-    /// repository, or the upstream became trusted for this blob.
+    /// During the wait, the repository got a link or a proof, or the host became believed about this blob.
     NotNeeded,
-    /// The wait is over, and the request can read the blob.
-    /// - `source` is the upstream repository to read from. When joining a running download, this is the repository that
-    ///   the download uses. Otherwise it is the one that the request named.
-    /// - `delivery` is the right to start a new download. If it is `None`, the request may only join the running one.
+    /// The request can read the blob.
+    /// - `source` is the origin of the running fill if there is one, and otherwise that of the request.
+    /// - `delivery` is `None` if the request may only follow the running fill.
     Ready {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
@@ -75,8 +64,7 @@ enum WaitOutcome {
 }
 
 impl BlobProver {
-    /// Downloads the blob from an untrusted upstream, to prove that the upstream really has it. Joins such a download
-    /// if one is already running. All requests on this node for the same blob and repository share the result.
+    /// Starts or follows a delivery. All requests on this node for the same blob and repository share the result.
     ///
     /// The call may first have to wait for its turn. It returns `None` if no proof is needed any more after that wait.
     pub(super) async fn prove_by_bytes(
@@ -96,11 +84,10 @@ impl BlobProver {
         }))
     }
 
-    /// Streams the blob from an untrusted upstream to one client, to prove that the upstream really has it. Any copy
-    /// that is already stored is ignored, because it proves nothing about this upstream.
+    /// Delivers the blob to one client, and links it if the bytes match the digest. A stored copy is ignored, because
+    /// it proves nothing about this host.
     ///
-    /// If the bytes match the digest, the blob is recorded as belonging to the repository. Returns `None` if another
-    /// client's download has already provided the proof.
+    /// Returns `None` if another client's delivery has already provided the proof.
     pub(super) async fn must_deliver(
         self: &Arc<Self>,
         caller: &Caller,
@@ -152,11 +139,9 @@ impl BlobProver {
         ByteStream::new(opened.try_flatten())
     }
 
-    /// Makes an untrusted upstream send the blob, to prove that it has it. The bytes go into the store if possible, and
-    /// otherwise only to this client.
+    /// Runs a delivery, into the store if possible and otherwise only to this client.
     ///
-    /// First waits for any other request that is downloading the blob from the same host. Returns `None` if no download
-    /// is needed after that.
+    /// First waits for any other delivery of the blob from the same host. Returns `None` if none is needed after that.
     async fn deliver(
         self: Arc<Self>,
         caller: Caller,
@@ -168,7 +153,7 @@ impl BlobProver {
         let delivery = loop {
             match self.wait_to_deliver(&target, &origin, &wanted, WAIT_FOR_LINK, can_follow).await? {
                 WaitOutcome::NotNeeded => return Ok(None),
-                // A prefetch can simply be retried later, so it gives up instead of starting a second download.
+                // A prefetch can simply be retried later, so it gives up instead of starting a second delivery.
                 WaitOutcome::TimedOut if wanted.priority == Priority::Background => return Err(Failure::Busy),
                 WaitOutcome::TimedOut => break None,
                 WaitOutcome::Ready { source, delivery } => {
@@ -194,13 +179,12 @@ impl BlobProver {
         Ok(Some(blob))
     }
 
-    /// Downloads the blob from an untrusted upstream into the store, or joins such a download. Once the digest has
-    /// matched, records that `target`'s repository has the blob.
+    /// Starts or follows a fill from an operator-added host, and links the blob once its digest has matched.
     ///
-    /// Returns `None` if this node already has the blob, or is downloading it from a different source.
+    /// Returns `None` if this node already has the blob, or a fill from a different source.
     ///
-    /// - `origin` is the upstream repository that `target` caches.
-    /// - `source` is the upstream repository to download from. It is `origin`, or another repository on the same host.
+    /// - `origin` is the origin of `target`.
+    /// - `source` is the origin of the fill. It is `origin`, or another repository on the same host.
     async fn open_fill(
         self: &Arc<Self>,
         target: &Target,
@@ -217,8 +201,8 @@ impl BlobProver {
         let done = self.link_on_delivery(target, origin, &digest, delivery.clone());
         let from_source = BlobRequest { origin: Some(source.clone()), ..wanted.clone() };
         let opened = match self.open_as_proof(&from_source, &priority, &done).await {
-            // The shared download failed, but it came from `source`, another repository on the same host. Ignore the
-            // error, because a download from this request's own repository, `origin`, may still work.
+            // The shared fill failed, but it came from another repository on the same host. Ignore the error, because a
+            // fill from `origin` may still work.
             Err(_) if source != origin => None,
             opened => opened?,
         };
@@ -228,10 +212,8 @@ impl BlobProver {
         Ok(opened)
     }
 
-    /// Waits for this request's turn to download the blob from the upstream. Requests for the same blob and upstream
-    /// take turns, so that they do not all download it at once. Gives up after `max_wait`.
-    ///
-    /// If `can_follow` is set, this request may share another request's download instead of waiting for its own turn.
+    /// Waits at most `max_wait` for this request's turn to deliver. With `can_follow`, it may follow another request's
+    /// fill instead.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -252,8 +234,8 @@ impl BlobProver {
             }
             match claim {
                 Ok(delivery) => {
-                    // This request may now download the blob. An earlier request may have left a download of it
-                    // running. If so, choose the same upstream repository, so that the download can be shared.
+                    // An earlier request may have left a fill running. If so, choose its origin, so that it can be
+                    // followed.
                     let source =
                         self.context.transfer.fill_origin(digest, origin, None).await.unwrap_or_else(|| origin.clone());
                     return Ok(WaitOutcome::Ready { source, delivery: Some(Arc::new(delivery)) });
@@ -273,11 +255,11 @@ impl BlobProver {
         }
     }
 
-    /// Claims the exclusive right to download the blob from `host`.
+    /// Claims the delivery of the blob from `host`.
     ///
     /// # Errors
-    /// Fails if another request has the right or is just claiming it. The error is the id of the node where that
-    /// request runs, or `None` for this node.
+    /// Fails if another request has claimed it or is just doing so. The error is the id of the node where that request
+    /// runs, or `None` for this node.
     async fn claim_delivery(&self, host: &str, digest: &Digest) -> Result<Delivery, Option<NodeId>> {
         let Flight::Lead(lead) = self.deliveries.claim((host.to_owned(), *digest)) else { return Err(None) };
         if !self.context.view.load().meta.has_strict_proofs() {
@@ -286,8 +268,8 @@ impl BlobProver {
         let key = LeaseKey::Delivery(host.to_owned(), *digest);
         let lease = self.context.transfer.lease().claim(&key).await.map_err(|HeldBy(node)| node)?;
         if lease.last_holder().is_some() {
-            // Another node held the lease just before, so it has probably downloaded the blob already. Catch up with
-            // the leader to find out. If that fails, carry on: at worst, the blob is downloaded once more.
+            // Another node held the lease just before, so it has probably finished a delivery. Catch up with the leader
+            // to find out. If that fails, carry on: at worst, the blob is delivered once more.
             let _ = self.context.barrier().await;
         }
         Ok(Delivery { _on_this_node: lead, lease: Some(lease) })

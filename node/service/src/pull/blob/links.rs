@@ -1,7 +1,5 @@
-//! Records that a repository has a blob, and waits for such records to appear.
-//!
-//! The record is called a *link*, and is part of the replicated state. It lets the repository serve the blob. A link is
-//! written once the downloaded bytes have matched the digest, even if they were not stored.
+//! Records proofs as links, and waits for links to appear. A link is recorded once the bytes have matched the digest,
+//! even if they were not stored.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,12 +19,12 @@ use super::{BlobProver, PROOF_TTL, Proven, delivery::Delivery};
 use crate::{ServiceError, pull::failure::Failure};
 
 /// When the upstream is unavailable, a pull waits this long before it fails. Another node may have just fetched the
-/// blob. If that node records the blob in time, the pull can still succeed.
+/// blob. If that node records the link in time, the pull can still succeed.
 ///
 /// Recording needs a leader, so the wait is long enough for an election.
 const LINK_WAIT: Duration = Duration::from_secs(2);
 
-/// A guard that delays shutdown until the replicated state has recorded that a repository has a newly pulled blob.
+/// A guard that delays shutdown until a link is recorded.
 struct PendingLink(Arc<BlobProver>);
 
 impl PendingLink {
@@ -45,10 +43,8 @@ impl Drop for PendingLink {
 }
 
 impl BlobProver {
-    /// Returns a callback that records the blob as part of the repository.
-    ///
-    /// Call it only after the whole blob has been streamed to a client and has matched its digest. Only that proves
-    /// that the upstream has the blob, and so that the repository may serve it.
+    /// Returns a callback that records the link. Call it only after the whole blob has been streamed to a client and
+    /// has matched its digest, because only that is a proof.
     pub(super) fn link_on_delivery(
         self: &Arc<Self>,
         target: &Target,
@@ -64,8 +60,8 @@ impl BlobProver {
         })
     }
 
-    /// Records in the background that the repository has the blob, as soon as the downloaded bytes match the digest.
-    /// Other nodes need the record quickly, because the client's next request may go to any of them.
+    /// Records the link in the background, as soon as the bytes match the digest. Other nodes need it quickly, because
+    /// the client's next request may go to any of them.
     ///
     /// Nothing is recorded if the cache rule has changed since the upstream was asked. To make that check possible,
     /// create `proven` before asking the upstream: it notes the rule's version.
@@ -78,9 +74,8 @@ impl BlobProver {
         sealing: Option<FillCompletion>,
         delivery: Option<Arc<Delivery>>,
     ) {
-        // The repository may be deleted and created again before the task below records the blob. The new repository
-        // must not get the blob. So note the repository's incarnation number now; the record is refused if that number
-        // has changed.
+        // The repository may be deleted and created again before the task below runs, and the new one must not get the
+        // link. So note its incarnation now; the link is refused if that has changed.
         let incarnation = self.context.view.load().tables().repository(&target.repository);
         let Ok(incarnation) = incarnation else { return };
         let link = LinkBlob {
@@ -100,16 +95,16 @@ impl BlobProver {
             {
                 return;
             }
-            // Do not record the blob if the cache rule or its credential has changed since the upstream was asked. With
+            // Do not record the link if the cache rule or its credential has changed since the upstream was asked. With
             // the new settings, the upstream might deny access to the blob.
             if !prover.current_proof(&proven.origin).is_ok_and(|now| now == proven) {
                 return;
             }
-            // Remember that the upstream has the blob, so that later requests need not ask it again. This is safe even
-            // for an untrusted upstream, because the bytes have matched the digest.
+            // Remember the proof for later requests. This is safe even for an operator-added host, because the bytes
+            // have matched the digest.
             prover.current_proof.put((link.repository.clone(), digest), proven, PROOF_TTL);
             drop(lead);
-            // In a rollout, many nodes finish the same blob one after another. Only the first needs to record it.
+            // In a rollout, many nodes finish the same blob one after another. Only the first needs to link it.
             if !prover.context.servable.link(&link.repository, &digest).is_ok_and(|recorded| recorded.is_some()) {
                 prover.record_link(link).await;
             }
@@ -117,10 +112,10 @@ impl BlobProver {
         });
     }
 
-    /// If the blob is being downloaded for this repository, waits until its digest has been checked and returns `true`.
-    /// Otherwise returns `false` at once.
+    /// If a link is pending, waits until its bytes have been checked against the digest and returns `true`. Otherwise
+    /// returns `false` at once.
     ///
-    /// After a successful check, the repository is allowed to serve the blob.
+    /// After a successful check, the proof is complete.
     pub(super) async fn wait_for_pending_link(&self, target: &Target, digest: &Digest) -> bool {
         let Some(mut linking) = self.links.follow(&(target.repository.clone(), *digest)) else { return false };
         // No value is ever published; the channel just closes when the check ends.
@@ -128,11 +123,11 @@ impl BlobProver {
         true
     }
 
-    /// Returns whether the repository has the blob after all, although asking its upstream ended in `failure`. Another
+    /// Returns whether the repository has a link after all, although asking its upstream ended in `failure`. Another
     /// node may have just pulled the blob, and this node may not know that yet.
     ///
     /// To find out, this node catches up with the leader (invariant 13 in `docs/invariants.md`). If the upstream was
-    /// unavailable, it also waits briefly for another node to record the blob.
+    /// unavailable, it also waits briefly for another node to record the link.
     ///
     /// # Errors
     /// Fails if the upstream said "not found" and this node cannot catch up. The node then cannot be sure that the blob
@@ -169,8 +164,7 @@ impl BlobProver {
         match self.context.proposer.propose_as_node(Op::LinkBlob(link.clone())).await {
             Ok(_) => {}
             Err(ServiceError::Refused(refusal)) => self.link_refused(&link.repository, &link.digest, &refusal),
-            // The write failed, probably because there is no Raft majority. Remember in memory that the repository has
-            // this blob, and record it later.
+            // The write failed, probably because there is no Raft majority. Record the link later.
             Err(error) => {
                 tracing::debug!(repository = %link.repository, digest = %link.digest, error = %error, "failed to record a blob link");
                 if !self.keep_link(link) {
@@ -180,8 +174,7 @@ impl BlobProver {
         }
     }
 
-    /// Keeps a link (the record that a repository has a blob) in memory until a quorum can commit it. Returns `false`
-    /// if the queue is full.
+    /// Keeps a link in memory until a quorum can commit it. Returns `false` if the queue is full.
     pub(in crate::pull) fn keep_link(self: &Arc<Self>, link: LinkBlob) -> bool {
         // Use a weak reference. `self` owns the queue that will hold this callback, so a strong one would form a cycle
         // and leak both.
@@ -194,11 +187,10 @@ impl BlobProver {
         self.provisional.keep_provisional_link(link, Arc::new(on_refused))
     }
 
-    /// Handles a refused attempt to record that `repository` has a blob. The refusal is only logged and counted,
-    /// because it costs little: the next pull repeats one HEAD request to the upstream.
+    /// Logs and counts a refused link. It costs little: the next pull repeats one HEAD request to the upstream.
     fn link_refused(&self, repository: &Name, digest: &Digest, refusal: &Refusal) {
-        // `Moved` means that the repository was deleted and created again. The upstream confirmed the blob only for the
-        // old repository, so forget that confirmation.
+        // `Moved` means that the repository was deleted and created again. The proof was for the old repository, so
+        // forget it.
         if *refusal == Refusal::Moved {
             self.current_proof.remove(&(repository.clone(), *digest));
         }

@@ -1,8 +1,7 @@
 //! Ensures that only one node at a time asks the upstream for a given tag or manifest.
 //!
-//! A node first claims the *lease*, which is the exclusive right to make that request. If another node holds the lease,
-//! this node asks the holder for the result. It then waits until its own copy of the replicated state has the changes
-//! that the holder made.
+//! A node first claims the lease. If another node holds it, this node asks the holder for the result. It then waits
+//! until its own copy of the replicated state has the changes that the holder made.
 //!
 //! The lease also keeps an older answer from the upstream from overwriting a newer one (invariant 14 in
 //! `docs/invariants.md`).
@@ -24,15 +23,14 @@ use tokio::time::{sleep, timeout};
 use super::{ManifestResolver, last_check::LastCheck, validate::CheckResult};
 use crate::pull::{Freshness, ServedManifest, Source, Validation, failure::Failure};
 
-/// Maximum attempts to get a manifest's lease, which is the exclusive right to ask the upstream. If another node holds
-/// the lease, an attempt asks that node for its result instead. There are enough attempts for a dead node's lease to
-/// expire meanwhile.
+/// Maximum attempts to get a manifest's lease. If another node holds it, an attempt asks that node for its result
+/// instead. There are enough attempts for a dead node's lease to expire meanwhile.
 ///
 /// After the last attempt, this node asks the upstream without the lease. Two nodes may then ask at once. That is safe,
 /// because a node's result is recorded only if the tag has not changed in the meantime.
 const MAX_LEASE_ATTEMPTS: usize = 12;
-/// How long to pause before trying again to get the lease (the right to ask the upstream). A retry is needed when
-/// another node held the lease, but could not give this node its result.
+/// How long to pause before trying again to get the lease. A retry is needed when another node held the lease, but
+/// could not give this node its result.
 const LEASE_RETRY_PAUSE: Duration = Duration::from_millis(300);
 /// How long to wait for an image to appear in this node's copy of the state, after another node has reported that it
 /// imported the image. On a timeout, the report is ignored.
@@ -40,10 +38,7 @@ const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a manifest.
 const MANIFEST_LIMIT: ByteLen = ByteLen::mib(4);
 
-/// Asks another node what the upstream answered about a tag or manifest.
-///
-/// Only one node at a time may ask the upstream about it. That node *holds the lease*, and the others send it this
-/// request instead.
+/// Asks the holder of a lease what the upstream answered about a tag or manifest.
 pub(crate) struct QueryLeaseHolder;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -129,8 +124,7 @@ impl Protocol for QueryLeaseHolder {
     type Response = HolderResponse;
 }
 
-/// The result of trying to get a lease, which is the exclusive right to make a request to the upstream. Either this
-/// node must make the request (`Local`), or another node has made it and shared the answer (`Remote`).
+/// The result of trying to get a lease.
 pub(super) enum LeaseOutcome<T> {
     /// This node must ask the upstream itself. The guard holds the lease until it is dropped.
     ///
@@ -145,7 +139,7 @@ impl ManifestResolver {
         router.mount::<QueryLeaseHolder>(self).mount::<LastCheck>(self)
     }
 
-    /// Tries to claim the lease on a tag, which is the exclusive right to ask the upstream about it.
+    /// Tries to claim the lease on a tag.
     ///
     /// Avoids a new upstream request by returning another node's result in two cases:
     /// - That node holds the lease now.
@@ -170,8 +164,7 @@ impl ManifestResolver {
         lease_outcome
     }
 
-    /// Claims the lease on a manifest, which is the exclusive right to fetch it from the upstream. If another node
-    /// holds the lease, returns that node's result instead.
+    /// Claims the lease on a manifest. If another node holds it, returns that node's result instead.
     pub(super) async fn lease_digest(
         self: &Arc<Self>,
         key: &LeaseKey,
@@ -222,8 +215,8 @@ impl ManifestResolver {
         let mut health = self.health.clone();
         let answer = tokio::select! {
             answer = self.peers.call::<QueryLeaseHolder>(node, &request) => answer,
-            // Stop waiting if the other node seems to have died. Its exclusive right to ask the upstream (its lease)
-            // will expire, and another node can then ask instead.
+            // Stop waiting if the other node seems to have died. Its lease will expire, and another node can then ask
+            // instead.
             Some(_) = health.wait_until(|health| health.is_suspect(node)) => return None,
         };
         let answer = match answer {

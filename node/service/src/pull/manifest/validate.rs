@@ -36,8 +36,8 @@ const DELETED_TAG_BACKOFF: Duration = Duration::from_secs(600);
 
 /// After this node has checked a tag against its upstream, it gives the same result to other nodes for this long.
 ///
-/// Other nodes ask this node for as long as it holds the lease, the exclusive right to check that tag. The lease can
-/// last up to this long after the check has finished.
+/// Other nodes ask this node for as long as it holds the tag's lease. The lease can last up to this long after the
+/// check has finished.
 const RESULT_REUSE_WINDOW: Duration = Duration::from_secs(3);
 
 /// Maximum number of tags whose check status is cached. An evicted entry costs one more upstream request.

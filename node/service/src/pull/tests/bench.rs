@@ -33,9 +33,9 @@ use crate::{
     ServedManifest, ServiceError, access::PolicyEngine, proposer::Proposer, servable::Servable,
 };
 
-/// A trusted upstream host: a HEAD response proves that it has a blob. The rules `dh` and `dh2` use it.
+/// A built-in host. The rules `dh` and `dh2` use it.
 pub(super) const TRUSTED: &str = "registry-1.docker.io";
-/// An untrusted upstream host, which must send a blob's bytes to prove that it has it. The rule `ex` uses it.
+/// An operator-added host. The rule `ex` uses it.
 pub(super) const UNTRUSTED: &str = "registry.example";
 
 pub(super) const TTL: Duration = Duration::from_secs(600);

@@ -12,7 +12,7 @@ use flotilla_storage::BlobSelection;
 use super::{CacheRuleContentUpdate, Rules};
 use crate::{Permit, ServiceError};
 
-/// Number of links (records that a repository has a blob) read from the state at a time.
+/// Number of links read from the state at a time.
 const PAGE_SIZE: usize = 1_000;
 
 impl Rules {
