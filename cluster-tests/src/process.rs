@@ -20,7 +20,7 @@ pub use memory::Memory;
 pub use metrics::Metrics;
 use parking_lot::Mutex;
 use rustix::process::{Pid, Signal};
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 
 use crate::{Client, Upstream, ports, wait_for_some};
 
@@ -35,6 +35,9 @@ const STDERR_TIMEOUT: Duration = Duration::from_secs(30);
 /// A configuration table that reserves little disk space, so that tests do not depend on how full the machine's disk
 /// is.
 pub const ANY_DISK: &str = "[storage]\nreserve = \"64 MiB\"\n";
+/// The variable that names the file in which a node records its attempt to reach another machine. Setting it also
+/// confines a copy of the program under test that is named `flotilla`.
+pub const REFUSALS_VARIABLE: &str = "FLOTILLA_TEST_REFUSALS";
 /// The number of log lines that a failed test prints.
 const SHOWN_LOG_LINES: usize = 60;
 
@@ -51,7 +54,8 @@ pub struct Builder {
     config: Option<PathBuf>,
 }
 
-/// A running server. Dropping it kills the process, and prints the end of its log if the test is failing.
+/// A running server. Dropping it kills the process, and prints the end of its log if the test is failing. It
+/// fails the test if the server tried to reach another machine.
 pub struct Flotilla {
     builder: Builder,
     /// Deletes the data folder on drop. `None` if the caller supplied the folder.
@@ -62,6 +66,7 @@ pub struct Flotilla {
     child: Child,
     endpoint: String,
     log: Arc<Mutex<Vec<String>>>,
+    refusals: NamedTempFile,
 }
 
 impl Builder {
@@ -149,10 +154,15 @@ impl Builder {
         let folder = folder.expect("a given or a temporary folder");
         let log = Arc::new(Mutex::new(Vec::new()));
         let port = if self.config.is_none() { ports::consecutive(self.nodes()).port() } else { 0 };
+        let refusals = NamedTempFile::new().expect("a temporary file");
+        // A program named `flotilla` is not confined, so that the benchmark can use any address.
+        if !self.program.ends_with("flotilla") {
+            self.environment.push((REFUSALS_VARIABLE.to_owned(), refusals.path().display().to_string()));
+        }
         let launched = self.launch(&folder, port, &log);
         self.first_start_arguments.clear();
         let (child, endpoint) = launched.map_err(|why| format!("{why}\n{}", tail(&log)))?;
-        Ok(Flotilla { builder: self, _temporary: temporary, folder, port, child, endpoint, log })
+        Ok(Flotilla { builder: self, _temporary: temporary, folder, port, child, endpoint, log, refusals })
     }
 
     /// Returns the number of nodes that `dev` starts, each on its own port.
@@ -389,6 +399,16 @@ impl Flotilla {
         self.builder.program = program.into();
     }
 
+    /// Asserts that the server has not tried to reach another machine.
+    ///
+    /// # Panics
+    /// If it has.
+    #[track_caller]
+    pub fn assert_stayed_on_this_machine(&self) {
+        let refusals = fs::read_to_string(self.refusals.path()).expect("the file of refusals");
+        assert!(refusals.is_empty(), "{refusals}");
+    }
+
     /// Returns the lines that the server has written to stdout and stderr so far.
     pub fn log(&self) -> Vec<String> {
         self.log.lock().clone()
@@ -408,6 +428,8 @@ impl Drop for Flotilla {
             {
                 eprintln!("{}", tail(&self.log));
             }
+        } else {
+            self.assert_stayed_on_this_machine();
         }
     }
 }

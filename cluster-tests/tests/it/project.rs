@@ -1,5 +1,7 @@
-//! Checks of the repository itself: the dependency layers, and that the docs match the code.
+//! Checks of the repository itself: the dependency layers, that the docs match the code, and that tests stay on this
+//! machine.
 
 pub(crate) mod citations;
+pub(crate) mod confinement;
 pub(crate) mod docs;
 pub(crate) mod layers;

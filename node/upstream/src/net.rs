@@ -2,6 +2,8 @@
 
 pub(crate) mod address;
 pub(crate) mod blocked;
+#[cfg(any(test, feature = "test-support"))]
+pub(crate) mod confinement;
 pub(crate) mod connector;
 pub(crate) mod destinations;
 pub(crate) mod http_client;

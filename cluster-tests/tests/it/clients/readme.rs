@@ -53,6 +53,7 @@ fn the_quick_start_works_verbatim() {
     let mut command = Command::new("bash");
     command.arg("-c").arg(script).current_dir(&work).env("PATH", path.unwrap()).env("HOME", home.path());
     command.env("DOCKER_HOST", docker.address()).env("DOCKER_CONFIG", docker.config()).env("AWS_PAGER", "");
+    command.env("AWS_EC2_METADATA_DISABLED", "true");
     for name in [
         "AWS_PROFILE",
         "AWS_ENDPOINT_URL",

@@ -7,6 +7,7 @@ use std::{env, fs, path::PathBuf, process::Command};
 use cluster_tests::{
     Image, Upstream,
     clients::{Daemon, Docker, Python, find, free_port, is_root, required, run},
+    process::REFUSALS_VARIABLE,
 };
 use tempfile::TempDir;
 
@@ -44,6 +45,8 @@ impl Machine {
         command.args(["--mount", "--target", &self.namespace.pid().to_string(), "bash", "-euo", "pipefail", "-c"]);
         command.arg(format!("cd\n{script}")).env_clear().env("HOME", self.home.path());
         command.env("PATH", "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin");
+        // Unlike a container, this machine shares the test's network, so confine the installed `flotilla`.
+        command.env(REFUSALS_VARIABLE, env::var_os(REFUSALS_VARIABLE).unwrap_or_else(|| "/dev/null".into()));
         command
     }
 

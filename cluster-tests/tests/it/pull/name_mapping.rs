@@ -97,6 +97,7 @@ fn an_unknown_registry_is_rejected_without_being_contacted() {
         assert_eq!((refused.status, refused.error_code().as_str()), (400, "NAME_INVALID"), "{ns}");
     }
     assert_eq!((unlisted_upstream.requests().len(), hub.requests().len()), (0, 0));
+    flotilla.assert_stayed_on_this_machine();
     assert_eq!(client.get("/v2/_catalog?ns=docker.io").status, 404);
     assert_eq!(client.get("/v2/_catalog").status, 200);
 }

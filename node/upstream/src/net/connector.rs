@@ -219,6 +219,8 @@ fn interleave_families(addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
 /// Attempts can overlap. The next one starts after `ATTEMPT_DELAY`, or as soon as an earlier one fails.
 #[expect(clippy::disallowed_methods, reason = "this is the connector")]
 async fn dial(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    #[cfg(any(test, feature = "test-support"))]
+    super::confinement::check(&addresses)?;
     let mut rest = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
     loop {

@@ -21,6 +21,12 @@ pub enum Resolver {
 
 impl Resolver {
     pub(crate) async fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
+        #[cfg(any(test, feature = "test-support"))]
+        if matches!(self, Self::System)
+            && let Some(answer) = super::confinement::resolve(host)
+        {
+            return answer;
+        }
         let found: Vec<_> = match self {
             Self::System => tokio::net::lookup_host((host, port)).await?.take(MAX_ADDRESSES).collect(),
             #[cfg(test)]

@@ -1,13 +1,14 @@
 //! Tests, on real connections, which addresses an upstream may direct requests to.
 
 use std::{
-    net::{IpAddr, Ipv4Addr, UdpSocket},
+    net::{IpAddr, Ipv4Addr},
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
     },
 };
 
+use flotilla_base::Secret;
 use url::Url;
 
 use super::{
@@ -15,7 +16,7 @@ use super::{
     server::{NAME, Reply, Server},
     tag,
 };
-use crate::{AddressKind, BlockReason, Resolver, Upstream, UpstreamConfig, UpstreamError};
+use crate::{AddressKind, BlockReason, Resolver, Upstream, UpstreamConfig, UpstreamError, net::confinement::Refusals};
 
 const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
@@ -45,18 +46,28 @@ async fn blocked(upstream: &Upstream) -> BlockReason {
     }
 }
 
-/// Returns a non-loopback address of this machine, if it has a suitable one.
-fn other_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    // Connecting a UDP socket sends nothing. It only makes the kernel choose the source address.
-    socket.connect("192.0.2.1:9").ok()?;
-    let ip = socket.local_addr().ok()?.ip();
-    // The tests need an address that upstreams are not allowed to redirect to.
-    crate::net::address::kind(ip).is_some_and(|kind| kind != AddressKind::Loopback).then_some(ip)
+/// Makes `registry` count as an upstream on another machine, to which loopback addresses are internal. The node reaches
+/// it as a proxy, and so never learns the upstream's address.
+fn make_remote(config: &mut UpstreamConfig, registry: &Server) {
+    set_base_url(config, &format!("http://{NAME}"));
+    config.http_proxy = Some(Secret::from(registry.url("")));
+}
+
+#[tokio::test]
+async fn in_tests_the_connector_refuses_and_records_another_machine() {
+    let refusals = Refusals::collect();
+    let server = Server::start(|_| Reply::ok("{}")).await;
+    // This loopback address only counts as another machine's.
+    let node = Node::with(&server, |config| set_base_url(config, "http://127.255.0.1:1"));
+    assert!(node.anonymous().head(&name(), &tag()).await.is_err());
+    let mut refused = refusals.take();
+    refused.dedup();
+    assert_eq!(refused, ["127.255.0.1:1"]);
 }
 
 #[tokio::test]
 async fn dns_rebinding_to_the_metadata_service_is_blocked() {
+    let refusals = Refusals::collect();
     let server = Server::start(|_| Reply::ok("x").header("Connection", "close")).await;
     let (resolver, lookups) = resolver(&[LOOPBACK, METADATA]);
     let node = Node::with(&server, |config| {
@@ -71,10 +82,12 @@ async fn dns_rebinding_to_the_metadata_service_is_blocked() {
     assert_eq!(lookups.load(Ordering::SeqCst), 2, "one question per connection: what is judged is what is dialled");
     assert_eq!(node.metric(r#"flotilla_upstream_blocked_total{reason="metadata"}"#), 1);
     assert_eq!((server.log().len(), node.requests("refused")), (1, 1));
+    refusals.assert_none();
 }
 
 #[tokio::test]
 async fn the_checked_address_is_the_one_that_is_dialled() {
+    let refusals = Refusals::collect();
     // The first lookup returns an allowed address and the second a blocked one, so resolving twice for one connection
     // would fail the test.
     let server = Server::start(|_| Reply::ok("x").header("Connection", "close")).await;
@@ -90,12 +103,12 @@ async fn the_checked_address_is_the_one_that_is_dialled() {
     assert_eq!(blocked(&upstream).await, BlockReason::Address { address: PRIVATE, kind }, "bound anew");
     assert!(read(upstream.blob(&name(), &digest(b"x"), 0).await.unwrap()).await.1.is_ok());
     assert_eq!(server.log().len(), 2);
+    refusals.assert_none();
 }
 
 #[tokio::test]
 async fn a_redirect_or_realm_to_an_internal_address_must_be_listed() {
-    let Some(ip) = other_address() else { return };
-    let storage = Server::start_at(ip, |_| Reply::ok(r#"{"token":"t"}"#)).await;
+    let storage = Server::start(|_| Reply::ok(r#"{"token":"t"}"#)).await;
     let registry = {
         let (signed, realm) = (storage.url("/signed"), storage.url("/token"));
         Server::start(move |request| match request.target.contains("/blobs/") {
@@ -107,8 +120,8 @@ async fn a_redirect_or_realm_to_an_internal_address_must_be_listed() {
         })
         .await
     };
-    let node = Node::new(&registry);
-    assert!(matches!(blocked(&node.anonymous()).await, BlockReason::Address { address, .. } if address == ip));
+    let node = Node::with(&registry, |config| make_remote(config, &registry));
+    assert!(matches!(blocked(&node.anonymous()).await, BlockReason::Address { address, .. } if address == LOOPBACK));
     let anonymous = node.anonymous().head(&name(), &tag()).await.unwrap_err();
     assert!(matches!(anonymous, UpstreamError::Blocked { reason: BlockReason::Address { .. }, .. }), "{anonymous}");
     let realm = node.user("s").head(&name(), &tag()).await.unwrap_err();
@@ -124,18 +137,23 @@ async fn a_redirect_or_realm_to_an_internal_address_must_be_listed() {
             config.allow_networks.push(ip.into());
         },
     ] {
-        let node = Node::with(&registry, |config| change(config, &listed));
+        let node = Node::with(&registry, |config| {
+            make_remote(config, &registry);
+            change(config, &listed);
+        });
         assert!(node.anonymous().blob(&name(), &digest(b"x"), 0).await.is_ok());
     }
-    let node = Node::with(&registry, |config| config.realm_allow.push(listed.clone()));
+    let node = Node::with(&registry, |config| {
+        make_remote(config, &registry);
+        config.realm_allow.push(listed.clone());
+    });
     assert!(node.anonymous().head(&name(), &tag()).await.is_ok(), "a listed token service is the operator's word");
 }
 
 #[tokio::test]
 async fn a_pooled_connection_is_checked_again_for_a_redirect() {
-    let Some(ip) = other_address() else { return };
     // This server is allowed as a token service, but not as a redirect target.
-    let inside = Server::start_at(ip, |_| Reply::ok(r#"{"token":"t"}"#)).await;
+    let inside = Server::start(|_| Reply::ok(r#"{"token":"t"}"#)).await;
     let (realm, signed) = (inside.url("/token"), inside.url("/signed"));
     let registry = Server::start(move |request| match request.header("authorization") {
         None => Reply::new(401).header("WWW-Authenticate", format!(r#"Bearer realm="{realm}""#)),
@@ -143,8 +161,11 @@ async fn a_pooled_connection_is_checked_again_for_a_redirect() {
     })
     .await;
     let listed = inside.address().to_string();
-    let node = Node::with(&registry, |config| config.realm_allow.push(listed));
-    assert!(matches!(blocked(&node.anonymous()).await, BlockReason::Address { address, .. } if address == ip));
+    let node = Node::with(&registry, |config| {
+        make_remote(config, &registry);
+        config.realm_allow.push(listed);
+    });
+    assert!(matches!(blocked(&node.anonymous()).await, BlockReason::Address { address, .. } if address == LOOPBACK));
     let lookups: Vec<_> = inside.log().into_iter().map(|request| request.target).collect();
     assert_eq!((lookups.len(), inside.accepted()), (1, 1), "{lookups:?}");
 }

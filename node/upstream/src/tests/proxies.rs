@@ -21,7 +21,7 @@ use super::{
     server::{NAME, Reply, Server, certificate},
     tag,
 };
-use crate::{BlockReason, HttpError, Resolver, UpstreamConfig, UpstreamError};
+use crate::{BlockReason, HttpError, Resolver, UpstreamConfig, UpstreamError, net::confinement::Refusals};
 
 /// A proxy that tunnels every CONNECT to one server.
 struct ConnectProxy {
@@ -209,6 +209,7 @@ async fn hosts_in_no_proxy_bypass_the_proxy() {
 
 #[tokio::test]
 async fn a_proxied_redirect_is_checked_against_local_name_resolution() {
+    let refusals = Refusals::collect();
     for (to, refused) in [("10.0.0.1", true), ("127.0.0.1", true), ("inside.test", true), ("outside.test", false)] {
         let location = format!("http://{to}/signed");
         let proxy = Server::start(move |request| match request.target.starts_with("http://registry.test/") {
@@ -232,4 +233,5 @@ async fn a_proxied_redirect_is_checked_against_local_name_resolution() {
         }
         assert_eq!(proxy.log().len(), if refused { 1 } else { 2 }, "{to}");
     }
+    refusals.assert_none();
 }

@@ -2,7 +2,7 @@ use super::{
     Node, blob, digest, name, read,
     server::{Reply, Server},
 };
-use crate::UpstreamError;
+use crate::{UpstreamError, net::confinement::Refusals};
 
 /// Starts a registry that requires Basic authentication and redirects every authenticated request to `location`.
 async fn redirecting(location: String) -> Server {
@@ -71,6 +71,7 @@ async fn the_credential_is_kept_on_a_redirect_within_the_upstream() {
 
 #[tokio::test]
 async fn redirects_to_internal_addresses_or_invalid_urls_are_refused() {
+    let refusals = Refusals::collect();
     for location in [
         "http://169.254.169.254/latest/meta-data",
         "http://[::ffff:169.254.169.254]/",
@@ -93,6 +94,7 @@ async fn redirects_to_internal_addresses_or_invalid_urls_are_refused() {
         let error = Node::new(&server).user("s").blob(&name(), &digest(b"x"), 0).await.err().unwrap();
         assert!(matches!(error, UpstreamError::Malformed { .. }), "{location}: {error}");
     }
+    refusals.assert_none();
 }
 
 #[tokio::test]

@@ -160,11 +160,6 @@ impl Server {
         Self::start_on(Ipv4Addr::LOCALHOST.into(), None, script).await
     }
 
-    /// Starts the server on `ip`, a non-loopback address of this machine.
-    pub(super) async fn start_at(ip: IpAddr, script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Self {
-        Self::start_on(ip, None, script).await
-    }
-
     /// Starts the server with TLS. Also returns its PEM certificate, which is valid for `127.0.0.1` and [`NAME`].
     pub(super) async fn start_tls(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> (Self, String) {
         let (tls, pem) = certificate();

@@ -7,7 +7,7 @@ use super::{
     Node,
     server::{Reply, Server},
 };
-use crate::{HttpError, WebhookError, Webhooks};
+use crate::{HttpError, WebhookError, Webhooks, net::confinement::Refusals};
 
 async fn post(webhooks: &Webhooks, url: &str) -> Result<(), WebhookError> {
     let secret = Secret::from("hush".to_owned());
@@ -35,6 +35,7 @@ async fn an_event_is_posted_with_its_signature_and_its_id() {
 
 #[tokio::test]
 async fn webhook_urls_are_checked_and_redirects_are_not_followed() {
+    let refusals = Refusals::collect();
     let server = Server::start(|_| Reply::redirect("http://127.0.0.1:1/")).await;
     let port = server.address().port();
     let node = Node::new(&server);
@@ -54,7 +55,8 @@ async fn webhook_urls_are_checked_and_redirects_are_not_followed() {
     let node = Node::with(&server, |config| config.allow_hosts = vec![server.address().to_string()]);
     let redirected = post(&node.upstreams.webhooks(), &server.url("/")).await;
     assert!(matches!(redirected, Err(WebhookError::Status(307))), "{redirected:?}");
-    assert_eq!(server.log().len(), 1, "and nobody follows");
+    assert_eq!(server.log().len(), 1, "a webhook's redirect must not be followed");
+    refusals.assert_none();
 }
 
 #[tokio::test]
