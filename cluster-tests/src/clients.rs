@@ -2,6 +2,7 @@
 //! with. Each handle owns its folder and processes, and never touches the machine's own daemons or configuration.
 
 mod browser;
+mod cdk;
 mod conda;
 mod containerd;
 mod docker;
@@ -13,6 +14,7 @@ mod tool;
 mod trivy;
 
 pub use browser::Browser;
+pub use cdk::Cdk;
 pub use conda::{Cosign, Helm, installed};
 pub use containerd::Containerd;
 pub use docker::Docker;
@@ -20,8 +22,11 @@ pub use moto::Moto;
 pub use nginx::Nginx;
 pub use python::Python;
 pub use registry::Registry;
-pub use tool::{Daemon, Tool, find, free_port, is_root, optional, required, run};
+use tool::target_folder;
+pub use tool::{Daemon, Tool, find, free_port, is_root, run};
 pub use trivy::Trivy;
+
+pub use crate::skip::required;
 
 #[cfg(test)]
 mod tests {

@@ -6,6 +6,7 @@
 //! - Blobs are generated as they are read and never kept in memory, so a test may use 1 GiB layers.
 //! - Nothing uses a fixed port or a path outside a temporary folder, and no process outlives its handle.
 //! - Tests do not sleep and then assert. They use [`wait_for`], which polls a condition until a deadline.
+//! - Tests download nothing and reach no other machine. They skip only through [`clients::required`].
 
 pub mod aws;
 pub mod clients;
@@ -20,6 +21,7 @@ pub mod process;
 pub mod rng;
 pub mod scanning;
 pub mod shaper;
+mod skip;
 pub mod upstream;
 mod wait;
 pub mod wire;

@@ -1,21 +1,15 @@
 //! Wrappers for cosign and Helm, which Debian does not package. Each runs with its own home folder.
 
-use std::{
-    env, fs,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{fs, process::Command};
 
 use serde_json::json;
 use tempfile::TempDir;
 
-use super::{Tool, find, run};
+use super::{Tool, find, run, target_folder};
 
-/// Finds a program that `cluster-tests/run` installed from conda-forge, or else one on `PATH`.
+/// Finds a program that `cluster-tests/install-tools` installed from conda-forge, or else one on `PATH`.
 pub fn installed(name: &str) -> Option<Tool> {
-    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
-    let target = env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from);
-    Some(target.join("conda/bin").join(name)).filter(|file| file.is_file()).map(Tool).or_else(|| find(name))
+    Some(target_folder().join("conda/bin").join(name)).filter(|file| file.is_file()).map(Tool).or_else(|| find(name))
 }
 
 fn command(tool: &Tool, home: &TempDir) -> Command {

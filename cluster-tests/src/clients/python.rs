@@ -1,20 +1,15 @@
-use std::{
-    env,
-    path::{Path, PathBuf},
-    process::Command,
-};
+use std::{path::PathBuf, process::Command};
 
+use super::target_folder;
 use crate::Flotilla;
 
-/// The Python virtual environment that `cluster-tests/run` creates, with the unmodified `aws` CLI and boto3.
+/// The Python virtual environment of `cluster-tests/install-tools`, with the unmodified `aws` CLI and boto3.
 pub struct Python(PathBuf);
 
 impl Python {
     /// Returns `None` if the environment has not been created.
     pub fn find() -> Option<Self> {
-        let target = env::var_os("CARGO_TARGET_DIR").map(PathBuf::from);
-        let target = target.or_else(|| Some(Path::new(env!("CARGO_MANIFEST_DIR")).parent()?.join("target")))?;
-        Some(target.join("venv")).filter(|folder| folder.join("bin/aws").is_file()).map(Self)
+        Some(target_folder().join("venv")).filter(|folder| folder.join("bin/aws").is_file()).map(Self)
     }
 
     /// Returns the environment's `bin` folder, for use in `PATH`.

@@ -1,6 +1,5 @@
 use std::{
     env, fs,
-    io::Write,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
     time::Duration,
@@ -26,27 +25,10 @@ pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Returns `tool` unchanged. If it is `None`, prints a skip message, and the caller should skip its test.
-///
-/// # Panics
-/// If the tool is missing although all tools are mandatory (`CI=true` or `FLOTILLA_REQUIRE_CLIENTS=1`).
-pub fn required<T>(tool: Option<T>, name: &str) -> Option<T> {
-    if tool.is_none() {
-        let env_equals = |variable: &str, value: &str| env::var(variable).is_ok_and(|set| set == value);
-        let must = env_equals("CI", "true") || env_equals("FLOTILLA_REQUIRE_CLIENTS", "1");
-        assert!(!must, "{name} is missing; ./cluster-tests/run installs what the tests need");
-    }
-    optional(tool, name)
-}
-
-/// Like [`required`], but for a tool that may be missing even in CI, so it never panics.
-pub fn optional<T>(tool: Option<T>, name: &str) -> Option<T> {
-    if tool.is_none() {
-        // Write to stderr directly to bypass the test harness's capture. A skipped test must not look like a passed
-        // one.
-        let _ = writeln!(std::io::stderr(), "SKIP: {name} is missing");
-    }
-    tool
+/// Returns Cargo's target folder, into which `cluster-tests/install-tools` installs.
+pub(super) fn target_folder() -> PathBuf {
+    let default = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target");
+    env::var_os("CARGO_TARGET_DIR").map_or(default, PathBuf::from)
 }
 
 /// Runs `command` and returns its standard output.

@@ -1,15 +1,14 @@
 //! Tests `flotilla apply` with the output of a CDK app and with CloudFormation templates.
 
 use std::{
-    env, fs,
+    fs,
     path::{Path, PathBuf},
-    process::Command,
 };
 
 use cluster_tests::{
     Flotilla, Image,
     aws::Aws,
-    clients::{Docker, find, required, run},
+    clients::{Cdk, Docker, required, run},
 };
 use serde_json::{Value, json};
 
@@ -18,45 +17,16 @@ use crate::support::{
     push,
 };
 
-/// Timeout for each npm or CDK command. It is well below the test runner's limit, which leaves room for a busy machine.
-const NPM_TIMEOUT_SECONDS: &str = "240";
-
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-/// Runs `cdk synth` on the example and returns its output folder. The CDK is installed beside the build, once.
-///
-/// Returns `None` only if Node.js or npm is not installed. A failing `npm ci` or `cdk synth` fails the test.
-fn synthesised() -> Option<PathBuf> {
-    required(find("node").and(find("npm")), "Node.js with npm")?;
-    let target = env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from);
-    let folder = target.join("cdk");
-    fs::create_dir_all(&folder).unwrap();
-    let example = root().join("deploy/examples/cdk");
-    let lock = fs::read(example.join("package-lock.json")).unwrap();
-    let is_installed = fs::read(folder.join("installed")).is_ok_and(|installed| installed == lock);
-    for file in ["app.js", "cdk.json", "package.json", "package-lock.json"] {
-        fs::copy(example.join(file), folder.join(file)).unwrap();
-    }
-    let run_in_folder = |arguments: &[&str]| {
-        let mut command = Command::new("timeout");
-        command.arg(NPM_TIMEOUT_SECONDS).args(arguments).current_dir(&folder);
-        run(command.env("CI", "true").env("CDK_DISABLE_CLI_TELEMETRY", "true"))
-    };
-    if !is_installed {
-        run_in_folder(&["npm", "ci", "--no-audit", "--no-fund"]);
-        fs::write(folder.join("installed"), &lock).unwrap();
-    }
-    let _ = fs::remove_dir_all(folder.join("cdk.out"));
-    run_in_folder(&["node", "node_modules/aws-cdk/bin/cdk", "synth", "--quiet"]);
-    Some(folder.join("cdk.out"))
 }
 
 /// The example app declares three `CfnPullThroughCacheRule`s; the test pulls through one of them.
 #[test]
 fn cdk_synth_output_is_applied_and_its_rules_serve_pulls() {
-    let Some(folder) = synthesised() else { return };
+    let Some(cdk) = required(Cdk::find(), "Node.js with the CDK") else { return };
+    run(&mut cdk.command(&["synth", "--quiet"]));
+    let folder = cdk.output();
     let image = Image::oci(720, &[100_000]);
     let (_hub, flotilla) = with_image(&image);
     let folder = folder.to_str().unwrap();

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use crate::support::common::server_with_hub;
 
 #[test]
-#[ignore = "needs OpenTofu and the AWS provider in FLOTILLA_TOFU"]
+#[ignore = "needs OpenTofu and the AWS provider in FLOTILLA_TOFU; cluster-tests/run-slow runs it"]
 fn opentofu_applies_updates_and_destroys_a_cache() {
     let tools = PathBuf::from(env::var_os("FLOTILLA_TOFU").expect("FLOTILLA_TOFU names a folder with bin and plugins"));
     let hub = Upstream::start();

@@ -4,7 +4,7 @@ use std::{fs, process::Command};
 
 use cluster_tests::{
     Client, Cluster, Content, Image, Upstream,
-    clients::{Containerd, Docker, Tool, find, optional, required, run},
+    clients::{Containerd, Docker, Tool, find, required, run},
 };
 use serde_json::Value;
 use tempfile::TempDir;
@@ -134,7 +134,7 @@ fn podman(fixture: &PushFixture, other: &Client) {
 
 /// Builds an image with buildah and pushes it.
 fn buildah(fixture: &PushFixture, other: &Client) {
-    let Some(buildah) = optional(find("buildah"), "buildah") else { return };
+    let Some(buildah) = required(find("buildah"), "buildah") else { return };
     let buildah = ContainersTool::new(buildah);
     let (policy, layer) = (buildah.at("policy.json"), buildah.at("layer.tar"));
     fs::write(&layer, Content::layer("data", 758, 70_000).bytes()).unwrap();

@@ -146,9 +146,8 @@ fn an_old_binary_refuses_to_open_a_state_of_a_higher_level() {
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
     replace_binary(&mut cluster, 2, FLOTILLA_PREVIOUS);
     let refused = cluster.node_mut(2).try_start_again().expect_err("it must not start");
-    let why = format!(
-        "written at cluster version {NEW_LEVEL}, but this build supports only up to {OLD_LEVEL}: run a newer flotilla"
-    );
+    let why =
+        format!("written at level {NEW_LEVEL}, but this build supports only up to {OLD_LEVEL}: run a newer flotilla");
     assert!(refused.contains(&why), "{refused}");
     let other = Image::oci(683, &[1000]);
     hub.put("library/other", "latest", &other);

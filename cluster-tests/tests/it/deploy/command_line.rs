@@ -9,7 +9,7 @@ use std::{
 
 use cluster_tests::{
     Image,
-    clients::{Python, find, required, run},
+    clients::{Cdk, Python, find, required, run},
     process::Builder,
     wait_for_some,
 };
@@ -184,18 +184,12 @@ fn cloudformation_deploy_points_to_apply() {
 /// CloudFormation.
 #[test]
 fn cdk_deploy_and_bootstrap_point_to_apply() {
-    let Some(_) = required(find("node").and(find("npm")), "Node.js with npm") else { return };
+    let Some(app) = required(Cdk::find(), "Node.js with the CDK") else { return };
     let (_hub, node) = with_image(&Image::oci(2402, &[1]));
-    let app = TempDir::new().unwrap();
-    run(Command::new("cp").arg("-R").arg(source("deploy/examples/cdk/.")).arg(app.path()));
-    run(Command::new("timeout").args(["240", "npm", "ci", "--prefer-offline", "--no-audit"]).current_dir(&app));
     for line in [&["deploy"][..], &["bootstrap", "--app", "cdk.out"]] {
-        let mut cdk = Command::new("timeout");
-        cdk.args(["240", "node_modules/.bin/cdk", "--no-notices"]).args(line).current_dir(&app);
-        cdk.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("HOME", app.path());
+        let mut cdk = app.command(line);
         cdk.env("AWS_ENDPOINT_URL", node.endpoint()).env("AWS_SHARED_CREDENTIALS_FILE", node.credentials());
-        let offline = ["AWS_EC2_METADATA_DISABLED", "CDK_DISABLE_CLI_TELEMETRY", "CDK_DISABLE_VERSION_CHECK"];
-        let (code, _, error) = outcome(cdk.env("AWS_REGION", "us-east-1").envs(offline.map(|name| (name, "true"))));
+        let (code, _, error) = outcome(cdk.env("AWS_REGION", "us-east-1"));
         let last_line = error.trim_end().lines().last().unwrap_or_default();
         assert!(code != 0 && last_line.contains("flotilla apply"), "{line:?}: {error}");
     }

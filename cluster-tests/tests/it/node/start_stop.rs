@@ -5,7 +5,7 @@ use std::{fs, os::unix::process::ExitStatusExt, process::Command, time::Duration
 use cluster_tests::{
     Image,
     aws::Aws,
-    clients::optional,
+    clients::required,
     process::Builder,
     upstream::{Fault, On, Times},
     wait_for,
@@ -314,7 +314,7 @@ fn a_crash_leaves_no_core_dump() {
     let mut other = Command::new("sleep").arg("60").current_dir(&folder).spawn().unwrap();
     ended_by_abort(other.id());
     let dumps = other.wait().unwrap().core_dumped().then_some(());
-    let Some(()) = optional(dumps, "a kernel that writes core dumps into the working folder") else { return };
+    let Some(()) = required(dumps, "a kernel that writes core dumps") else { return };
     ended_by_abort(flotilla.pid());
     let status = flotilla.wait_for_exit();
     assert!(status.signal() == Some(Signal::ABORT.as_raw()) && !status.core_dumped(), "{status:?}");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use cluster_tests::{Cluster, Image, Wire, aws::Aws, clients::optional, cluster::Builder, shaper::Link, wait_for};
+use cluster_tests::{Cluster, Image, Wire, aws::Aws, clients::required, cluster::Builder, shaper::Link, wait_for};
 use serde_json::{Value, json};
 
 use crate::support::{
@@ -292,7 +292,7 @@ fn a_region_keeps_up_over_a_slow_lossy_link_with_high_latency() {
 /// Uses a real kernel link between network namespaces, whose queue drops packets when it is full.
 #[test]
 fn a_saturated_link_does_not_delay_pulls_in_the_home_region() {
-    let wire = optional(Wire::open(), "the right to make network namespaces (root, with iproute2)");
+    let wire = required(Wire::open(), "the right to make network namespaces (root, with iproute2)");
     let Some(wire) = wire else { return };
     let cluster = two_regions(Builder::new(crate::FLOTILLA, 3)).over(&wire).start();
     enable_create_on_push(&cluster);

@@ -29,6 +29,9 @@ use super::{
 };
 use crate::metrics::ApiMetrics;
 
+#[path = "../../../../cluster-tests/src/skip.rs"]
+mod skip;
+
 const MIB: usize = 1 << 20;
 
 /// A request handler that picks a canned response by path.
@@ -164,19 +167,24 @@ async fn oversized_heads_are_refused() {
 #[tokio::test]
 async fn without_tls_there_is_no_http2() {
     let (to, ..) = start(config());
-    let mut stream = TcpStream::connect(to).await.unwrap();
-    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    let mut answer = Vec::new();
-    let _ = stream.read_to_end(&mut answer).await;
-    assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 4"), "{answer:?}");
+    let answer_to = async |request: &[u8]| {
+        let mut stream = TcpStream::connect(to).await.unwrap();
+        stream.write_all(request).await.unwrap();
+        let mut answer = Vec::new();
+        let closed = tokio::time::timeout(Duration::from_secs(60), stream.read_to_end(&mut answer)).await;
+        closed.expect("the server must close the connection").expect("the server must not reset the connection");
+        answer
+    };
+    // An HTTP/2 server would answer the preface with a SETTINGS frame.
+    let http2 = answer_to(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
+    assert!(http2.is_empty(), "the HTTP/2 preface must get no answer: {http2:?}");
+    let http1 = answer_to(b"GET /origin HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").await;
+    assert!(http1.starts_with(b"HTTP/1.1 200 "), "the same listener must serve HTTP/1.1: {http1:?}");
 }
 
 #[tokio::test]
 async fn requests_are_served_over_ipv6() {
-    if std::net::TcpListener::bind("[::1]:0").is_err() {
-        // Skip the test if this machine has no IPv6.
-        return;
-    }
+    let Some(_) = skip::required(std::net::TcpListener::bind("[::1]:0").ok(), "IPv6 on loopback") else { return };
     let (to, ..) = start(HttpConfig { listen: vec!["[::1]:0".parse().unwrap()], ..config() });
     assert_eq!(get(to, "/origin", &[]).await.text(), format!("http://{to}"));
     assert_eq!(get(to, "/who", &[]).await.text(), "::1 true http");
