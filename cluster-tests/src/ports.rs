@@ -78,8 +78,8 @@ mod tests {
     fn a_reserved_port_cannot_be_claimed_again_even_without_a_listener() {
         let row = consecutive(3);
         for port in row.port()..row.port() + 3 {
-            assert!(TcpListener::bind(localhost(port)).is_ok(), "nobody listens");
-            assert!(claim(port).is_none(), "and it is somebody's");
+            assert!(TcpListener::bind(localhost(port)).is_ok(), "a reserved port must have no listener");
+            assert!(claim(port).is_none(), "a reserved port must not be claimed again");
         }
     }
 }

@@ -472,7 +472,7 @@ mod tests {
     #[test]
     fn a_start_failure_includes_stderr_written_after_stdout_closed() {
         let shell = ["sh", "-c", "exec >&-; sleep 0.5; echo the reason >&2; exit 1"].map(str::to_owned);
-        let why = Builder::new("flotilla").with_launcher(&shell).try_start().err().expect("it ends");
+        let why = Builder::new("flotilla").with_launcher(&shell).try_start().err().expect("the start must fail");
         assert!(why.contains("the reason"), "{why}");
     }
 }

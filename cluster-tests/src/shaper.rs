@@ -79,7 +79,7 @@ impl Shaper {
     /// Adds a node that listens, or will listen, on `address`. Returns its index and the address that it must
     /// advertise.
     pub fn add(&self, address: SocketAddr) -> (NodeIndex, SocketAddr) {
-        let runtime = self.runtime.as_ref().expect("it runs until it is dropped");
+        let runtime = self.runtime.as_ref().expect("the shaper must run until it is dropped");
         let front = runtime.block_on(UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))).expect("a port for a front");
         // With the default buffer, the kernel would drop bursts that the emulated link could carry. The kernel clamps a
         // size that is too large.

@@ -147,7 +147,7 @@ impl Upstream {
 
     /// Starts listening again on the same port.
     pub fn on(&mut self) {
-        assert!(self.runtime.is_none(), "the upstream is on");
+        assert!(self.runtime.is_none(), "the upstream must be off before it is turned on");
         self.listen();
     }
 

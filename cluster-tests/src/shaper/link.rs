@@ -156,7 +156,10 @@ mod tests {
             let wanted = Duration::from_millis(1 + i as u64);
             assert!((*due - now).abs_diff(wanted) < Duration::from_micros(5), "{i}");
         }
-        assert!(direction.admit(LEN_BYTES, now + Duration::from_millis(2), &mut rng).is_some(), "room again");
+        assert!(
+            direction.admit(LEN_BYTES, now + Duration::from_millis(2), &mut rng).is_some(),
+            "the queue must have room again after it has sent"
+        );
     }
 
     #[test]

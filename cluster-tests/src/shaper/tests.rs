@@ -56,7 +56,7 @@ fn cuts_are_directional_and_can_be_healed() {
     assert_eq!(a.receive(), (2, b.front));
     shaper.heal();
     a.send(&b, 3);
-    assert_eq!(b.receive(), (3, a.front), "what was cut does not come later");
+    assert_eq!(b.receive(), (3, a.front), "a cut datagram must not arrive after healing");
     shaper.partition(&[a.index]);
     b.send(&c, 4);
     assert_eq!(c.receive().0, 4);
@@ -79,7 +79,7 @@ fn datagrams_are_delayed_and_stay_in_order() {
         assert!(start.elapsed() >= delay);
     }
     b.send(&a, 50);
-    assert_eq!(a.receive().0, 50, "the other direction is as it was");
+    assert_eq!(a.receive().0, 50, "the other direction must still deliver");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn guests_are_answered_unless_the_node_is_isolated() {
     crate::wait_for("the node to be cut", Duration::from_secs(60), || shaper.counts(b.index, a.index).cut == 1);
     shaper.heal();
     b.send(&a, 5);
-    assert_eq!(a.receive().0, 5, "nothing came while it was isolated");
+    assert_eq!(a.receive().0, 5, "a datagram to an isolated node must not arrive later");
 }
 
 #[test]

@@ -69,7 +69,7 @@ fn bodies_can_end_in_a_fin_or_a_reset_or_stall() {
     stalled.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
     let silence = stalled.read(&mut buffer).unwrap_err().kind();
     assert!(matches!(silence, ErrorKind::WouldBlock | ErrorKind::TimedOut), "{silence}");
-    assert!(client.fetch(&blob_path(layer), &[]).complete, "healed");
+    assert!(client.fetch(&blob_path(layer), &[]).complete, "the next download must be complete");
 }
 
 #[test]
@@ -125,7 +125,11 @@ fn tokens_are_required_scoped_and_can_expire() {
     let token = client.get("/token?service=upstream.test&scope=repository:library/app:pull").json();
     let bearer = client.with("Authorization", &format!("Bearer {}", token["token"].as_str().unwrap()));
     assert_eq!(bearer.get(path).status, 200);
-    assert_eq!(bearer.get("/v2/library/other/manifests/latest").status, 400, "a token is for its scope");
+    assert_eq!(
+        bearer.get("/v2/library/other/manifests/latest").status,
+        400,
+        "a token must be refused outside its scope"
+    );
     upstream.expire_tokens();
     assert_eq!(bearer.get(path).status, 400);
 }

@@ -119,7 +119,9 @@ impl Launch {
             let ended = loop {
                 tokio::select! {
                     ended = child.wait() => break ended,
-                    () = wait_for_state(&mut desired, DesiredState::Stop) => break terminate(&mut child, &mut desired).await,
+                    () = wait_for_state(&mut desired, DesiredState::Stop) => {
+                        break terminate(&mut child, &mut desired).await;
+                    }
                     Some((word, rest)) = line_receiver.recv() => {
                         // The supervisor has exited, so stop the node.
                         if events.send(event(EventKind::Line(word, rest))).await.is_err() {

@@ -349,7 +349,7 @@ mod tests {
         assert_eq!(file["cluster"]["join"].as_array().unwrap().len(), 2);
         fs::write(token_file(&dir.path().join("n1")), "").unwrap();
         begins("n1");
-        assert_eq!(is_founder(), [false; 3], "nor does it found later");
+        assert_eq!(is_founder(), [false; 3], "the first node must not found a cluster at a later start");
         fs::remove_file(token_file(&dir.path().join("n1"))).unwrap();
         assert_eq!(is_founder(), [true, false, false]);
     }

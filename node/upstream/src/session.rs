@@ -302,8 +302,9 @@ impl UpstreamSession {
         })
     }
 
-    /// Reads a JSON body like [`UpstreamSession::read_body`], and decompresses it if necessary. A body counts as compressed if
-    /// the headers say gzip and it also starts with gzip's magic bytes.
+    /// Reads a JSON body like [`UpstreamSession::read_body`], and decompresses it if necessary.
+    ///
+    /// A body counts as compressed if the headers say gzip and it also starts with gzip's magic bytes.
     pub(crate) async fn read_decoded_body(
         &self,
         headers: &HeaderMap,

@@ -56,7 +56,7 @@ pub fn server_with_cached_manifest(program: &Path) -> (Upstream, Flotilla) {
     let hub = Upstream::start();
     hub.put("library/app", "v1", &Image::oci(1, &[1000]));
     let flotilla = start_with_upstream(program, &hub.url());
-    assert_eq!(flotilla.client().get(MANIFEST).status, 200, "it is held from here on");
+    assert_eq!(flotilla.client().get(MANIFEST).status, 200, "the first request must cache the manifest");
     (hub, flotilla)
 }
 

@@ -59,7 +59,7 @@ pub fn pages(flotilla: &Path, effort: Effort, table: &mut Table) {
     for (name, path, expected) in pages {
         if name == "search for a vulnerability" {
             // The pages before it have left the parsed report in memory.
-            assert!(full.node.cluster.node_mut(0).terminate().success(), "a clean end");
+            assert!(full.node.cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
             full.node.cluster.restart(0);
         }
         let (mut on_full, mut on_empty) = (Vec::new(), Vec::new());
@@ -88,7 +88,7 @@ impl Console {
         let input = json!({"repositoryName": REPOSITORY, "imageDigest": digest});
         assert_eq!(node.cluster.aws(0).flotilla("ListFindings", &input)["matching"], findings);
         let member = create_member(&node);
-        assert!(node.cluster.node_mut(0).terminate().success(), "a clean end");
+        assert!(node.cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
         filling::repositories(node.cluster.node(0).folder(), repositories);
         node.cluster.restart(0);
         let root = node.cluster.aws(0);

@@ -74,7 +74,8 @@ fn cache(server: &Flotilla, repository: &str, image: &Image, is_encrypted: bool)
     let layer = &image.layers()[0];
     let path = format!("/v2/docker-hub/{repository}/blobs/{}", layer.digest());
     assert_eq!(server.client().get(&format!("/v2/docker-hub/{repository}/manifests/v1")).status, 200);
-    let download = || assert!(server.client().fetch(&path, &[]).matches(layer), "the bytes of {repository}");
+    let download =
+        || assert!(server.client().fetch(&path, &[]).matches(layer), "{repository} must serve the right bytes");
     download();
     let name = layer.digest().replace(':', "-") + if is_encrypted { ".enc" } else { "" };
     wait_for(&format!("the file {name}"), WAIT_TIMEOUT, || {

@@ -136,7 +136,7 @@ pub fn repeat(address: SocketAddr, request: &str, connections: usize, duration: 
         let mut latencies = Vec::new();
         for task in tasks {
             let task = tokio::time::timeout(duration + TIMEOUT, task).await.expect("a server that answers");
-            latencies.extend(task.expect("a connection does not panic").expect("whole answers"));
+            latencies.extend(task.expect("a connection does not panic").expect("complete responses"));
         }
         latencies
     });

@@ -190,7 +190,7 @@ fn pulls(flotilla: &Path, effort: Effort, table: &mut Table) {
         images.iter().for_each(|image| _ = node.cluster.aws(0).ecr("StartImageScan", image));
         scanning.push(rate());
         let last = &images[images.len() - 1];
-        assert_eq!(node.describe(last)["imageScanStatus"]["status"], "IN_PROGRESS", "the scans outlasted the load");
+        assert_eq!(node.describe(last)["imageScanStatus"]["status"], "IN_PROGRESS", "the scans must outlast the load");
         wait("the scans", || node.describe(last)["imageScanStatus"]["status"] == "COMPLETE");
     }
     let mut row = Row::new(format!("manifest GET by tag, {CONNECTIONS} connections"), "requests/s");
@@ -230,7 +230,7 @@ fn rematch(flotilla: &Path, effort: Effort, table: &mut Table) {
         time.figure(&label, seconds * 1000.0 / count as f64, 0, format!("{seconds:.0} s"));
         memory.figure(&label, peak.get() as f64 / f64::from(1 << 20), 0, String::new());
         assert!(cached.iter().all(|image| node.findings(image) == (PACKAGES / 5 + extra) as u64));
-        assert_eq!(node.cluster.sum("flotilla_scan_sboms_total", &[]), count as f64, "no layer was read again");
+        assert_eq!(node.cluster.sum("flotilla_scan_sboms_total", &[]), count as f64, "no layer may be read again");
     }
     let [few, many] = counts.map(|count| format!("{count} images"));
     time.check_relative(&many, &few, Bound::MaxRatio(1.2));

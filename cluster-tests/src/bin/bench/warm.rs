@@ -118,7 +118,12 @@ pub fn tls(program: &Path, effort: Effort, table: &mut Table) {
 fn curl_blobs(curl: &Tool, scheme: &str, targets: &[Target], image: &Image, effort: Effort) -> Row {
     let url = |target: &Target| format!("{scheme}://{}{}", target.address, target.blob_path);
     for target in targets {
-        assert_eq!(load::curl_sum(curl, &url(target)), image.layers()[0].sum(), "the bytes of {}", target.name);
+        assert_eq!(
+            load::curl_sum(curl, &url(target)),
+            image.layers()[0].sum(),
+            "{} must serve the right bytes",
+            target.name
+        );
     }
     sync_disks();
     let bytes = image.layers()[0].len() as f64;

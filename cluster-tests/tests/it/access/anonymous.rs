@@ -43,7 +43,7 @@ fn only_a_trusted_proxy_can_set_the_client_address() {
     let site = ServeFixture::new("[access.anonymous]\npull = true\nnetworks = [\"192.0.2.0/24\"]");
     let flotilla = site.builder().arg("--init").start();
     let forged = client(&flotilla).with("X-Forwarded-For", "192.0.2.7").get(&manifest_path(APP, "latest"));
-    assert_eq!(forged.status, 401, "a header of the client's own");
+    assert_eq!(forged.status, 401, "a client's own X-Forwarded-For must be ignored");
 }
 
 #[test]

@@ -45,7 +45,11 @@ fn a_rule_with_a_credential_denies_anonymous_callers_without_contacting_the_upst
             assert!(matches!(refused.status, 400 | 403) && !refused.text().contains("imageManifest"), "{refused:?}");
         };
         assert_private();
-        assert_eq!(fixture.aws.ecr("DescribeRepositories", &json!({}))["repositories"], json!([]), "nothing was made");
+        assert_eq!(
+            fixture.aws.ecr("DescribeRepositories", &json!({}))["repositories"],
+            json!([]),
+            "a denied pull must not create a repository"
+        );
         fixture.cache_image();
         assert_private();
         // Access was denied only because the rule has a credential. The rule can explicitly allow anonymous pulls.
@@ -70,7 +74,7 @@ fn anonymous_callers_cannot_join_a_running_private_fill() {
     let basic = BASE64_STANDARD.encode(format!("{}:{}", fixture.aws.access_key_id, fixture.aws.secret));
     let authorization = [("Authorization", &*format!("Basic {basic}"))];
     assert_eq!(fill.send("GET", &blob_path(APP, &layer), &authorization, b"").unwrap().status, 200);
-    assert!(fill.read_body(&mut [0; 1000]).unwrap() > 0, "the fill runs");
+    assert!(fill.read_body(&mut [0; 1000]).unwrap() > 0, "the fill must have started");
     fixture.assert_denied(&fixture.anonymous_client(), &fixture.mirror(), 401);
     fixture.assert_denied(&fixture.anonymous_token_client(), &fixture.mirror(), 401);
 }
@@ -279,8 +283,15 @@ fn a_manifest_with_an_ambiguous_or_invalid_type_is_rejected() {
         }
     }
     let images = Aws::root(&flotilla).try_ecr("ListImages", &json!({"repositoryName": APP}));
-    assert_eq!(images.unwrap_err().code(), "RepositoryNotFoundException", "none of them was kept");
-    assert!(!flotilla.log().iter().any(|line| line.starts_with("2026-11-27T00:00:00Z ERROR")), "a line was forged");
+    assert_eq!(
+        images.unwrap_err().code(),
+        "RepositoryNotFoundException",
+        "a rejected manifest must not create a repository"
+    );
+    assert!(
+        !flotilla.log().iter().any(|line| line.starts_with("2026-11-27T00:00:00Z ERROR")),
+        "a request must not forge a log line"
+    );
 }
 
 #[test]
@@ -346,13 +357,17 @@ fn a_token_is_bound_to_its_kind_operation_principal_and_cluster() {
             assert_eq!(at(&flotilla, &authorization, path).status, 401, "{what} {path}");
         }
     }
-    assert_eq!(at(&flotilla, &bearer(&token), scope).status, 401, "a bearer renews itself");
+    assert_eq!(at(&flotilla, &bearer(&token), scope).status, 401, "a bearer token must not obtain another token");
     assert_eq!(at(&flotilla, &bearer(&token), "/v2/own/a/tags/list").status, 200);
     for path in ["/v2/own/b/tags/list", "/v2/_catalog"] {
-        assert_eq!(at(&flotilla, &bearer(&token), path).status, 401, "a token for one thing opens {path}");
+        assert_eq!(at(&flotilla, &bearer(&token), path).status, 401, "a token for another scope must not open {path}");
     }
     for authorization in [bearer(&token), basic(&login)] {
-        assert_eq!(at(&other, &authorization, "/v2/").status, 401, "another cluster");
+        assert_eq!(
+            at(&other, &authorization, "/v2/").status,
+            401,
+            "another cluster must refuse this cluster's credentials"
+        );
     }
 
     let robot = Robot::create(&flotilla, "ci", &[]);

@@ -100,7 +100,7 @@ fn a_client_cannot_join_the_fill_of_another_repository() {
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, Fault::Stall { after_bytes: 4 << 20 });
     let mut connection = flotilla.client().connect().unwrap();
     assert_eq!(connection.send("GET", &blob_path(PRIVATE, layer), &[], b"").unwrap().status, 200);
-    assert!(connection.read_body(&mut [0; 1000]).unwrap() > 0, "the fill runs");
+    assert!(connection.read_body(&mut [0; 1000]).unwrap() > 0, "the fill must have started");
     assert_no_leak(&client(&flotilla), OTHER, layer);
 }
 
@@ -117,8 +117,11 @@ fn a_second_upstream_must_prove_that_it_has_a_cached_blob() {
         client.head(&blob_path(OTHER, layer)).status == 200
     });
     assert_complete(&client.fetch(&blob_path(OTHER, layer), &[]), layer);
-    assert!(fixture.quay.requests().iter().any(|request| request.path.ends_with(layer.digest())), "it was asked");
-    assert_eq!(fixture.hub.requests().len(), 0, "the first upstream has no say in it");
+    assert!(
+        fixture.quay.requests().iter().any(|request| request.path.ends_with(layer.digest())),
+        "the second upstream must be asked for a proof"
+    );
+    assert_eq!(fixture.hub.requests().len(), 0, "the first upstream must not be asked for the proof");
 }
 
 #[test]
@@ -133,7 +136,7 @@ fn two_names_of_one_upstream_repository_share_bytes_and_not_links() {
     assert_eq!(hub.blob_gets(layer.digest()), 1);
     // On Docker Hub, a single-component name such as `app` is short for `library/app`.
     pull(&client, "docker-hub/app", "latest", &image);
-    assert_eq!(hub.blob_gets(layer.digest()), 1, "the bytes are shared");
+    assert_eq!(hub.blob_gets(layer.digest()), 1, "the layer must be downloaded only once");
     let names = Aws::root(&flotilla).ecr("DescribeRepositories", &json!({}));
     let names: Vec<_> =
         names["repositories"].as_array().unwrap().iter().map(|one| one["repositoryName"].clone()).collect();

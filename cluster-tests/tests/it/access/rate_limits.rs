@@ -76,14 +76,15 @@ fn a_rate_limited_source_gets_retry_after_but_can_pull_cached_images() {
     // take several requests to be refused.
     let neighbour = fixture.anonymous("192.0.2.8");
     let mut asked = (2..10).map(|n| manifest_path(APP, &format!("v{n}"))).map(|path| (neighbour.get(&path), path));
-    let (refused, path) = asked.find(|(answer, _)| answer.status != 404).expect("its misses end");
+    let (refused, path) =
+        asked.find(|(answer, _)| answer.status != 404).expect("the neighbour's misses must reach the limit");
     assert_eq!((refused.status, refused.error_code().as_str()), (429, "TOOMANYREQUESTS"), "{}", refused.text());
     let wait: u64 = refused.header("retry-after").unwrap().parse().unwrap();
     assert!((1..=60).contains(&wait), "{wait}");
-    assert!(refused.json()["errors"][0].get("detail").is_none(), "details are for those who sign in");
+    assert!(refused.json()["errors"][0].get("detail").is_none(), "an anonymous caller must get no details");
     pull(&source, APP, "latest", &image);
     for other in [fixture.anonymous("192.0.3.7"), fixture.anonymous("2001:db8::7"), fixture.root()] {
-        assert_eq!(other.get(&path).status, 404, "another source");
+        assert_eq!(other.get(&path).status, 404, "another source must not be limited");
     }
     assert_eq!(fixture.limited("misses", "anonymous"), Some(1.0));
     wait_for("the log to name the network", WAIT_TIMEOUT, || {
@@ -142,7 +143,7 @@ fn anonymous_misses_leave_upstream_capacity_for_signed_in_callers() {
         wait_for("the attack to take the places that it can", WAIT_TIMEOUT, || under_attack() >= 2);
         // If this pull queued behind the attackers, it would block until the upstream recovers.
         pull(&fixture.root(), APP, "latest", &image);
-        assert_eq!(under_attack(), 2, "half of the places");
+        assert_eq!(under_attack(), 2, "anonymous misses must take only half of the slots");
         fixture.hub.heal();
     });
 }

@@ -55,10 +55,14 @@ fn a_robot_pulls_only_permitted_repositories_and_cannot_change_anything() {
     let foreign = manifest_path("docker-hub/library/secret", "v1");
     let refused = robot_client.get(&foreign);
     assert_eq!((refused.status, refused.error_code().as_str()), (403, "DENIED"));
-    assert_eq!(hub.requests().iter().filter(|request| request.path.contains("secret")).count(), 0, "nobody was asked");
+    assert_eq!(
+        hub.requests().iter().filter(|request| request.path.contains("secret")).count(),
+        0,
+        "a denied pull must not reach the upstream"
+    );
     let detail = &refused.json()["errors"][0]["detail"];
-    assert!(detail["requestId"].is_string(), "who signed in can ask about it: {detail}");
-    assert_eq!(client(&flotilla).get(&foreign).status, 200, "it is open to others");
+    assert!(detail["requestId"].is_string(), "a signed-in caller must get the request id: {detail}");
+    assert_eq!(client(&flotilla).get(&foreign).status, 200, "other callers must still be able to pull the image");
     let push = robot_client.request("POST", &format!("/v2/{APP}/blobs/uploads/"), &[], b"");
     assert_eq!((push.status, push.error_code().as_str()), (403, "DENIED"));
 

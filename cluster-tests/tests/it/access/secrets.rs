@@ -45,14 +45,18 @@ fn a_secret_created_without_a_value_can_be_set_and_updated() {
     );
     assert_eq!((&described["RotationEnabled"], &described["VersionIdsToStages"]), (&json!(false), &json!({})));
     assert!(described.get("DeletedDate").is_none() && described["CreatedDate"].is_number(), "{described}");
-    assert_eq!(aws.secrets("DescribeSecret", &json!({"SecretId": arn})), described, "a second read is the first");
+    assert_eq!(
+        aws.secrets("DescribeSecret", &json!({"SecretId": arn})),
+        described,
+        "a second read must return the same description"
+    );
     let policy = aws.secrets("GetResourcePolicy", &json!({"SecretId": arn}));
     assert_eq!(policy, json!({"ARN": arn, "Name": NAME}));
 
     let put = json!({"SecretId": arn, "SecretString": "one", "ClientRequestToken": TOKEN});
     let first = aws.secrets("PutSecretValue", &put);
     assert_eq!((&first["VersionId"], &first["VersionStages"]), (&json!(TOKEN), &json!(["AWSCURRENT"])));
-    assert_eq!(aws.secrets("PutSecretValue", &put), first, "the same call again");
+    assert_eq!(aws.secrets("PutSecretValue", &put), first, "a repeated call must return the same answer");
     let conflict = json!({"SecretId": arn, "SecretString": "two", "ClientRequestToken": TOKEN});
     assert_eq!(aws.secrets_refusal("PutSecretValue", &conflict), "ResourceExistsException");
     let value = current(&aws, arn);
@@ -75,7 +79,7 @@ fn stages_move_and_old_versions_are_listed() {
     let made = json!({"Name": NAME, "SecretString": "one", "ClientRequestToken": TOKEN});
     let created = aws.secrets("CreateSecret", &made);
     assert_eq!(created["VersionId"], TOKEN);
-    assert_eq!(aws.secrets("CreateSecret", &made), created, "the same call again");
+    assert_eq!(aws.secrets("CreateSecret", &made), created, "a repeated call must return the same answer");
     let other = json!({"Name": NAME, "SecretString": "two", "ClientRequestToken": TOKEN});
     assert_eq!(aws.secrets_refusal("CreateSecret", &other), "ResourceExistsException");
     assert_eq!(aws.secrets_refusal("CreateSecret", &json!({"Name": NAME})), "ResourceExistsException");
@@ -139,7 +143,7 @@ fn a_scheduled_deletion_can_be_cancelled_or_forced() {
     assert_eq!(aws.secrets("DeleteSecret", &now)["ARN"], json!(arn));
     assert_eq!(aws.secrets_refusal("DescribeSecret", &json!({"SecretId": NAME})), "ResourceNotFoundException");
     aws.secrets("DeleteSecret", &now);
-    assert_ne!(create(&aws, NAME), arn, "another secret of the same name");
+    assert_ne!(create(&aws, NAME), arn, "a new secret of the same name must get another ARN");
     assert_eq!(aws.secrets_refusal("DescribeSecret", &json!({"SecretId": arn})), "ResourceNotFoundException");
 }
 
@@ -216,7 +220,7 @@ fn a_rule_needs_an_existing_secret_that_no_other_upstream_uses() {
     let create = "CreatePullThroughCacheRule";
     assert_eq!(aws.ecr_refusal(create, &rule("hub", DOCKER_HUB, &absent)), "SecretNotFoundException");
     let made = aws.ecr(create, &rule("hub", DOCKER_HUB, &arn));
-    assert_eq!(made["credentialArn"], json!(arn), "without a value yet");
+    assert_eq!(made["credentialArn"], json!(arn), "a rule must accept a secret that has no value yet");
     // The ARN's region is ignored, and its random suffix may be omitted.
     let short = arn.replace("us-east-1", "eu-west-1");
     aws.ecr(create, &rule("hub2", DOCKER_HUB, &short[..short.len() - 7]));
@@ -259,7 +263,7 @@ pub(crate) fn assert_secret_not_leaked(flotilla: &Flotilla, secret: &str) {
     let metrics = flotilla.client().get("/metrics").body;
     let log = flotilla.log().join("\n").into_bytes();
     let files = files_below(flotilla.folder());
-    assert!(files.len() > 3, "the data folder was looked at");
+    assert!(files.len() > 3, "the search must cover the data folder's files");
     let files = files.iter().map(|file| (file.display().to_string(), std::fs::read(file).unwrap_or_default()));
     for (place, bytes) in files.chain([("the metrics".to_owned(), metrics), ("the log".to_owned(), log)]) {
         for text in encodings(secret) {

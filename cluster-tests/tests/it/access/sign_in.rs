@@ -101,7 +101,7 @@ fn a_wrong_password_is_refused_everywhere_though_anonymous_may_pull() {
             assert_eq!((answer.status, answer.error_code().as_str()), (401, "UNAUTHORIZED"), "{authorization} {path}");
         }
     }
-    assert_eq!(hub.requests().len(), 0, "nobody was asked for them");
+    assert_eq!(hub.requests().len(), 0, "a refused request must not reach the upstream");
     let log = flotilla.log().join("\n");
     assert!(!log.contains(&right) && !log.contains(&tampered), "a token is in the log");
 }

@@ -237,7 +237,10 @@ fn a_secret_is_sent_only_to_its_own_host() {
     hub.redirect_blobs_to(&thief);
     pull(&signed_in(&flotilla), APP, "latest", &image);
     let _ = signed_in(&flotilla).get(&manifest_path("quay/library/app", "latest"));
-    assert!(thief.requests().iter().any(|request| request.path.starts_with("/cdn/")), "the redirect was followed");
+    assert!(
+        thief.requests().iter().any(|request| request.path.starts_with("/cdn/")),
+        "the node must follow the redirect"
+    );
     for request in thief.requests() {
         assert_eq!(request.header("authorization"), None, "{} {}", request.method, request.path);
     }

@@ -43,11 +43,14 @@ fn a_deleted_image_is_imported_again_by_the_next_pull() {
     assert_eq!(aws.ecr("ListImages", &json!({"repositoryName": APP}))["imageIds"], json!([]));
     hub.forget_requests();
     pull(&client, APP, "latest", &image);
-    assert!(hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest()) >= 1, "it was asked for again");
+    assert!(
+        hub.count("GET", "/manifests/latest") + hub.count("GET", image.digest()) >= 1,
+        "a deleted image must be fetched from the upstream again"
+    );
     aws.ecr("DeleteRepository", &json!({"repositoryName": APP, "force": true}));
     let described = json!({"repositoryNames": [APP]});
     assert_eq!(aws.ecr_refusal("DescribeRepositories", &described), "RepositoryNotFoundException");
-    assert_eq!(client.get(&manifest_path(APP, "latest")).status, 200, "the rule is still there");
+    assert_eq!(client.get(&manifest_path(APP, "latest")).status, 200, "the rule must still serve the image");
 }
 
 #[test]
@@ -119,5 +122,5 @@ fn a_large_repository_is_deleted_completely() {
     aws.ecr("DeleteRepository", &json!({"repositoryName": APP, "force": true}));
     assert_eq!(aws.ecr_refusal("ListImages", &repository), "RepositoryNotFoundException");
     aws.ecr("CreateRepository", &repository);
-    assert_eq!(aws.ecr("ListImages", &repository)["imageIds"], json!([]), "nothing of before is left");
+    assert_eq!(aws.ecr("ListImages", &repository)["imageIds"], json!([]), "a recreated repository must be empty");
 }

@@ -36,14 +36,18 @@ fn signatures_that_are_missing_wrong_or_old_are_refused() {
 
     let none: Vec<_> = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     assert_eq!(code(&send(&flotilla, &none, b"{}")), "MissingAuthenticationTokenException");
-    assert_eq!(code(&send(&flotilla, &good, b"{ }")), "InvalidSignatureException", "another body");
+    assert_eq!(
+        code(&send(&flotilla, &good, b"{ }")),
+        "InvalidSignatureException",
+        "a signature must not be valid for another body"
+    );
     let wrong_secret = Aws { secret: "wrong".into(), ..aws.clone() };
     assert_eq!(code(&send(&flotilla, &sign(&wrong_secret, now()), b"{}")), "InvalidSignatureException");
     let unknown = Aws { access_key_id: "AKIAUNKNOWNUNKNOWN00".into(), ..aws.clone() };
     assert_eq!(code(&send(&flotilla, &sign(&unknown, now()), b"{}")), "UnrecognizedClientException");
     for at in [now() - 16 * 60, now() + 16 * 60] {
         let answer = code(&send(&flotilla, &sign(&aws, at), b"{}"));
-        assert_eq!(answer, "InvalidSignatureException", "16 minutes off");
+        assert_eq!(answer, "InvalidSignatureException", "a signature that is 16 minutes off must be refused");
     }
     let other_service = aws.sign("s3", &headers, b"{}", now());
     assert_eq!(code(&send(&flotilla, &other_service, b"{}")), "InvalidSignatureException");

@@ -63,7 +63,7 @@ fn malformed_names_references_and_pages_have_precise_errors() {
         let message = answer.json()["errors"][0]["message"].as_str().unwrap_or_default().to_owned();
         assert!(!message.is_empty(), "{path}");
     }
-    assert_eq!(hub.requests().len(), 0, "nobody asks upstream for nonsense: {:?}", hub.requests());
+    assert_eq!(hub.requests().len(), 0, "an invalid request must not reach the upstream: {:?}", hub.requests());
     assert_eq!(Aws::root(&flotilla).ecr("DescribeRepositories", &json!({}))["repositories"], json!([]));
     pull(&client, APP, "latest", &image);
 }
@@ -123,7 +123,7 @@ fn malformed_http_is_rejected_and_the_server_keeps_running() {
         if let Some(head) = raw(&flotilla, case.as_bytes()) {
             assert!((400..=505).contains(&head.status), "{shown:?}: {}", head.status);
         }
-        assert_eq!(flotilla.client().get("/healthz").status, 200, "after {shown:?}");
+        assert_eq!(flotilla.client().get("/healthz").status, 200, "the node must stay healthy after {shown:?}");
     }
     let mut invalid = format!("GET /v2/{APP}/manifests/latest HTTP/1.1\r\nHost: {host}\r\nAccept: ").into_bytes();
     invalid.extend([0xff, 0xfe, b'\r', b'\n', b'\r', b'\n']);

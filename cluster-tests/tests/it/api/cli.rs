@@ -26,9 +26,9 @@ fn rules_are_added_listed_checked_and_removed() {
             .any(|line| line.starts_with("mine") && line.contains("registry-1.docker.io"))
     );
     let check = flotilla.run(&["rule", "check", "mine/app:latest"]);
-    assert!(check.contains("library/app"), "it says where the name leads: {check}");
+    assert!(check.contains("library/app"), "the check must print the upstream name: {check}");
     flotilla.run(&["rule", "validate", "mine"]);
-    assert!(hub.count("GET", "/v2/") >= 1, "it asked upstream");
+    assert!(hub.count("GET", "/v2/") >= 1, "the check must ask the upstream");
     pull(&client(&flotilla), "mine/app", "latest", &image);
     flotilla.run(&["rule", "remove", "mine"]);
     let rules = json(&flotilla, &["rule", "list"]);
@@ -53,7 +53,10 @@ fn templates_repositories_and_images_are_shown_and_removed() {
     let images = json(&flotilla, &["image", "list", APP]);
     assert_eq!(images["imageDetails"][0]["imageDigest"], image.digest());
     assert!(flotilla.run(&["image", "list", APP]).contains("latest"));
-    assert!(!flotilla.command(&["repository", "delete", APP]).output().unwrap().status.success(), "it holds an image");
+    assert!(
+        !flotilla.command(&["repository", "delete", APP]).output().unwrap().status.success(),
+        "a repository with an image must not be deleted"
+    );
     flotilla.run(&["repository", "delete", APP, "--force"]);
     flotilla.run(&["template", "remove", "docker-hub"]);
     assert_eq!(json(&flotilla, &["repository", "list"])["repositories"], serde_json::json!([]));
@@ -84,7 +87,7 @@ fn status_prints_text_or_json_and_reports_an_unreachable_node() {
     assert!(status.is_object() && !flotilla.run(&["status"]).is_empty());
     flotilla.kill();
     let gone = flotilla.command(&["status"]).output().unwrap();
-    assert_eq!(gone.status.code(), Some(3), "nobody answers");
+    assert_eq!(gone.status.code(), Some(3), "an unreachable node must give exit code 3");
     assert!(String::from_utf8_lossy(&gone.stderr).contains(flotilla.endpoint()));
 }
 
@@ -114,6 +117,6 @@ fn a_drill_removes_its_scratch_folder_on_sigterm() {
     wait_for("the drill's folder", WAIT_TIMEOUT, || !is_empty());
     rustix::process::kill_process(Pid::from_child(&drill), Signal::TERM).unwrap();
     let status = wait_for_some("the drill's end", WAIT_TIMEOUT, || drill.try_wait().unwrap());
-    assert_eq!(status.code(), Some(1), "it ends by itself");
+    assert_eq!(status.code(), Some(1), "the drill must handle the signal and exit with code 1");
     assert!(is_empty());
 }

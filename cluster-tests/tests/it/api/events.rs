@@ -58,5 +58,8 @@ fn events_reach_every_target_and_the_audit_log_covers_all_nodes() {
     });
     let lines: Vec<_> = audit.lines().skip(1).collect();
     assert!(lines.len() > 1 && lines[1..].iter().all(|line| line.contains("system")), "{audit}");
-    assert!(lines[0].contains("ecr:BatchDeleteImage") && lines[0].contains(" n2 "), "of the other node: {audit}");
+    assert!(
+        lines[0].contains("ecr:BatchDeleteImage") && lines[0].contains(" n2 "),
+        "the audit log must include the deletion on n2: {audit}"
+    );
 }

@@ -41,8 +41,8 @@ fn parsers_uphold_their_properties_on_the_corpus_and_its_mutations() {
         for (file, input) in &corpus {
             let is_parsed = run(target, input, &format!("{name}: {file}"));
             match file.split('-').next() {
-                Some("good") => assert!(is_parsed, "{name}: {file} is refused"),
-                Some("bad") => assert!(!is_parsed, "{name}: {file} is taken"),
+                Some("good") => assert!(is_parsed, "{name}: {file} must be accepted"),
+                Some("bad") => assert!(!is_parsed, "{name}: {file} must be refused"),
                 // Inputs that a fuzzer found have no prefix and no expected result. They only must not panic.
                 _ => {}
             }
@@ -53,7 +53,7 @@ fn parsers_uphold_their_properties_on_the_corpus_and_its_mutations() {
             run(target, &input, &format!("{name}: seed {seed}"))
         });
         // A target checks its properties only on inputs that parse, so at least one mutation must parse.
-        assert!(read.count() > 0, "{name}: no mutation is read");
+        assert!(read.count() > 0, "{name}: at least one mutation must be accepted");
     }
 }
 

@@ -66,7 +66,7 @@ fn docker_pulls_plain_names_through_its_registry_mirrors() {
     fixture.hub.forget_requests();
     docker.run(&["rmi", "--force", "bb"]);
     docker.run(&["pull", "--quiet", "docker.io/library/bb:latest"]);
-    assert_eq!(fixture.upstream_manifest_requests(), 0, "held by the node");
+    assert_eq!(fixture.upstream_manifest_requests(), 0, "a cached manifest must not be fetched again");
     let repositories = fixture.flotilla.run(&["repository", "list"]);
     assert!(repositories.contains("docker-hub/library/bb"), "{repositories}");
     fixture.write("docker", docker.folder(), &[&mirror], &["--remove"]);
@@ -94,7 +94,7 @@ fn containerd_pulls_plain_names_and_falls_back_when_the_node_is_down() {
     assert!(repositories.contains("docker-hub/library/bb"), "{repositories}");
     assert!(
         fixture.hub.requests().iter().all(|request| !request.query.contains("ns=")),
-        "the node asked, not containerd"
+        "only the node may ask the upstream"
     );
     // If no rule mirrors a registry, the node rejects the request and containerd falls back to the registry itself.
     let elsewhere = Upstream::start();
@@ -124,7 +124,7 @@ fn containerd_pulls_plain_names_and_falls_back_when_the_node_is_down() {
     containerd.run(&ctr(&hosts, "docker.io/library/second:latest"));
     assert!(
         fixture.hub.requests().iter().any(|request| request.query.contains("ns=docker.io")),
-        "containerd asked itself"
+        "containerd must fall back to the upstream"
     );
 }
 
@@ -189,7 +189,10 @@ fn podman_pulls_plain_names_through_the_rules_that_mirror() {
     run(&mut pull("docker.io/library/second:latest"));
     assert!(fixture.flotilla.run(&["repository", "list"]).contains("docker-hub/library/second"));
     fixture.flotilla.kill();
-    assert!(!pull("docker.io/library/bb:latest").output().unwrap().status.success(), "nobody else is asked");
+    assert!(
+        !pull("docker.io/library/bb:latest").output().unwrap().status.success(),
+        "podman must not fall back to another registry"
+    );
 }
 
 #[test]
@@ -309,7 +312,7 @@ fn the_shell_blocks_of_the_client_guide_work_verbatim() {
         .skip_while(|line| !line.starts_with("removed "))
         .filter(|line| line.starts_with("/etc"))
         .count();
-    assert_eq!(left, 0, "nothing is left behind: {printed}");
+    assert_eq!(left, 0, "the removal must leave no file in /etc: {printed}");
     let listed = containerd.run(&["images", "list"]);
     assert!(listed.contains("docker.io/library/nginx:latest"), "{listed}");
 }

@@ -1,5 +1,4 @@
-//! Tests upstream hosts that the operator added. Such a host is not trusted, so it must prove that it has a blob by
-//! sending it. It does so once for the whole cluster.
+//! Tests operator-added hosts. Each blob needs one proof for the whole cluster.
 
 use cluster_tests::{
     Cluster, Content, Image, Upstream,
@@ -135,7 +134,11 @@ fn repositories_that_share_a_new_layer_follow_one_download() {
     assert_eq!(finish(connections, layer), [true; 9]);
     let downloads = added.requests().into_iter().filter(|request| request.sent_bytes > 1000).count();
     assert!(downloads <= 1 + allowed_refetches(&cluster), "{:?}", added.requests());
-    assert_eq!(cluster.sum("flotilla_pulls_total", &["result=\"passthrough\""]), 0.0, "all followed the fill");
+    assert_eq!(
+        cluster.sum("flotilla_pulls_total", &["result=\"passthrough\""]),
+        0.0,
+        "every pull must follow the fill"
+    );
 }
 
 /// Returns an added host that offers `image`, and a cluster in which every node has already cached that image from

@@ -74,7 +74,11 @@ fn a_node_that_needs_approval_waits_for_it() {
             listed["joinRequests"].as_array().and_then(|requests| requests.first().cloned())
         });
         assert_eq!(request["nodeName"], "n2");
-        assert_eq!(cluster.nodes_seen_by(0).expect("an answer").len(), 1, "it is not in yet");
+        assert_eq!(
+            cluster.nodes_seen_by(0).expect("an answer").len(),
+            1,
+            "the node must not be a member before its approval"
+        );
         cluster.aws(0).flotilla("ApproveJoinRequest", &json!({"fingerprint": request["fingerprint"]}));
         starting.join().expect("the node starts")
     });
@@ -252,7 +256,7 @@ fn a_removed_node_is_refused() {
     wait_for("somebody to refuse it", WAIT_TIMEOUT, || refused(&cluster) > before);
     let _ = child.kill();
     let _ = child.wait();
-    assert!(place.is_dir(), "its folder is left to the operator");
+    assert!(place.is_dir(), "a removed node's folder must be kept");
     let nodes = cluster.nodes_seen_by(1).expect("an answer");
     assert!(nodes.iter().all(|node| node["nodeName"] != "n4"), "{nodes:?}");
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));

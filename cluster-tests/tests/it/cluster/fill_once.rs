@@ -60,7 +60,7 @@ fn an_image_pulled_through_one_node_is_served_after_the_upstream_and_another_nod
     let (mut hub, mut cluster) = with_image(&image, 3);
     pull(&cluster.client(1), APP, "latest", &image);
     let request_count = hub.requests().iter().filter(|request| request.method == "GET").count();
-    assert!(request_count <= 12, "each manifest and blob once: {:?}", hub.requests());
+    assert!(request_count <= 12, "each manifest and blob must be requested once: {:?}", hub.requests());
     wait_until_all_recorded(&cluster);
     hub.off();
     pull(&cluster.client(2), APP, "latest", &image);

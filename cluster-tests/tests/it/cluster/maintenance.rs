@@ -31,7 +31,7 @@ fn a_rolling_restart_fails_no_pull() {
     });
     assert!(pulls > 0);
     for blob in images.iter().flat_map(|image| &image.blobs) {
-        assert_eq!(hub.blob_bytes_sent(blob.digest()), 0, "nobody asks again, whoever is away");
+        assert_eq!(hub.blob_bytes_sent(blob.digest()), 0, "a restart must not cause a download from the upstream");
     }
 }
 
@@ -91,7 +91,7 @@ fn a_drain_moves_blobs_to_other_nodes_without_using_the_upstream() {
     assert!(cluster.node_mut(2).terminate().success());
     cluster.aws(0).flotilla("RemoveNode", &json!({"node": "n3"}));
     for blob in images.iter().flat_map(|image| &image.blobs) {
-        assert_eq!(hub.blob_bytes_sent(blob.digest()), 0, "the others took it from the node");
+        assert_eq!(hub.blob_bytes_sent(blob.digest()), 0, "the other nodes must copy the blob from the draining node");
     }
     hub.off();
     for node in [0, 1] {

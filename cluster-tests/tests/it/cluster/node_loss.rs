@@ -223,7 +223,7 @@ fn a_client_resumes_on_another_node_when_its_node_is_killed() {
         cluster.kill(1);
         pull.join().expect("a client").expect("the whole blob")
     });
-    assert!(answers >= 2, "the first node was killed in mid-body");
+    assert!(answers >= 2, "the kill must interrupt the first response");
     assert!(hub.blob_bytes_sent(blob.digest()) < blob.len() + 32 * MIB);
 }
 
@@ -266,7 +266,7 @@ fn another_node_takes_over_when_the_importing_node_is_killed() {
         assert_eq!(second.join().expect("a client").status, 200);
         assert!(
             killed.elapsed() < Duration::from_secs(30),
-            "half of what its question may take: {:?}",
+            "the takeover must not wait for the killed node's timeout: {:?}",
             killed.elapsed()
         );
     });

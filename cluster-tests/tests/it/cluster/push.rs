@@ -131,7 +131,7 @@ fn concurrent_tag_updates_are_seen_in_one_order(nodes: &[Client; 3]) {
         })
         .collect();
     let turned = pairs.iter().find(|(one, next)| pairs.contains(&(*next, *one)));
-    assert_eq!(turned, None, "seen in both orders: {orders:#?}");
+    assert_eq!(turned, None, "two updates must not be seen in both orders: {orders:#?}");
 
     let last = [halves.0, halves.1].map(|half| half.last().map(Image::digest));
     wait_for("all nodes to show one of the last two", WAIT_TIMEOUT, || {
@@ -200,11 +200,11 @@ fn a_push_survives_a_node_being_killed_after_each_step() {
     assert_eq!(append(&one, &upload, layer, 0, MIB).status, 202);
     cluster.kill(0);
     let away = two.get(&upload);
-    assert_eq!(away.status, 503, "its node comes back, and so does the upload: {}", away.text());
+    assert_eq!(away.status, 503, "an upload must be unavailable, not unknown, while its node is down: {}", away.text());
     revive(&mut cluster, 0);
     let upload_status =
         wait_for_some("the upload to go on", WAIT_TIMEOUT, || Some(two.get(&upload)).filter(|it| it.status == 204));
-    assert_eq!(upload_status.header("range"), Some("0-1048575"), "what was acknowledged, and no more was sent");
+    assert_eq!(upload_status.header("range"), Some("0-1048575"), "the upload must keep exactly the acknowledged bytes");
     finish(&two, &upload, layer, MIB);
 
     push::blob(&two, APP, config);
@@ -213,7 +213,11 @@ fn a_push_survives_a_node_being_killed_after_each_step() {
         for blob in &image.blobs {
             download_with_retries(std::slice::from_ref(node), APP, blob, WAIT_TIMEOUT).expect("an acknowledged blob");
         }
-        assert_ne!(node.get(&manifest_path(APP, "v1")).status, 200, "an image without a manifest");
+        assert_ne!(
+            node.get(&manifest_path(APP, "v1")).status,
+            200,
+            "the tag must not exist before its manifest is pushed"
+        );
     }
     revive(&mut cluster, 1);
 

@@ -145,7 +145,7 @@ fn an_old_binary_refuses_to_open_a_state_of_a_higher_level() {
     let (hub, mut cluster) = with_image(&image, 3);
     (0..3).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
     replace_binary(&mut cluster, 2, FLOTILLA_PREVIOUS);
-    let refused = cluster.node_mut(2).try_start_again().expect_err("it must not start");
+    let refused = cluster.node_mut(2).try_start_again().expect_err("the old binary must not start");
     let why =
         format!("written at level {NEW_LEVEL}, but this build supports only up to {OLD_LEVEL}: run a newer flotilla");
     assert!(refused.contains(&why), "{refused}");
@@ -194,7 +194,7 @@ fn the_real_release_is_upgraded_under_load() {
             make_changes_through_every_node(cluster, &hub, 0);
         });
         drop(stop);
-        (pulls, pushing.join().expect("every push is taken"))
+        (pulls, pushing.join().expect("every push must be accepted"))
     });
     assert_same_state(&cluster);
     cluster.node(0).run(&["scrub", "--wait"]);

@@ -164,7 +164,10 @@ fn a_session_and_a_link_end_on_all_nodes() {
     let link = url::Url::parse(cluster.node(0).run(&["console"]).trim()).unwrap();
     let token = link.query_pairs().find(|(name, _)| name == "token").unwrap().1;
     assert_no_session(&node(0).get(&link[url::Position::BeforePath..]), 200);
-    assert!(!is_signed_in(&node(0).with("Cookie", &format!("flotilla_session={token}"))), "a link is no session");
+    assert!(
+        !is_signed_in(&node(0).with("Cookie", &format!("flotilla_session={token}"))),
+        "a sign-in link's token must not work as a session"
+    );
     let redeem = |index: usize| post(&node(index), "/console/sign-in", &[("token", &token)]);
     everywhere(&redeem(1));
     (0..3).for_each(|index| assert_no_session(&redeem(index), 403));

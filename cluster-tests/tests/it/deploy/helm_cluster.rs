@@ -249,7 +249,7 @@ fn upgrades_scaling_a_lost_volume_and_a_reinstallation_lose_nothing() {
         assert!(output.status.success() && rounds > 10, "{rounds} rounds: {output:?}");
     });
     let after = site.pod_ids();
-    assert!(before.split(' ').all(|id| !after.contains(id)), "every pod was replaced");
+    assert!(before.split(' ').all(|id| !after.contains(id)), "every pod must be replaced");
 
     // Some of the blobs that five nodes accept are only on the two that then leave.
     site.upgrade("--set replicas=5");
@@ -389,7 +389,7 @@ fn rules_and_logins_follow_the_values() {
     site.sh(&admin("rule add gcr"));
 
     site.upgrade("--set-json 'rules.docker-hub.deny=[]'");
-    assert_eq!(rule("docker-hub")["rule"]["createdAt"], hub["rule"]["createdAt"], "the rule was not replaced");
+    assert_eq!(rule("docker-hub")["rule"]["createdAt"], hub["rule"]["createdAt"], "the rule must not be replaced");
     assert!(rule("docker-hub")["options"]["deny"].as_array().is_none_or(Vec::is_empty));
 
     site.sh(r#"helm upgrade flotilla "$CHART" --values values.json --set rules.quay=null,minReadySeconds=0 --wait"#);

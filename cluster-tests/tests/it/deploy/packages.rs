@@ -160,18 +160,22 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     let service = machine.start_service();
     job.run(&machine, "", &format!("--data /var/lib/flotilla --endpoint http://{address}"));
     let manifest = format!("http://{address}/v2/my-docker-hub/library/nginx/manifests/latest");
-    assert_eq!(machine.run(&format!("curl -so /dev/null -w '%{{http_code}}' {manifest}")), "401", "without a login");
+    assert_eq!(
+        machine.run(&format!("curl -so /dev/null -w '%{{http_code}}' {manifest}")),
+        "401",
+        "a pull without a login must be refused"
+    );
     drop(service);
 
     machine.run(
         "dpkg-deb --raw-extract flotilla_*.deb next; sed -i 's/^Version: .*/Version: 99/' next/DEBIAN/control
          dpkg-deb -Znone --build next; dpkg --no-triggers --install next.deb",
     );
-    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "after an upgrade");
+    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "an upgrade must keep the edited configuration");
     machine.run("dpkg --no-triggers --remove flotilla; test ! -e /usr/bin/flotilla");
-    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "after a removal");
+    assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "a removal must keep the edited configuration");
     machine.run("dpkg --no-triggers --purge flotilla");
-    assert_eq!(machine.run("find /etc -name '*flotilla*'"), "", "after a purge");
+    assert_eq!(machine.run("find /etc -name '*flotilla*'"), "", "a purge must remove the configuration");
 
     // The tarball, installed as the manual says, serves the data that the package left.
     machine.run(&block("docs/install.md", "tarball"));

@@ -113,7 +113,7 @@ fn a_backup_taken_under_load_restores_every_image() {
     let restore = ["restore", "--from", &backup, "--passphrase-file", &passphrase, "--data", &data];
     run(Command::new(crate::FLOTILLA).args(restore));
     let again = Command::new(crate::FLOTILLA).args(restore).output().unwrap();
-    assert!(!again.status.success(), "a folder that is not empty was taken");
+    assert!(!again.status.success(), "a folder that is not empty must be refused");
     let config = folder.path().join("flotilla.toml");
     configure(&config, Path::new(&data), &hub);
     let restored = Builder::new(crate::FLOTILLA).data(Path::new(&data)).serve(&config).start();
@@ -125,5 +125,5 @@ fn a_backup_taken_under_load_restores_every_image() {
     }
     push_image(&root, OWN, "v2", &load_image(MAX_LOAD_PUSHES));
     let old_token_client = with_login(&restored.client(), "AWS", password.trim());
-    assert_eq!(old_token_client.get("/v2/").status, 401, "a token of the old cluster");
+    assert_eq!(old_token_client.get("/v2/").status, 401, "a token of the old cluster must be refused");
 }

@@ -59,7 +59,7 @@ fn five_nodes_under_load_send_no_wrong_byte_and_repair_every_copy() {
             let enough = pulls.load(Ordering::Relaxed) + 10;
             let has_failed = || pushing.is_finished() || pulling.iter().any(|client| client.is_finished());
             wait_for("further pulls", WAIT_TIMEOUT, || pulls.load(Ordering::Relaxed) >= enough || has_failed());
-            assert!(!has_failed(), "a client says above what it got");
+            assert!(!has_failed(), "no client may fail; its panic is printed above");
         }
     });
 

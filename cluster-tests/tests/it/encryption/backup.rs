@@ -83,5 +83,5 @@ fn a_backup_is_ciphertext_and_restores_encrypted_images_only_with_the_passphrase
     pull(&client(&locked), PLAIN, "latest", &plain);
     assert_incomplete(&client(&locked).fetch(&blob_path(OWN, layer), &[]), layer);
 
-    assert_eq!(files_with(MARKER, folder), [""; 0], "in the two backups and the restored nodes");
+    assert_eq!(files_with(MARKER, folder), [""; 0], "the backups and the restored nodes must hold no plaintext");
 }

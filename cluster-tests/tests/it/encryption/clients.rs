@@ -102,7 +102,11 @@ fn a_template_encrypts_what_docker_pulls_and_its_key_closes_and_opens_every_node
     assert_eq!(files_with(MARKER, &backup), [""; 0]);
     assert_eq!(files_with(CONTROL_MARKER, &backup).len(), 1);
     let encrypted = files_below(&backup).iter().filter(|file| has_encrypted_name(file)).count();
-    assert_eq!(encrypted, image.blobs.len() + own.blobs.len() + 3, "the images, the SBOM, the analysis and the report");
+    assert_eq!(
+        encrypted,
+        image.blobs.len() + own.blobs.len() + 3,
+        "the images, the SBOM, the analysis and the report must be encrypted"
+    );
 
     let affected =
         || aws.flotilla("FindVulnerableImages", &json!({"vulnerabilityId": "CVE-2023-4911"}))["images"].take();

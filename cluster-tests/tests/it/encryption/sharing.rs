@@ -26,7 +26,7 @@ fn a_shared_layer_opens_with_either_key_and_is_plain_only_while_a_plain_reposito
         push::image(node, repository, "latest", image);
         wait_until_encrypted_everywhere(&cluster, image);
     }
-    assert_eq!(blob_files(&cluster, 0, "sealed").len(), 3, "two configs, and the layer once");
+    assert_eq!(blob_files(&cluster, 0, "sealed").len(), 3, "the node must store two configs and one copy of the layer");
 
     for (closed, open) in [(0, 1), (1, 0)] {
         let ((repository, image, key), (other_repository, other_image, _)) = (&encrypted[closed], &encrypted[open]);
@@ -44,7 +44,10 @@ fn a_shared_layer_opens_with_either_key_and_is_plain_only_while_a_plain_reposito
     wait_for_copies(&cluster, &layer, 3);
     assert!(!node_files_with(MARKER, &cluster).is_empty());
     for (number, node) in nodes.iter().enumerate() {
-        assert!(is_encrypted(&cluster, number, &first.blobs[0]), "the config is not shared");
+        assert!(
+            is_encrypted(&cluster, number, &first.blobs[0]),
+            "the config, which is not shared, must stay encrypted"
+        );
         pull(node, "first", "latest", &first);
         pull(node, "plain", "latest", &plain);
     }

@@ -97,7 +97,7 @@ fn send_body(
     Ok(answer)
 }
 
-/// Uploads a blob unless the repository has it. With `mount_from`, the node may mount it instead.
+/// Uploads a blob unless the repository links it. With `mount_from`, the node may mount it instead.
 pub fn upload(client: &Client, repository: &str, blob: &Content, mount_from: Option<&str>) -> Attempt {
     if send(client, "HEAD", &blob_path(repository, blob), &[200, 404])?.status == 200 {
         return Ok(());

@@ -23,7 +23,7 @@ fn a_node_killed_during_a_fill_serves_the_right_bytes_after_a_restart() {
     let (hub, mut flotilla) = with_image(&image);
     let layer = &image.layers()[0];
     let path = blob_path(APP, layer);
-    // Each round resumes the download and receives 9 MiB more, so the 64 MiB blob is still incomplete at every kill.
+    // Each round resumes the fill and receives 9 MiB more, so the 64 MiB blob is still incomplete at every kill.
     for _ in 0..4 {
         hub.forget_requests();
         let part = Fault::Stall { after_bytes: 9 * MIB };

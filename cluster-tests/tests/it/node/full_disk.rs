@@ -58,7 +58,7 @@ fn a_disk_that_fills_up_during_a_fill_does_not_fail_the_client() {
     let hub = Upstream::start();
     hub.put("library/app", "latest", &image);
     let (layer, small) = (&image.layers()[0], &image.layers()[1]);
-    // The download takes five seconds, and the disk becomes full after about one.
+    // The fill takes five seconds, and the disk becomes full after about one.
     let step = Fault::Trickle { step_bytes: MIB, every: Duration::from_millis(20) };
     hub.fault(On::blob(layer.digest()).by("GET"), Times::Always, step);
     let flotilla = server_with_hub(&hub).data(&disk.path().join("data")).start();
@@ -75,7 +75,7 @@ fn a_disk_that_fills_up_during_a_fill_does_not_fail_the_client() {
         }
     });
     let passed = flotilla.metrics().sum("flotilla_passthrough_total", &[]);
-    assert!(passed.is_some_and(|blobs| blobs > 0.0), "no metric says so: {passed:?}");
+    assert!(passed.is_some_and(|blobs| blobs > 0.0), "the passthrough must be counted: {passed:?}");
     wait_for("the partial to go", WAIT_TIMEOUT, || {
         let files = cluster_tests::process::files_below(flotilla.folder());
         files.iter().all(|file| file.metadata().map_or(0, |meta| meta.len()) < 32 * MIB)
@@ -85,7 +85,7 @@ fn a_disk_that_fills_up_during_a_fill_does_not_fail_the_client() {
     // The node keeps serving with a full disk.
     assert_complete(&client.fetch(&blob_path(APP, layer), &[]), layer);
     assert_complete(&client.fetch(&blob_path(APP, small), &[]), small);
-    assert!(warnings() <= 3, "one in a while, not one for each pull: {}", warnings());
+    assert!(warnings() <= 3, "the node must not warn for each pull: {} warnings", warnings());
     assert_eq!(client.get("/readyz").status, 200);
 }
 

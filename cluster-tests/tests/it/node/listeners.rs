@@ -166,7 +166,7 @@ fn with_the_proxy_protocol_only_its_header_sets_the_client_address() {
     let header = b"\r\n\r\n\0\r\nQUIT\n\x21\x11\0\x0c\xc0\0\x02\x01\x0a\0\0\x01\x01\x02\x03\x04";
     assert!(exchange_raw(to, &[&header[..], request.as_bytes()].concat()).starts_with("HTTP/1.1 200"));
     wait_for("the log line", WAIT_TIMEOUT, || log_contains(&flotilla, &["client_ip=192.0.2.1", "path=\"/healthz\""]));
-    assert_eq!(exchange_raw(to, request.as_bytes()), "", "no header, no answer");
+    assert_eq!(exchange_raw(to, request.as_bytes()), "", "a connection without a PROXY header must get no answer");
     assert_eq!(exchange_raw(to, format!("PROXY TCP4 192.0.2.9 10.0.0.1 1 2\r\n{request}").as_bytes()), "");
     let forwarded = "X-Forwarded-For: 198.51.100.7, 192.0.2.2\r\nX-Forwarded-Host: evil.example\r\n";
     let spoofed = request.replace("Connection", &format!("{forwarded}Connection"));
@@ -176,7 +176,7 @@ fn with_the_proxy_protocol_only_its_header_sets_the_client_address() {
         exchange_raw(admin, format!("GET /metrics HTTP/1.1\r\nHost: {admin}\r\nConnection: close\r\n\r\n").as_bytes());
     assert!(metrics.contains("flotilla_http_refused_total{reason=\"proxy_protocol\"} 2"), "{metrics}");
     for never in ["198.51.100.7", "192.0.2.2", "192.0.2.9", "evil.example"] {
-        assert!(!log_contains(&flotilla, &[never]), "{never} is no client");
+        assert!(!log_contains(&flotilla, &[never]), "{never} must not be logged as a client");
     }
 }
 

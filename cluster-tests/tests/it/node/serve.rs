@@ -90,7 +90,7 @@ fn basic_authentication_is_required_by_default() {
     }
     let wrong = anonymous.with("Authorization", &format!("Basic {}", BASE64_STANDARD.encode("AWS:wrong")));
     assert_eq!(wrong.get(&manifest_path(APP, "latest")).status, 401);
-    assert_eq!(fixture.hub.requests().len(), 0, "upstream is not asked for strangers");
+    assert_eq!(fixture.hub.requests().len(), 0, "a refused caller must not reach the upstream");
     let authenticated = signed_in(&flotilla);
     assert_eq!(authenticated.get("/v2/").status, 200);
     pull(&authenticated, APP, "latest", &fixture.image);
@@ -115,7 +115,7 @@ fn serve_can_use_a_data_folder_created_by_dev() {
     hub.forget_requests();
     let flotilla = fixture.builder().start();
     pull(&client(&flotilla), APP, "latest", image);
-    assert_eq!(hub.requests().len(), 0, "it was all there: {:?}", hub.requests());
+    assert_eq!(hub.requests().len(), 0, "the cached image must be served without the upstream: {:?}", hub.requests());
 }
 
 /// Writes a self-signed certificate for 127.0.0.1 into `folder`. Returns the paths of the certificate and the key.
@@ -157,7 +157,10 @@ fn tls_serves_both_versions_of_http_and_the_command_line() {
     }
     let plain =
         Command::new(&curl.0).args(["-sS", "--max-time", "10", &url.replace("https://", "http://")]).output().unwrap();
-    assert!(!String::from_utf8_lossy(&plain.stdout).contains("schemaVersion"), "it answered without TLS");
+    assert!(
+        !String::from_utf8_lossy(&plain.stdout).contains("schemaVersion"),
+        "the node must not serve a manifest without TLS"
+    );
     let untrusted = Command::new(&curl.0).args(["-sS", "--max-time", "10", &url]).output().unwrap();
     assert!(!untrusted.status.success());
 }

@@ -30,7 +30,7 @@ fn a_restart_keeps_images_keys_and_rules() {
     flotilla.start_again();
     pull(&client(&flotilla), APP, "latest", &image);
     let again = Aws::root(&flotilla);
-    assert_eq!(again.access_key_id, aws.access_key_id, "the keys are the same");
+    assert_eq!(again.access_key_id, aws.access_key_id, "a restart must keep the keys");
     again.ecr("DescribeRepositories", &json!({"repositoryNames": ["mine", APP]}));
     let rules = again.ecr("DescribePullThroughCacheRules", &json!({}));
     let quay =
@@ -71,7 +71,7 @@ fn two_servers_do_not_share_a_folder() {
     let output = second.arg(flotilla.folder()).output().unwrap();
     assert!(!output.status.success(), "a second server started on the same folder");
     let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(printed.contains(&flotilla.folder().display().to_string()), "it does not say which folder: {printed}");
+    assert!(printed.contains(&flotilla.folder().display().to_string()), "the error must name the folder: {printed}");
     assert_eq!(client(&flotilla).get("/healthz").status, 200);
 }
 
@@ -123,7 +123,7 @@ fn health_readiness_and_metrics_answer() {
     wait_for("the fills to end", WAIT_TIMEOUT, || flotilla.metrics().sum("flotilla_fills_in_flight", &[]) == Some(0.0));
     hub.off();
     assert_eq!(flotilla.client().get("/healthz").status, 200);
-    assert_eq!(flotilla.client().get("/readyz").status, 200, "readiness does not hang on an upstream");
+    assert_eq!(flotilla.client().get("/readyz").status, 200, "readiness must not depend on an upstream");
     pull(&client(&flotilla), APP, "latest", &image);
     for (name, labels) in [
         ("flotilla_pulls_total", vec!["result=\"miss\""]),
@@ -189,7 +189,7 @@ fn sigint_stops_an_idle_node_without_waiting_for_idle_connections() {
     // final line.
     let printed = |words: &str| flotilla.log().iter().any(|line| line.contains(words));
     wait_for("the last word", WAIT_TIMEOUT, || printed("all_tasks_ended"));
-    assert!(!printed("aborting responses"), "it was waited for");
+    assert!(!printed("aborting responses"), "an idle connection must not delay the stop");
 }
 
 #[test]
@@ -286,7 +286,7 @@ fn a_malformed_upstream_argument_is_refused() {
         let output = command.stdin(std::process::Stdio::null()).output().unwrap();
         assert_eq!(output.status.code(), Some(64), "{bad}");
         let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(printed.contains(named), "it does not say what is wrong with {bad}: {printed}");
+        assert!(printed.contains(named), "the error must say what is wrong with {bad}: {printed}");
         assert!(!folder.path().join("data/n1/raft").exists(), "a cluster was founded in spite of {bad}");
     }
 }
@@ -327,7 +327,10 @@ fn the_systemd_unit_retries_everything_but_a_bad_configuration() {
     let unit = include_str!("../../../../deploy/systemd/flotilla.service");
     let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
     assert_eq!((value("StartLimitIntervalSec"), value("Restart")), (Some("0"), Some("on-failure")));
-    assert!(value("ExecStartPre").is_none_or(|command| command.starts_with('-')), "its failure would be retried");
+    assert!(
+        value("ExecStartPre").is_none_or(|command| command.starts_with('-')),
+        "a failure of ExecStartPre must be ignored, or systemd would retry it"
+    );
     let is_retried = |text: &str| {
         let folder = tempfile::tempdir().unwrap();
         fs::write(folder.path().join("flotilla.toml"), format!("[node]\ndata_dir = 'data'\n{text}")).unwrap();

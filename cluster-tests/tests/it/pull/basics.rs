@@ -37,7 +37,7 @@ fn every_image_format_is_pulled_and_then_served_from_the_cache() {
     for (name, image) in &images {
         pull(&client, &format!("docker-hub/shapes/{name}"), "v1", image);
     }
-    assert_eq!(hub.requests().len(), 0, "all of it is held: {:?}", hub.requests());
+    assert_eq!(hub.requests().len(), 0, "a cached image must be served without the upstream: {:?}", hub.requests());
     assert!(flotilla.terminate().success());
 }
 
@@ -159,7 +159,11 @@ fn range_requests_are_served_from_a_cached_blob() {
         assert_eq!(client.request("GET", &path, &[("Range", range)], b"").status, 200, "{range}");
     }
     let stale = [("Range", "bytes=0-9"), ("If-Range", "\"other\"")];
-    assert_eq!(client.request("GET", &path, &stale, b"").status, 200, "If-Range of another entity");
+    assert_eq!(
+        client.request("GET", &path, &stale, b"").status,
+        200,
+        "an If-Range that does not match must get the whole blob"
+    );
 }
 
 #[test]
@@ -202,7 +206,10 @@ pub(super) fn parse_multipart(body: &[u8], boundary: &str) -> Vec<(String, bytes
         let len = bounds.1.parse::<usize>().unwrap() - bounds.0.parse::<usize>().unwrap() + 1;
         let start = head_end + 4;
         parts.push((range, bytes::Bytes::copy_from_slice(&body[start..start + len])));
-        assert!(body[start + len..].starts_with(format!("\r\n{delimiter}").as_bytes()), "a delimiter after each part");
+        assert!(
+            body[start + len..].starts_with(format!("\r\n{delimiter}").as_bytes()),
+            "a delimiter must follow each part"
+        );
         at = start + len + 2 + delimiter.len();
     }
     parts
@@ -220,7 +227,7 @@ fn a_range_on_a_miss_is_answered_from_the_growing_blob() {
     assert_eq!(part.status, 206);
     assert!(part.body == layer.range(1000, 2000));
     let sent: u64 = hub.blob_bytes_sent(layer.digest());
-    assert!(sent < layer.len(), "the range did not wait for the whole: {sent}");
+    assert!(sent < layer.len(), "the range must not wait for the whole blob: {sent}");
 }
 
 #[test]

@@ -93,7 +93,11 @@ fn an_index_prefetches_the_platforms_that_the_rule_selects() {
         wait_until_complete(flotilla, index);
         [0, 1].map(|child| is_complete(flotilla, &index.children[child]).is_some())
     };
-    assert_eq!(imported(&flotilla, "latest", &first), [true, false], "at first the node's own platform");
+    assert_eq!(
+        imported(&flotilla, "latest", &first),
+        [true, false],
+        "by default only the node's own platform must be prefetched"
+    );
 
     ask_for_manifest(&flotilla, first.children[1].digest());
     let mut seed = 3130;

@@ -95,11 +95,15 @@ fn a_reused_blob_is_evicted_only_for_another_reused_blob() {
         metric(&flotilla, "flotilla_storage_evicted_bytes_total") >= 6 * MIB
     });
     assert_complete(&client(&flotilla).fetch(&path, &[]), &popular);
-    assert_eq!(fixture.hub.blob_gets(popular.digest()), 1, "it never left");
+    assert_eq!(fixture.hub.blob_gets(popular.digest()), 1, "the reused blob must not be evicted");
 
     assert!(flotilla.terminate().success());
     flotilla.start_again();
-    assert_eq!(metric(&flotilla, "flotilla_storage_protected_bytes"), popular.len(), "a restart knows it");
+    assert_eq!(
+        metric(&flotilla, "flotilla_storage_protected_bytes"),
+        popular.len(),
+        "a reused blob must stay protected after a restart"
+    );
 
     let newcomer = fixture.blob(371, 18 * MIB);
     let fetch = |flotilla: &Flotilla| {
@@ -107,7 +111,10 @@ fn a_reused_blob_is_evicted_only_for_another_reused_blob() {
         wait_for_fills(flotilla);
     };
     fetch(&flotilla);
-    assert!(!fixture.is_stored(&newcomer) && fixture.is_stored(&popular), "asked for once");
+    assert!(
+        !fixture.is_stored(&newcomer) && fixture.is_stored(&popular),
+        "a blob that was requested once must not evict a reused one"
+    );
     wait_for("who comes back to get in", WAIT_TIMEOUT, || {
         fetch(&flotilla);
         fixture.is_stored(&newcomer)
@@ -124,5 +131,5 @@ fn a_reused_blob_is_evicted_only_for_another_reused_blob() {
     fixture.hub.off();
     assert_eq!(client(&flotilla).head(&blob_path(APP, gone)).status, 200);
     let status = client(&flotilla).get(&blob_path(APP, gone)).status;
-    assert!([502, 503, 504].contains(&status), "unknown is never absent: {status}");
+    assert!([502, 503, 504].contains(&status), "an upstream's failure must not be reported as absence: {status}");
 }

@@ -28,12 +28,12 @@ fn explain_reports_the_state_before_and_after_a_pull_without_side_effects() {
     assert_eq!(before["repositoryName"], APP);
     assert!(step(&before, "RULE")["text"].as_str().unwrap().contains("'library/app' from registry-1.docker.io"));
     assert_eq!(step(&before, "UPSTREAM")["outcome"], "SKIPPED");
-    assert_eq!(hub.requests().len(), 0, "explaining asked upstream");
+    assert_eq!(hub.requests().len(), 0, "explaining must not ask the upstream");
 
     let (_, live) = explain(&flotilla, &[&reference, "--live"]);
     assert!(step(&live, "UPSTREAM")["text"].as_str().unwrap().contains(image.digest()), "{live:#}");
     let made = Aws::root(&flotilla).ecr("DescribeRepositories", &json!({}));
-    assert_eq!(made["repositories"], json!([]), "explaining made a repository");
+    assert_eq!(made["repositories"], json!([]), "explaining must not create a repository");
 
     pull(&client(&flotilla), APP, "latest", &image);
     let mut after = Value::Null;

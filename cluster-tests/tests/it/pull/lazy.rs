@@ -1,4 +1,4 @@
-//! Tests lazy pulling: the end of a layer is served while the download of the whole layer has not got there.
+//! Tests lazy pulling: the end of a layer is served while the fill of the whole layer has not got there.
 
 use cluster_tests::{
     Client, Content, Upstream,
@@ -32,7 +32,7 @@ fn read_lazily(hub: &Upstream, clients: &[Client], repository: &str, seed: u64) 
         let bodies: Vec<_> = parse_multipart(&parts.body, boundary).into_iter().map(|(_, body)| body).collect();
         assert_eq!(bodies, [2_000_000, 3_000_000].map(|start| layer.range(start, start + 10)));
     }
-    assert!(hub.blob_bytes_sent(layer.digest()) < len, "the ranges did not wait for the whole layer");
+    assert!(hub.blob_bytes_sent(layer.digest()) < len, "the ranges must not wait for the whole layer");
     let requests = hub.requests();
     let footers = requests.iter().filter(|request| {
         request.path.ends_with(layer.digest()) && request.header("range") == Some("bytes=4194253-4194303")

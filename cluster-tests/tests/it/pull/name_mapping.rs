@@ -125,7 +125,7 @@ fn a_name_is_not_resolved_when_two_rules_mirror_its_registry() {
     assert!(String::from_utf8_lossy(&why.stderr).contains("'second'"));
     assert_serves(&client.get(&mirrored_path("second/org/app", "quay.io")), &image);
     let logged = warnings();
-    assert_eq!(logged.len(), 1, "once, not with every pull: {logged:?}");
+    assert_eq!(logged.len(), 1, "the warning must be logged only once: {logged:?}");
     assert!(logged[0].contains("'quay'") && logged[0].contains("'second'"), "{logged:?}");
     flotilla.run(&["rule", "set", "quay", "--mirror=false"]);
     assert_serves(&client.get(&mirrored_path("org/app", "quay.io")), &image);
@@ -173,9 +173,13 @@ fn the_mirror_listener_defaults_to_docker_hub_and_has_no_catalog_or_aws_api() {
     let next = first.header("link").and_then(|link| link.strip_prefix('<')?.split_once('>')).unwrap().0;
     assert_eq!(mirror.get(next).json()["tags"], json!(["v2"]), "{next}");
     assert_serves(&mirror.get(&mirrored_path("org/app", "quay.io")), &other);
-    assert_eq!(mirror.get(&manifest_path("org/app", "latest")).status, 404, "Docker Hub has none");
+    assert_eq!(
+        mirror.get(&manifest_path("org/app", "latest")).status,
+        404,
+        "a name without ns must be looked up at Docker Hub"
+    );
     assert_eq!(mirror.get("/v2/_catalog").status, 404);
-    assert_eq!(mirror.request("POST", "/", &[], b"").status, 404, "no AWS API");
+    assert_eq!(mirror.request("POST", "/", &[], b"").status, 404, "the mirror listener must not serve the AWS API");
     assert_eq!(repositories(&flotilla), ["docker-hub/library/app", "quay/org/app"]);
 }
 
@@ -210,7 +214,7 @@ fn a_mirrored_name_needs_the_permission_of_its_repository() {
         let refused = at.get(&path);
         assert_eq!((refused.status, refused.error_code().as_str()), (401, "UNAUTHORIZED"));
         assert_eq!(at.head(&path).status, 401);
-        assert_eq!(site.hub().requests().len(), 0, "nobody is asked for a stranger");
+        assert_eq!(site.hub().requests().len(), 0, "a refused request must not reach the upstream");
     }
     for (at, path) in
         [(client(&flotilla), mirrored_path("app", "docker.io")), (mirror(&flotilla), manifest_path("app", "latest"))]

@@ -28,7 +28,11 @@ fn a_new_rule_serves_at_once() {
     flotilla.start_again();
     aws.ecr("DeletePullThroughCacheRule", &json!({"ecrRepositoryPrefix": "my-docker-hub"}));
     pull(&client, "my-docker-hub/library/nginx", "latest", &image);
-    assert_eq!(client.get("/v2/my-docker-hub/library/other/manifests/latest").status, 404, "no rule, no miss");
+    assert_eq!(
+        client.get("/v2/my-docker-hub/library/other/manifests/latest").status,
+        404,
+        "an uncached image must be unknown once its rule is deleted"
+    );
 }
 
 #[test]
@@ -65,7 +69,11 @@ fn root_rules_and_upstream_prefixes_map_names() {
     let rules = rules["pullThroughCacheRules"].as_array().unwrap();
     let echoed = |prefix: &str| rules.iter().find(|rule| rule["ecrRepositoryPrefix"] == prefix).unwrap().clone();
     assert_eq!(echoed("tools")["upstreamRepositoryPrefix"], "org/team");
-    assert_eq!(echoed("ROOT").get("upstreamRepositoryPrefix"), None, "only what was sent is returned");
+    assert_eq!(
+        echoed("ROOT").get("upstreamRepositoryPrefix"),
+        None,
+        "a rule must not return a member that was not set"
+    );
     assert_eq!(echoed("ROOT")["upstreamRegistryUrl"], DOCKER_HUB);
 }
 

@@ -76,7 +76,7 @@ fn a_minority_region_is_promoted_and_the_lost_nodes_rejoin_it() {
         assert_served(&root, APP, "late", &late);
         first
     });
-    let again = run_on_node(&cluster, first, &promote).expect_err("it has a leader");
+    let again = run_on_node(&cluster, first, &promote).expect_err("a cluster with a leader must refuse a promotion");
     assert!(again.contains("no promotion is needed"), "{again}");
 
     push_on_the_lost_side(&mut cluster, &void);
@@ -202,7 +202,7 @@ fn while_pulling<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnc
                         break;
                     }
                     assert!(begun.elapsed() < WAIT_TIMEOUT, "no node that is left serves {path}: {fetched:?}");
-                    node = nodes.next().expect("they are asked in turn");
+                    node = nodes.next().expect("the cycle of nodes never ends");
                     thread::sleep(Duration::from_millis(20));
                 }
             }
@@ -217,7 +217,7 @@ fn while_pulling<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnc
             let before = pulls.load(Ordering::Relaxed);
             // Wait for two more pulls, because the first may have started before this call.
             wait_for("pulls", 2 * WAIT_TIMEOUT, || pulls.load(Ordering::Relaxed) > before + 1 || pulling.is_finished());
-            assert!(!pulling.is_finished(), "the client says above what it got");
+            assert!(!pulling.is_finished(), "the client must not fail; its panic is printed above");
         };
         // Catch a panic in `work`, so that the client thread is stopped. Otherwise the scope would wait for it forever.
         let worked = catch_unwind(AssertUnwindSafe(|| {
@@ -229,7 +229,7 @@ fn while_pulling<T>(nodes: &[Client], tag: &str, image: &Image, work: impl FnOnc
         is_over.store(true, Ordering::Relaxed);
         let pulled = pulling.join();
         let done = worked.unwrap_or_else(|why| resume_unwind(why));
-        pulled.expect("every pull is right");
+        pulled.expect("every pull must succeed");
         done
     })
 }
@@ -310,7 +310,7 @@ fn a_frozen_leader_acknowledges_nothing_after_a_lease_based_promotion() {
         let late = scope.spawn(|| aws.try_ecr("CreateRepository", &void));
         cluster.thaw(0);
         let late = late.join().expect("an answer, or none");
-        assert!(late.is_err(), "it was acknowledged: {late:?}");
+        assert!(late.is_err(), "the former leader must not acknowledge the write: {late:?}");
     });
 }
 

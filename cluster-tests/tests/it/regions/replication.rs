@@ -100,13 +100,13 @@ fn a_cold_blob_crosses_the_link_once_and_each_region_serves_it_during_a_partitio
     });
     let crossed = cluster.crossed_bytes() - before;
     assert_sent_once(&hub, &cluster, layer);
-    assert!(crossed >= layer.len(), "clients of both regions have it: {crossed} B");
+    assert!(crossed >= layer.len(), "the layer must cross the link: {crossed} B");
     // A node abandons a peer that is silent for half a second. Each time that happens, the blob may cross the link once
     // more.
     let abandoned_peers = cluster.sum("flotilla_fill_lost_peers_total", &[]) as u64;
     assert!(
         crossed < (2 + abandoned_peers) * layer.len(),
-        "one copy for both nodes of the other region: {crossed} B, {abandoned_peers} left"
+        "one copy must serve both remote nodes: {crossed} B crossed, {abandoned_peers} peers were abandoned"
     );
 
     (0..4).for_each(|node| pull(&cluster.client(node), APP, "latest", &image));
@@ -126,7 +126,7 @@ fn each_region_serves_alone(cluster: &Cluster, image: &Image) {
     (0..4).for_each(|node| pull(&cluster.client(node), APP, "latest", image));
     // Use a separate tag, because a write that was refused with 503 may still be committed later.
     let refused = push::manifest(&remote_side, OWN, "refused", &second);
-    assert_eq!(refused.status, 503, "one vote of three: {}", refused.text());
+    assert_eq!(refused.status, 503, "a region without a majority must refuse a push: {}", refused.text());
     // Retry, because the leader may have been in the remote region, in which case the home region must elect a new one.
     wait_for("a push at home", WAIT_TIMEOUT, || push::manifest(&home_side, OWN, "v2", &third).status == 201);
 
@@ -190,12 +190,15 @@ fn replication_resumes_after_its_nodes_are_killed() {
     }
     wait_until_replicated(&cluster.aws(0), "v1");
     let crossed = cluster.crossed_bytes() - before;
-    assert!(crossed < len + len / 3, "a copy began anew: {crossed} B crossed for {len}");
+    assert!(crossed < len + len / 3, "a copy must resume, but {crossed} B crossed for {len}");
 
     wait_until_known_everywhere(&cluster, "v1");
     cluster.in_region(HOME).into_iter().for_each(|node| cluster.kill(node));
     let remote_side = cluster.in_region(REMOTE);
-    assert!(remote_side.iter().all(|node| holders(&cluster, &image.layers()[0]).contains(node)), "COMPLETE is on disk");
+    assert!(
+        remote_side.iter().all(|node| holders(&cluster, &image.layers()[0]).contains(node)),
+        "a COMPLETE replication must be on the remote nodes' disks"
+    );
     remote_side.into_iter().for_each(|node| assert_served(&cluster.client(node), OWN, "v1", &image));
 }
 
@@ -253,14 +256,14 @@ fn six_nodes_tolerate_a_lossy_link_and_a_one_way_cut() {
     let replication = root.ecr("DescribeImageReplicationStatus", &image_of("late"));
     assert_eq!(
         replication["replicationStatuses"][0]["status"], "IN_PROGRESS",
-        "none of it can have crossed: {replication}"
+        "replication must not complete across a cut link: {replication}"
     );
 
     cluster.shaper().heal();
     wait_until_replicated(&root, "late");
     wait_until_known_everywhere(&cluster, "late");
     let lost: u64 = routes.iter().map(|(from, to)| cluster.shaper().counts(*from, *to).lost).sum();
-    assert!(lost > 0, "the link was to lose some of what it carried");
+    assert!(lost > 0, "the lossy link must lose some datagrams");
 
     cluster.shaper().partition(&remote_side);
     for node in remote_side {
@@ -316,5 +319,5 @@ fn a_saturated_link_does_not_delay_pulls_in_the_home_region() {
     wire.set_rate(200_000_000);
     wait_until_replicated(&cluster.aws(0), "v1");
     let crossed = wire.queue_stats().bytes - before.bytes;
-    assert!((layer.len()..2 * layer.len()).contains(&crossed), "what was dropped is sent again, no more: {crossed} B");
+    assert!((layer.len()..2 * layer.len()).contains(&crossed), "only dropped packets may be sent again: {crossed} B");
 }

@@ -64,9 +64,13 @@ fn a_pull_leads_to_findings_and_an_alert_and_a_newer_database_adds_a_finding_wit
     wait_for("the new finding", WAIT_TIMEOUT, || ids(&ended(&cluster.aws(2), APP)).len() == 3);
     let found: Value = serde_json::from_str(&aws("describe-image-scan-findings")).unwrap();
     assert_eq!(ids(&found), ["CVE-2023-4911", "CVE-2026-0001", "CVE-2023-45853"]);
-    assert_eq!(cluster.sum("flotilla_scan_sboms_total", &[]), 1.0, "the layers were read once");
+    assert_eq!(cluster.sum("flotilla_scan_sboms_total", &[]), 1.0, "the layers must be read only once");
     for database in [first, newer] {
-        assert_eq!(fixture.publisher.blob_gets(database.layers()[0].digest()), 1, "one fetch for the cluster");
+        assert_eq!(
+            fixture.publisher.blob_gets(database.layers()[0].digest()),
+            1,
+            "the cluster must fetch the database only once"
+        );
     }
     let age = node.metrics().sum("flotilla_scan_database_age_seconds", &[]).unwrap();
     assert!((3600.0..7200.0).contains(&age), "{age}");

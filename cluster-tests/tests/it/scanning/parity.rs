@@ -173,5 +173,9 @@ fn findings_equal_those_of_trivy_image_for_every_kind_of_image() {
         all.extend(differences(kind, &report, &found));
     }
     assert!(all.is_empty(), "{} differences among {} kinds of image:\n{}", all.len(), kinds.len(), all.join("\n"));
-    assert_eq!(fixture.cluster.sum("flotilla_scan_sboms_total", &[]), kinds.len() as f64, "layers were read again");
+    assert_eq!(
+        fixture.cluster.sum("flotilla_scan_sboms_total", &[]),
+        kinds.len() as f64,
+        "the layers must be read only once"
+    );
 }

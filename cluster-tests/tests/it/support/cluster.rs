@@ -121,7 +121,7 @@ pub fn assert_sent_once(hub: &Upstream, cluster: &Cluster, blob: &Content) {
     if excused == 0 {
         assert_eq!((gets, sent_bytes), (1, blob.len()), "{:?}", hub.requests());
     }
-    assert!(gets <= 1 + excused, "{excused} excuses for {:?}", hub.requests());
+    assert!(gets <= 1 + excused, "the blob may be requested again only {excused} times: {:?}", hub.requests());
 }
 
 /// Downloads and verifies a blob as containerd does: it resumes a broken body with a `Range` request, and tries the

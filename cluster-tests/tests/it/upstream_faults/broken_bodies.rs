@@ -36,7 +36,7 @@ fn a_repeatedly_cut_download_is_resumed_while_it_makes_progress() {
     let layer = &image.layers()[0];
     hub.fault(On::blob(layer.digest()).by("GET"), Times::N(6), Fault::CutBody { after_bytes: 2 * MIB, how: Cut::Fin });
     assert_complete(&client(&flotilla).fetch(&blob_path(APP, layer), &[]), layer);
-    assert_eq!(hub.blob_gets(layer.digest()), 7, "six cut downloads and the one that finishes");
+    assert_eq!(hub.blob_gets(layer.digest()), 7, "the blob must take six cut downloads and one that finishes");
     let sent = hub.blob_bytes_sent(layer.digest());
     assert!(sent <= layer.len() * 105 / 100, "each download resumes, but the upstream sent {sent} bytes");
 }
@@ -154,7 +154,7 @@ fn an_aborted_response_ends_with_a_fin_instead_of_a_reset() {
     pull_manifest(&flotilla, &image);
     let mut connection = client(&flotilla).connect().unwrap();
     let head = connection.send("GET", &blob_path(APP, layer), &[], b"").unwrap();
-    assert_eq!(head.status, 200, "the head leaves with upstream's");
+    assert_eq!(head.status, 200, "the response must start as soon as the upstream's does");
     hub.heal();
     let (mut received, mut buffer) = (0, vec![0; 64 << 10]);
     let end = loop {

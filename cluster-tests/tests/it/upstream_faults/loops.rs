@@ -90,7 +90,7 @@ fn a_loop_through_three_caches_is_detected_after_one_round() {
         assert!(upstream_requests(node) <= 9.0, "{}", upstream_requests(node));
     }
     let refused = nodes[0].metrics().sum("flotilla_http_refused_total", &["reason=\"loop\""]);
-    assert_eq!(refused, Some(3.0), "one for each pull, at the node that began");
+    assert_eq!(refused, Some(3.0), "the first node must refuse one loop for each pull");
 }
 
 #[test]

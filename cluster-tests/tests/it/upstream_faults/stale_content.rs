@@ -29,14 +29,14 @@ fn cached_images_are_served_when_the_upstream_is_down() {
         pull(&client(&flotilla), APP, "latest", &image);
         assert!(
             start.elapsed() < Duration::from_secs(30),
-            "a held image waits for a dead upstream: {:?}",
+            "a cached image must not wait for a dead upstream: {:?}",
             start.elapsed()
         );
     }
     let stale = flotilla.metrics().sum("flotilla_pulls_total", &["result=\"stale\""]);
     assert!(stale.is_some_and(|count| count >= 1.0), "{stale:?}");
     let (status, _) = status_of(&client(&flotilla), &manifest_path(APP, "other"));
-    assert!([502, 503, 504].contains(&status), "unknown is never absent: {status}");
+    assert!([502, 503, 504].contains(&status), "an upstream's failure must not be reported as absence: {status}");
     hub.on();
     let new = Image::oci(322, &[1000]);
     hub.put("library/app", "latest", &new);
@@ -125,7 +125,7 @@ fn an_expired_token_is_renewed_after_400_401_or_403() {
         let tokens = hub.count("GET", "/token");
         hub.expire_tokens();
         pull(&client(&flotilla), APP, "two", &two);
-        assert_eq!(hub.count("GET", "/token"), tokens + 1, "{expired_status}: dropped once");
+        assert_eq!(hub.count("GET", "/token"), tokens + 1, "{expired_status}: the token must be renewed once");
     }
 }
 
@@ -136,7 +136,7 @@ fn one_token_is_reused_for_a_whole_pull() {
     hub.put("library/app", "latest", &image);
     let flotilla = server_with_hub(&hub).start();
     pull(&client(&flotilla), APP, "latest", &image);
-    assert_eq!(hub.count("GET", "/token"), 1, "one token for one scope: {:?}", hub.requests());
+    assert_eq!(hub.count("GET", "/token"), 1, "one scope must need only one token: {:?}", hub.requests());
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_failing_token_service_does_not_affect_cached_images() {
     hub.fault(On::token(), Times::Always, Fault::status(503));
     pull(&client(&flotilla), APP, "latest", &image);
     let (status, _) = status_of(&client(&flotilla), &manifest_path(APP, "other"));
-    assert!(status >= 500 || status == 429, "unknown is never absent: {status}");
+    assert!(status >= 500 || status == 429, "an upstream's failure must not be reported as absence: {status}");
     hub.heal();
     hub.put("library/app", "other", &image);
     wait_for("the other tag once tokens are given", Duration::from_secs(60), || {

@@ -170,11 +170,15 @@ fn unknown_image(case: &mut Case) {
     let status = |repository: &str, reference: &str| {
         status_of(&case.client, &manifest_path(&case.cached(repository), reference)).0
     };
-    assert_eq!(status("team/known", "absent"), 404, "an unknown tag");
-    assert_eq!(status("team/known", Content::from_bytes("absent").digest()), 404, "an unknown digest");
+    assert_eq!(status("team/known", "absent"), 404, "an unknown tag must be answered with 404");
+    assert_eq!(
+        status("team/known", Content::from_bytes("absent").digest()),
+        404,
+        "an unknown digest must be answered with 404"
+    );
     // If the registry does not distinguish an unknown repository from a private one, the cache cannot either.
     let expected = if case.mock.profile().unknown == Unknown::NotFound { 404 } else { 403 };
-    assert_eq!(status("team/absent", "v1"), expected, "an unknown repository");
+    assert_eq!(status("team/absent", "v1"), expected, "an unknown repository must get the profile's status");
 }
 
 fn moved_tag(case: &mut Case) {

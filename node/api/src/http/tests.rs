@@ -46,10 +46,11 @@ impl RequestHandler for Stub {
         let announced = |len: usize, body| Response::builder().header(header::CONTENT_LENGTH, len).body(body).unwrap();
         let chunk = || Ok(Bytes::from(vec![7; MIB]));
         match request.uri().path() {
-            "/origin" => Response::new(Body::from(context.origin.to_string())),
-            "/who" => {
-                Response::new(Body::from(format!("{} {} {}", context.client, context.private, context.origin.scheme)))
-            }
+            "/origin" => Response::new(Body::from(context.public_url.to_string())),
+            "/who" => Response::new(Body::from(format!(
+                "{} {} {}",
+                context.client, context.private, context.public_url.scheme
+            ))),
             "/whole" => announced(4 * MIB, Body::Stream(ByteStream::new(stream::iter((0..4).map(move |_| chunk()))))),
             // hyper buffers small chunks, so an error right after one could close the connection before the chunk is
             // sent.
@@ -233,12 +234,22 @@ async fn the_proxy_header_is_required_if_configured_and_accepted_only_from_trust
     assert_eq!(request_after_header(to, &named).await.unwrap().text(), "192.0.2.1 false http");
     let itself = proxy_protocol::tests::header(0, 0, &[]);
     assert_eq!(request_after_header(to, &itself).await.unwrap().text(), "127.0.0.1 true http");
-    assert!(request_after_header(to, b"").await.is_none(), "no header");
-    assert!(request_after_header(to, b"PROXY TCP4 192.0.2.1 10.0.0.1 1 2\r\n").await.is_none(), "version 1");
+    assert!(request_after_header(to, b"").await.is_none(), "a connection without a PROXY header must be refused");
+    assert!(
+        request_after_header(to, b"PROXY TCP4 192.0.2.1 10.0.0.1 1 2\r\n").await.is_none(),
+        "a PROXY header of version 1 must be refused"
+    );
     let (to, ..) = start(HttpConfig { proxy_protocol: true, ..config() });
-    assert!(request_after_header(to, &named).await.is_none(), "no trusted proxy");
+    assert!(
+        request_after_header(to, &named).await.is_none(),
+        "a PROXY header from an untrusted address must be refused"
+    );
     let (to, ..) = start(config());
-    assert_eq!(request_after_header(to, &named).await.unwrap().status, 400, "nobody expects it");
+    assert_eq!(
+        request_after_header(to, &named).await.unwrap().status,
+        400,
+        "a listener without the PROXY protocol must refuse its header"
+    );
 }
 
 #[tokio::test]
@@ -268,7 +279,7 @@ async fn hosts_proxies_and_certificates_are_reloaded_while_serving() {
     let mixed = HttpConfig { tls: Some(TlsConfig::Files(TlsFiles { cert_file, key_file })), ..http.clone() };
     let listeners = |http| ListenersConfig { http, ..ListenersConfig::default() };
     assert!(matches!(server.reload(&listeners(mixed)).await, Err(BindError::Tls(_))));
-    assert_eq!(served_certificate(to).await, first.1, "what is no pair is not served");
+    assert_eq!(served_certificate(to).await, first.1, "a certificate with the wrong key must not be served");
     assert!(matches!(server.reload(&listeners(config())).await, Err(BindError::TlsSwitched)));
     let internal = HttpConfig { tls: Some(TlsConfig::Internal), ..config() };
     assert!(matches!(server.reload(&listeners(internal)).await, Err(BindError::TlsSwitched)));
@@ -363,7 +374,7 @@ async fn a_drain_finishes_bodies_and_refuses_connections() {
     app.release.notify_one();
     assert_eq!(read(stream).await.body.len(), 2 * MIB);
     assert!(stopping.await.unwrap());
-    assert!(host.tasks.finish(Duration::from_secs(60)).await, "nothing is left behind");
+    assert!(host.tasks.finish(Duration::from_secs(60)).await, "all of the server's tasks must end");
 }
 
 #[tokio::test]
@@ -381,7 +392,7 @@ async fn a_drain_aborts_unfinished_responses_after_its_timeout() {
 async fn a_connection_made_during_a_hand_over_is_served_by_the_successor() {
     let (to, app, server) = start(HttpConfig { drain_delay_seconds: 3_600, ..config() });
     let sockets = server.hand_over(Duration::from_secs(60)).await;
-    assert!(!app.draining.load(Ordering::Relaxed), "load balancers need not turn away");
+    assert!(!app.draining.load(Ordering::Relaxed), "a hand-over must not report the node as draining");
     let mut stream = TcpStream::connect(to).await.unwrap();
     stream
         .write_all(format!("GET /origin HTTP/1.1\r\nHost: {to}\r\nConnection: close\r\n\r\n").as_bytes())

@@ -105,7 +105,7 @@ async fn sleep_until_complete(host: &Host, data: &Path) {
             }
         }
     });
-    done.await.expect("all nodes serve");
+    done.await.expect("all nodes must become ready");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,9 +141,9 @@ async fn a_first_node_without_a_folder_tries_to_join_the_others() {
     let host = Host::system();
     let supervised = timeout(Duration::from_secs(60), supervise(&host, &arguments, 3, program, stopped));
     // The fake nodes have no access keys, so creating the join token fails.
-    let error = supervised.await.expect("it asks as soon as one of them serves").unwrap_err();
+    let error = supervised.await.expect("the supervisor must ask for a token once one node serves").unwrap_err();
     assert!(error.to_string().contains("n1 cannot join"), "{error}");
-    assert!(!arguments.data.join("n1/pid").exists(), "it was not started");
+    assert!(!arguments.data.join("n1/pid").exists(), "n1 must not be started");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -153,6 +153,6 @@ async fn a_program_that_cannot_be_started_fails_immediately() {
     let (_stops, stopped) = mpsc::channel(2);
     let host = Host::system();
     let supervised = timeout(Duration::from_secs(60), supervise(&host, &arguments, 3, program, stopped));
-    let error = supervised.await.expect("there is nobody to wait for").unwrap_err();
+    let error = supervised.await.expect("the supervisor must fail without waiting").unwrap_err();
     assert!(error.to_string().contains("cannot start n1"), "{error}");
 }

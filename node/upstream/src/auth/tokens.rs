@@ -236,7 +236,7 @@ mod tests {
         tokens.drop_refused(&key(), &refused);
         assert_eq!(get().await.token.header, "Bearer t2");
         tokens.drop_refused(&key(), &refused);
-        assert_eq!(get().await.token.header, "Bearer t2", "a late refusal of the old one drops nothing");
+        assert_eq!(get().await.token.header, "Bearer t2", "a late refusal of the old token must not drop the new one");
     }
 
     #[tokio::test(start_paused = true)]

@@ -174,7 +174,7 @@ mod tests {
         assert_eq!(breaker.admit().err(), Some(PERIOD.first));
         tokio::time::advance(PERIOD.first).await;
         let mut trial = breaker.admit().ok().unwrap();
-        assert_eq!(breaker.admit().err(), Some(TRIAL_RETRY_AFTER), "one trial at a time");
+        assert_eq!(breaker.admit().err(), Some(TRIAL_RETRY_AFTER), "the breaker must admit only one trial at a time");
         trial.success();
         assert_eq!((breaker.is_open(), breaker.gauge.get()), (false, 0));
     }

@@ -186,7 +186,7 @@ mod tests {
                 }
                 taken.push(permits.len() - before);
             }
-            assert_eq!(taken, expected, "{concurrency} places");
+            assert_eq!(taken, expected, "with a concurrency of {concurrency}");
         }
         assert!(Priority::Background < Priority::Anonymous && Priority::Anonymous < Priority::Authenticated);
     }
@@ -219,9 +219,9 @@ mod tests {
         for _ in 0..3 {
             permits.push(limiter.acquire_blob(&shared_priority).await.unwrap());
         }
-        assert!(limiter.acquire_blob(&shared_priority).await.is_none(), "a fourth blob");
+        assert!(limiter.acquire_blob(&shared_priority).await.is_none(), "a fourth blob must get no slot");
         permits.push(limiter.acquire(&shared_priority).await.unwrap());
-        assert!(limiter.acquire(&shared_priority).await.is_none(), "a fifth request");
+        assert!(limiter.acquire(&shared_priority).await.is_none(), "a fifth request must get no slot");
         permits.clear();
         assert!(limiter.acquire_blob(&shared_priority).await.is_some());
     }
@@ -233,9 +233,9 @@ mod tests {
         for _ in 0..3 {
             permits.push(limiter.acquire_blob(&anonymous).await.unwrap());
         }
-        assert!(limiter.acquire_blob(&anonymous).await.is_none(), "a fourth blob of anonymous callers");
+        assert!(limiter.acquire_blob(&anonymous).await.is_none(), "a fourth anonymous blob must get no slot");
         permits.push(limiter.acquire(&anonymous).await.unwrap());
-        assert!(limiter.acquire(&anonymous).await.is_none(), "a fifth request of anonymous callers");
+        assert!(limiter.acquire(&anonymous).await.is_none(), "a fifth anonymous request must get no slot");
         // Neither queued nor running anonymous requests take the slots reserved for other priorities.
         let waiting: Vec<_> = (0..100).map(|_| limiter.acquire_blob(&anonymous)).collect();
         let mut waiting: Vec<_> = waiting.into_iter().map(Box::pin).collect();

@@ -3,7 +3,11 @@ use std::cmp::Ordering;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
-/// The priority of a request to an upstream. A higher priority may use more of the upstream's capacity.
+/// The *priority* of a request to an upstream: which share of the upstream's concurrency slots the request may use. It
+/// follows from who waits for the answer. From lowest to highest: `Background`, `Anonymous`, `Revalidation`,
+/// `Authenticated`.
+///
+/// Work that several callers wait for has the highest of their priorities, as a [`SharedPriority`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Priority {
     /// A cache miss of an anonymous caller. Uses at most half of an upstream's concurrency slots.
@@ -17,7 +21,7 @@ pub enum Priority {
     /// A prefetch that no client waits for. This is the lowest priority, although it is declared last.
     ///
     /// Do not reorder the variants, because nodes send each other a priority as its position in this enum. Nodes below
-    /// cluster version 6 do not understand this variant.
+    /// level 6 do not understand this variant.
     Background,
 }
 
@@ -34,8 +38,8 @@ impl PartialOrd for Priority {
     }
 }
 
-/// The priority of work that several callers wait for. It rises when a more urgent caller joins. Otherwise that caller
-/// could wait longer than if it did the work alone.
+/// The priority of work that several callers wait for. It rises when a caller with a higher one joins. Otherwise that
+/// caller could wait longer than if it did the work alone.
 #[derive(Clone, Debug)]
 pub struct SharedPriority(watch::Receiver<Priority>);
 

@@ -72,14 +72,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_last_tenth_is_reserved_until_a_new_report_arrives_or_this_one_expires() {
         let quota = RateLimitTracker::default();
-        assert_eq!(quota.reserved_for(), None, "most upstreams tell nothing");
+        assert_eq!(quota.reserved_for(), None, "nothing may be reserved without a report");
         quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "10;w=21600")]));
         assert_eq!(quota.remaining(), Some(10));
         assert_eq!(quota.reserved_for(), None);
         quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "9;w=21600")]));
         assert_eq!(quota.reserved_for(), Some(MAX_REPORT_AGE));
         quota.update(&told(&[("ratelimit-remaining", "80")]));
-        assert_eq!(quota.reserved_for(), Some(MAX_REPORT_AGE), "of how many it does not say");
+        assert_eq!(quota.reserved_for(), Some(MAX_REPORT_AGE), "a report without a limit must be ignored");
         quota.update(&told(&[("ratelimit-limit", "100;w=21600"), ("ratelimit-remaining", "80;w=21600")]));
         assert_eq!(quota.reserved_for(), None);
         let soon = [("ratelimit-limit", "100"), ("ratelimit-remaining", "0"), ("ratelimit-reset", "30")];

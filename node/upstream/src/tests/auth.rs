@@ -44,7 +44,7 @@ async fn a_token_is_requested_once_per_repository() {
     let asked = "/v2/team/app/manifests/latest";
     let other = ["/token?service=registry&scope=repository%3Ateam%2Fother%3Apull", "/v2/team/other/manifests/latest"];
     assert_eq!(targets(&server), [[asked, PULL, asked, asked, asked].as_slice(), &other].concat());
-    assert_eq!(server.accepted(), 1, "the challenge's body was read, so that its connection stayed");
+    assert_eq!(server.accepted(), 1, "the challenge's connection must be reused");
 }
 
 #[tokio::test]
@@ -126,7 +126,7 @@ async fn a_realm_on_another_host_gets_the_credential_only_if_listed() {
     let listed = elsewhere.url("").replace("http://", "");
     let node = Node::with(&asking, |config| config.realm_allow.push(listed));
     assert!(matches!(node.user("s3cret").head(&name(), &tag()).await, Err(UpstreamError::Unauthorized { .. })));
-    assert_eq!(elsewhere.log().len(), 1, "a listed one is");
+    assert_eq!(elsewhere.log().len(), 1, "a listed token service must be asked");
 }
 
 #[tokio::test]
@@ -158,7 +158,7 @@ async fn a_probe_fetches_a_new_token_and_checks_it_against_the_registry() {
     let upstream = node.user("s3cret");
     assert_eq!(upstream.probe().await.unwrap(), Probe::Authenticated);
     assert!(matches!(upstream.probe().await, Err(UpstreamError::Unauthorized { .. })), "the second token is refused");
-    assert_eq!(targets(&server)[1], "/token?service=registry", "no repository is named");
+    assert_eq!(targets(&server)[1], "/token?service=registry", "a probe's token request must name no repository");
     assert_eq!(node.anonymous().probe().await.unwrap(), Probe::Anonymous);
 }
 
@@ -211,7 +211,7 @@ async fn repositories_with_token_services_of_their_own_are_served_side_by_side()
         upstream.head(&name.parse().unwrap(), &tag()).await.unwrap();
     }
     let asked = targets(&server).iter().filter(|target| target.ends_with("latest")).count();
-    assert_eq!(asked, 6, "each repository learned once");
+    assert_eq!(asked, 6, "each repository must be challenged only once");
 }
 
 #[tokio::test]

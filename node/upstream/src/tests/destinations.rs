@@ -40,7 +40,7 @@ fn set_base_url(config: &mut UpstreamConfig, url: &str) {
 }
 
 async fn blocked(upstream: &Upstream) -> BlockReason {
-    match upstream.blob(&name(), &digest(b"x"), 0).await.err().expect("it is refused") {
+    match upstream.blob(&name(), &digest(b"x"), 0).await.err().expect("the request must be refused") {
         UpstreamError::Blocked { reason, .. } => reason,
         error => panic!("{error:?}"),
     }
@@ -79,7 +79,7 @@ async fn dns_rebinding_to_the_metadata_service_is_blocked() {
     assert!(end.is_ok());
     server.all_closed().await;
     assert_eq!(blocked(&upstream).await, BlockReason::Metadata { address: METADATA });
-    assert_eq!(lookups.load(Ordering::SeqCst), 2, "one question per connection: what is judged is what is dialled");
+    assert_eq!(lookups.load(Ordering::SeqCst), 2, "each connection must resolve the name exactly once");
     assert_eq!(node.metric(r#"flotilla_upstream_blocked_total{reason="metadata"}"#), 1);
     assert_eq!((server.log().len(), node.requests("refused")), (1, 1));
     refusals.assert_none();
@@ -100,7 +100,11 @@ async fn the_checked_address_is_the_one_that_is_dialled() {
     assert_eq!(lookups.load(Ordering::SeqCst), 1);
     server.all_closed().await;
     let kind = AddressKind::Private;
-    assert_eq!(blocked(&upstream).await, BlockReason::Address { address: PRIVATE, kind }, "bound anew");
+    assert_eq!(
+        blocked(&upstream).await,
+        BlockReason::Address { address: PRIVATE, kind },
+        "a name that now resolves to a private address must be blocked"
+    );
     assert!(read(upstream.blob(&name(), &digest(b"x"), 0).await.unwrap()).await.1.is_ok());
     assert_eq!(server.log().len(), 2);
     refusals.assert_none();
@@ -147,7 +151,7 @@ async fn a_redirect_or_realm_to_an_internal_address_must_be_listed() {
         make_remote(config, &registry);
         config.realm_allow.push(listed.clone());
     });
-    assert!(node.anonymous().head(&name(), &tag()).await.is_ok(), "a listed token service is the operator's word");
+    assert!(node.anonymous().head(&name(), &tag()).await.is_ok(), "a listed token service must be allowed");
 }
 
 #[tokio::test]

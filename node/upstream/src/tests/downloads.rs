@@ -82,7 +82,7 @@ async fn a_download_can_start_at_an_offset_even_without_range_support() {
         assert!(end.is_ok() && bytes == blob(LEN)[LEN / 2..]);
         assert_eq!(ranges(server)[0], Some(LEN / 2));
     }
-    assert_eq!(plain.log().len(), 2, "the cut one was resumed by skipping");
+    assert_eq!(plain.log().len(), 2, "the cut download must be resumed with one more request");
 }
 
 #[tokio::test]
@@ -123,7 +123,10 @@ async fn a_missing_content_length_is_requested_with_head() {
 
     let silent = Server::start(|_| Reply::ok(blob(LEN)).chunked()).await;
     let (_, _, end) = get(&silent, 0).await;
-    assert!(matches!(end, Err(UpstreamError::Mismatch { .. })), "it is counted, and is not the blob: {end:?}");
+    assert!(
+        matches!(end, Err(UpstreamError::Mismatch { .. })),
+        "a body of unknown length must be checked against the digest: {end:?}"
+    );
 }
 
 #[tokio::test]
@@ -180,7 +183,7 @@ async fn a_dropped_body_closes_its_connection_and_frees_its_slot() {
         let mut download = node.anonymous().blob(&name(), &digest(b"x"), 0).await.unwrap();
         assert_eq!(download.body.chunk().await.unwrap().unwrap().len(), 10);
         let more = tokio::time::timeout(Duration::from_millis(20), download.body.chunk()).await;
-        assert!(more.is_err(), "it stalls");
+        assert!(more.is_err(), "the body must stall");
         drop(download);
         server.all_closed().await;
     }

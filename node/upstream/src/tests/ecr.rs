@@ -104,7 +104,7 @@ async fn a_refused_password_is_renewed_once() {
     let server = registry(password, |_| false).await;
     let node = self::node(&server);
     assert!(self::upstream(&node).head(&name(), &tag()).await.is_err());
-    assert!(logins(&server).len() <= 2, "no loop");
+    assert!(logins(&server).len() <= 2, "a refused password must be renewed at most once");
 }
 
 #[tokio::test]

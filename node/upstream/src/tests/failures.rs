@@ -43,9 +43,9 @@ async fn a_429_reports_its_retry_after_and_pauses_requests_of_the_same_kind() {
         let UpstreamError::Throttled { retry_after: Some(wait), .. } = error else { panic!("{error:?}") };
         assert!(wait <= Duration::from_secs(170) && wait > Duration::from_secs(100), "{wait:?}");
     }
-    assert_eq!(server.log().len(), 1, "it was asked once and told us to wait");
+    assert_eq!(server.log().len(), 1, "no request may be sent during the pause");
     upstream.head(&name(), &tag()).await.unwrap();
-    assert_eq!(server.log().len(), 2, "HEAD is not what was throttled");
+    assert_eq!(server.log().len(), 2, "a pause of GET requests must not stop a HEAD");
 }
 
 #[tokio::test]
@@ -80,7 +80,7 @@ async fn a_missing_response_header_times_out_without_a_retry() {
     };
     let error = tokio::join!(upstream.head(&name, &tag), expire_timeout).0.unwrap_err();
     assert!(matches!(error, UpstreamError::Unavailable { source: HttpError::HeadTimeout { .. }, .. }), "{error:?}");
-    assert_eq!((server.log().len(), node.requests("timeout")), (1, 1), "it had its time and is not asked again");
+    assert_eq!((server.log().len(), node.requests("timeout")), (1, 1), "a request that timed out must not be repeated");
     server.all_closed().await;
 }
 
@@ -90,10 +90,14 @@ async fn repeated_failures_open_the_circuit() {
     let node = Node::new(&server);
     let upstream = node.anonymous();
     for _ in 0..5 {
-        assert!(!node.upstreams.circuit_open(HOST), "a call counts once, however often it is repeated");
+        assert!(!node.upstreams.circuit_open(HOST), "the retries of a call must count as one failure");
         let error = upstream.head(&name(), &tag()).await.unwrap_err();
         assert!(matches!(error, UpstreamError::Unavailable { .. }), "{error:?}");
-        assert_eq!(error.retry_after().is_some(), node.upstreams.circuit_open(HOST), "the wait that begins is told");
+        assert_eq!(
+            error.retry_after().is_some(),
+            node.upstreams.circuit_open(HOST),
+            "the error must carry a wait exactly when the circuit opens"
+        );
     }
     assert_eq!(server.log().len(), 13);
     // No more requests are sent from here on. Pause the clock, or the circuit could allow a trial request during the
@@ -108,7 +112,7 @@ async fn repeated_failures_open_the_circuit() {
             "{error:?}"
         );
     }
-    assert_eq!(server.log().len(), 13, "nothing was sent");
+    assert_eq!(server.log().len(), 13, "no request may be sent while the circuit is open");
 }
 
 #[tokio::test]

@@ -46,7 +46,7 @@ async fn manifest_requests_follow_the_distribution_spec() {
         assert!(request.header("user-agent").unwrap().starts_with("flotilla/"));
         assert_eq!(request.header("authorization"), None);
     }
-    assert_eq!(server.accepted(), 1, "one connection serves all");
+    assert_eq!(server.accepted(), 1, "all requests must share one connection");
     assert_eq!(node.bytes(), 2 * MANIFEST.len() as u64);
     assert_eq!(node.requests("200"), 3);
     assert_eq!(node.metric(r#"flotilla_upstream_ratelimit_remaining{upstream="registry.example"}"#), 76);

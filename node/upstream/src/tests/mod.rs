@@ -133,7 +133,7 @@ async fn read_with_stalls(
         match chunk {
             Ok(chunk) => all.extend_from_slice(&chunk),
             Err(error) => {
-                assert!(body.chunk().await.is_none(), "nothing follows an error");
+                assert!(body.chunk().await.is_none(), "a body must end after an error");
                 return (all, Err(error.0.downcast_ref::<crate::UpstreamError>().unwrap().clone()));
             }
         }

@@ -184,9 +184,9 @@ async fn a_proxy_error_names_the_proxy_but_not_its_password() {
         assert_eq!(matches!(source, HttpError::ProxyStatus { status: 407, .. }), refused, "{source:?}");
         let message = format!("{error:?} {source}");
         assert!(message.contains(&format!("127.0.0.1:{}", proxy.port)) && !message.contains("pr0xy@"), "{message}");
-        assert_eq!(node.requests("proxy"), 1, "it is not asked again");
+        assert_eq!(node.requests("proxy"), 1, "a proxy's failure must not be retried");
     }
-    assert_eq!(server.accepted(), 0, "nobody goes round the proxy");
+    assert_eq!(server.accepted(), 0, "no connection may bypass the proxy");
 }
 
 #[tokio::test]

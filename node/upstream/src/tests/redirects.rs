@@ -102,7 +102,7 @@ async fn a_redirect_loop_ends_after_ten_redirects() {
     let server = Server::start(|_| Reply::redirect("/again")).await;
     let error = Node::new(&server).anonymous().blob(&name(), &digest(b"x"), 0).await.err().unwrap();
     assert!(matches!(error, UpstreamError::Blocked { .. }), "{error}");
-    assert_eq!(server.log().len(), 11, "the request and ten redirects");
+    assert_eq!(server.log().len(), 11, "the client must follow exactly ten redirects");
 }
 
 #[tokio::test]

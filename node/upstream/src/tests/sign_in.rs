@@ -182,7 +182,7 @@ async fn oauth2_post_is_used_if_get_is_unsupported_or_for_a_refresh_token() {
     })
     .await;
     assert!(Node::new(&server).user("s3cret").manifest(&name(), &tag()).await.is_err());
-    assert_eq!(foreign.accepted(), 0, "the form holds the password");
+    assert_eq!(foreign.accepted(), 0, "the form with the password must not reach another host");
 }
 
 #[tokio::test]

@@ -30,7 +30,7 @@ async fn an_event_is_posted_with_its_signature_and_its_id() {
     let (seconds, code) = signature.strip_prefix("t=").unwrap().split_once(",v1=").unwrap();
     let age = node.host.clock.now().0 / 1000 - seconds.parse::<u64>().unwrap();
     assert!(age < 60 && code.len() == 64, "{signature}");
-    assert_eq!(server.accepted(), 1, "one connection for both");
+    assert_eq!(server.accepted(), 1, "both events must share one connection");
 }
 
 #[tokio::test]

@@ -126,7 +126,7 @@ impl StoppedNode {
                 let commands = entry.iter().map(|number| command(by, *number, op(*number))).collect();
                 let entry = CommandBatch { at: now(), commands }.encode().expect("an entry");
                 for reply in flotilla_state::apply(&mut overlay, &entry).expect("an entry that is applied") {
-                    reply.expect("what is not refused");
+                    reply.expect("the state must accept the command");
                 }
             }
             // Keep the applied index unchanged, so that the node has no log entries to replay at its next start.

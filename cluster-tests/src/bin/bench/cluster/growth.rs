@@ -37,7 +37,7 @@ pub fn tags(flotilla: &Path, effort: Effort, table: &mut Table) {
     let mut starts = Row::new(format!("start with {REPOSITORIES} repositories, tags in the state"), "s");
     let (mut made, mut smallest) = (0, String::new());
     for count in effort.tags {
-        assert!(cluster.node_mut(0).terminate().success(), "a clean end");
+        assert!(cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
         let begun = Instant::now();
         filling::tags(cluster.node(0).folder(), "docker-hub", REPOSITORY, "v1", made..*count);
         println!("{} tags more in {:.0} s", count - made, begun.elapsed().as_secs_f64());
@@ -49,7 +49,7 @@ pub fn tags(flotilla: &Path, effort: Effort, table: &mut Table) {
         let rate = load::requests(cluster.client(0).address(), "HEAD", &path, CONNECTIONS, duration);
         let name = format!("{count} tags");
         reads.figure(&name, rate.per_second, 0, String::new());
-        assert!(cluster.node_mut(0).terminate().success(), "a clean end");
+        assert!(cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
         let begun = Instant::now();
         cluster.restart(0);
         let started = begun.elapsed().as_secs_f64();

@@ -44,7 +44,7 @@ pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
             rates.entry(name).or_default().push(blob.len() as f64 / took / 1e9);
             costs.entry(name).or_default().push((cluster_cpu(&cluster) - before) / (blob.len() as f64 / GIB));
         }
-        assert_eq!(hub.blob_bytes_sent(blob.digest()), blob.len(), "upstream is no part of this");
+        assert_eq!(hub.blob_bytes_sent(blob.digest()), blob.len(), "the measured reads must not reach the upstream");
     }
     let mut row = Row::new("blob, 1 client".to_owned(), "GB/s");
     let mut cost = Row::new("processor time of all nodes for it".to_owned(), "s/GiB");

@@ -23,7 +23,7 @@ pub fn signed(flotilla: &Path, effort: Effort, table: &mut Table) {
     let root = Aws::root(&flotilla);
     let rules = root.ecr("DescribePullThroughCacheRules", &json!({}));
     let rules = rules["pullThroughCacheRules"].as_array().map_or(0, Vec::len);
-    assert!(rules > 0, "the rules that a new server has");
+    assert!(rules > 0, "a new server must have default rules");
     let head = load::request("HEAD", flotilla.client().address(), MANIFEST, None);
     let all = [(CALL, describe(&root)), (HEAD, head)];
     let all = all.map(|(name, request)| Workload { name, server: &flotilla, request });

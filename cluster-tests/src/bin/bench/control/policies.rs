@@ -85,7 +85,7 @@ fn create_user(server: &Flotilla, many_statements: bool, checks_address: bool) -
     if checks_address {
         everything["Condition"] = json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}});
     }
-    policies.last_mut().expect("one policy at least").push(everything);
+    policies.last_mut().expect("at least one policy").push(everything);
     for (at, statements) in policies.into_iter().enumerate() {
         let input = json!({"PolicyName": format!("p{at}"), "PolicyDocument": document(statements)});
         let arn = iam("CreatePolicy", &input)["Policy"]["Arn"].clone();

@@ -22,7 +22,7 @@ use crate::table::Table;
 
 /// The rule prefix and the name of a trusted built-in upstream host.
 pub const BUILT_IN: (&str, &str) = ("built-in", "registry-1.docker.io");
-/// The same for a host that the operator added, which must prove each blob by sending it.
+/// The same for an operator-added host.
 pub const ADDED: (&str, &str) = ("added", "registry.example");
 const ZONES: usize = 3;
 /// The number of owners that a cached blob has in each region.

@@ -36,7 +36,7 @@ fn prefilled_node(flotilla: &Path, fill: impl FnOnce(&Path)) -> (Upstream, Clust
     let (hub, mut cluster) = start_nodes(flotilla, &Image::oci(7, &[1000]), 1);
     let image = cluster.client(0).get(&format!("/v2/{REPOSITORY}/manifests/v1"));
     assert_eq!(image.status, 200, "{}", image.text());
-    assert!(cluster.node_mut(0).terminate().success(), "a clean end");
+    assert!(cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
     fill(cluster.node(0).folder());
     cluster.restart(0);
     (hub, cluster)

@@ -21,7 +21,7 @@ const COUNT_TIMEOUT: Duration = Duration::from_secs(600);
 pub fn with_blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
     let (_hub, mut cluster) = start_nodes(flotilla, &Image::oci(8, &[1000]), 1);
     cluster.aws(0).ecr("CreateRepository", &json!({"repositoryName": REPOSITORY}));
-    assert!(cluster.node_mut(0).terminate().success(), "a clean end");
+    assert!(cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
     let begun = Instant::now();
     filling::blobs(cluster.node(0).folder(), REPOSITORY, effort.stored_blobs);
     println!("{} blobs in {:.0} s", effort.stored_blobs, begun.elapsed().as_secs_f64());
@@ -35,7 +35,7 @@ pub fn with_blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
             // Each blob has one byte, so the stored bytes equal the number of blobs.
             held.is_some_and(|held| held >= effort.stored_blobs as f64)
         });
-        assert!(cluster.node_mut(0).terminate().success(), "a clean end");
+        assert!(cluster.node_mut(0).terminate().success(), "the node must stop cleanly");
     }
     let mut row = Row::new(format!("start with {} blobs", effort.stored_blobs), "s");
     row.figure("flotilla", median(&took), 2, String::new());

@@ -40,7 +40,7 @@ pub fn once(flotilla: &Path, _: Effort, table: &mut Table) {
     let took = begun.elapsed().as_secs_f64();
     let (crossed, sent) = (cluster.crossed_bytes() - crossed, hub.blob_bytes_sent(layer.digest()));
     assert_eq!(sent, layer.len(), "upstream sends each byte once");
-    assert!(crossed < 2 * layer.len(), "the link carried {crossed} B: once is enough for both nodes behind it");
+    assert!(crossed < 2 * layer.len(), "the layer must cross the link once for both nodes, but {crossed} B crossed");
     let case = format!("a cold blob of {} MiB, {CLIENTS} clients in both regions at once", LAYER_BYTES >> 20);
     let mut row = Row::new(case, "× its length");
     row.figure(UPSTREAM, sent as f64 / layer.len() as f64, 2, String::new());
