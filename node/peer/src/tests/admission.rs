@@ -121,7 +121,8 @@ async fn addresses_are_tried_in_order_until_one_answers() {
     let world = World::new();
     let (one, two) = (world.node(1), world.node(2));
     let real = two.quic.addresses()[0].to_string();
-    world.members.edit(two.id, |known| known.addresses = vec!["no-such-host.invalid:1".into(), real]);
+    // A name with an empty label fails without a request to a name server.
+    world.members.edit(two.id, |known| known.addresses = vec!["no..such.host:1".into(), real]);
     assert_eq!(one.say(&two, "found").await.unwrap(), "1 to 2: found");
 }
 

@@ -45,7 +45,7 @@ async fn a_joining_node_with_the_right_fingerprint_is_answered() {
     let (handler, one) = node_with_handler(&world);
     let authority = one.quic.identity().fingerprint();
     assert_eq!(authority, world.authority.fingerprint());
-    let seeds = [vec!["no-such-host.invalid:1".to_owned()], addresses(&one)].concat();
+    let seeds = [vec!["no..such.host:1".to_owned()], addresses(&one)].concat();
     let key = NodeKey::generate().unwrap();
     let answer = join(&world.host, &seeds, authority, &key, Bytes::from_static(b"n4")).await.unwrap();
     assert_eq!(answer, "welcome n4");

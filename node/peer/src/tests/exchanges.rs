@@ -53,7 +53,7 @@ async fn a_connectivity_check_reports_the_node_and_mtu_or_the_failure() {
     let mute = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let silent = one.quic.check(&mute.local_addr().unwrap().to_string()).await.unwrap_err();
     assert!(matches!(silent, CheckError::Silent(_)), "{silent}");
-    let nowhere = one.quic.check("no-such-host.invalid:1").await.unwrap_err();
+    let nowhere = one.quic.check("no..such.host:1").await.unwrap_err();
     assert!(matches!(nowhere, CheckError::Resolve(_)), "{nowhere}");
     world.members.edit(two.id, |known| known.gone = Some(Departure::Removed));
     let gone = one.quic.check(&two.quic.addresses()[0].to_string()).await.unwrap_err();
