@@ -64,7 +64,7 @@ pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
     let access = &node.services.access;
     let set = async {
         let permit = access.allow(&caller, Action("ecr:PutAccountSetting"), &Resource::Registry).await?;
-        node.admin.cluster.put_setting(permit, "PULL_THROUGH_IMPORT_PERMISSION", "RULE").await
+        node.admin.account.put_setting(permit, "PULL_THROUGH_IMPORT_PERMISSION", "RULE").await
     };
     match set.await {
         Ok(()) => Ok(write_private(node.host, &mark, "set\n")?),
@@ -76,7 +76,7 @@ pub async fn import_by_rule(node: &LocalNode<'_>) -> Result<(), DevError> {
 }
 
 fn root(node: &LocalNode<'_>) -> Caller {
-    Caller::internal(PrincipalArn::root(&node.admin.cluster.account_id()), RequestId(node.host.entropy.u128()))
+    Caller::internal(PrincipalArn::root(&node.admin.account.account_id()), RequestId(node.host.entropy.u128()))
 }
 
 async fn create(node: &LocalNode<'_>, prefix: &str, upstream_host: &str) -> Result<(), ServiceError> {
