@@ -180,10 +180,12 @@ impl ClusterMap {
     /// Three nodes are chosen from `region`, or from the whole cluster if `region` is `None`. If there are fewer than
     /// three to choose from, only one node votes.
     pub fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
-        let Some(rings) = self.current() else { return Owners::default() };
-        let ring = region.map_or(&rings.cluster, |region| rings.ring(region));
-        let members = if ring.members().len() < LEASE_MEMBERS { 1 } else { LEASE_MEMBERS };
-        ring.candidates(key, members)
+        self.current().map_or_else(Owners::default, |rings| rings.lease_members(key, region))
+    }
+
+    /// Returns the cluster-wide lease members for `key` in each epoch that is still in use.
+    pub fn lease_members_by_epoch(&self, key: RingKey) -> impl Iterator<Item = Owners> + '_ {
+        self.epochs.iter().map(move |rings| rings.lease_members(key, None))
     }
 
     /// Returns the fraction of the region's keys for which `node` is the first owner on the ring.
@@ -203,6 +205,11 @@ impl ClusterMap {
 }
 
 impl EpochRings {
+    fn lease_members(&self, key: RingKey, region: Option<&str>) -> Owners {
+        let ring = region.map_or(&self.cluster, |region| self.ring(region));
+        ring.candidates(key, if ring.members().len() < LEASE_MEMBERS { 1 } else { LEASE_MEMBERS })
+    }
+
     fn node(&self, id: NodeId) -> Option<&RingNode> {
         let at = self.nodes.binary_search_by_key(&id, |node| node.id).ok()?;
         self.nodes.get(at)

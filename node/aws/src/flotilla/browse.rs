@@ -39,7 +39,7 @@ shapes! {
         labels: BTreeMap<String, String>,
         /// Whether a list above was cut short because it is very long.
         truncated: bool,
-        + /// The platform in the image's configuration, such as `linux/arm64/v8`. Absent for the same reasons as labels.
+        + /// The platform in the image's configuration, such as `linux/arm64/v8`. Absent in the same cases as labels.
         platform: String,
         + /// The message of the block or scan gate that refuses pulls of this image.
         refusal: String,

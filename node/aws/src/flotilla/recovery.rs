@@ -149,8 +149,8 @@ shapes! {
         /// node. This is dangerous: if two nodes are promoted, the cluster splits in two.
         force: bool,
         /// Whether to wait until the lost nodes have stopped accepting changes by themselves. They stop when their
-        /// recovery lease expires, which may take more than a minute. Without this, an operator must
-        /// confirm that the lost nodes are switched off.
+        /// recovery lease expires, which may take more than a minute. Without this, an operator must confirm that the
+        /// lost nodes are switched off.
         #[serde(skip_serializing_if = "std::ops::Not::not")]
         by_lease: bool,
     }

@@ -68,7 +68,7 @@ shapes! {
         isolated: bool,
         /// The cluster's epoch, which increases each time a surviving node takes over the cluster with `PromoteNode`.
         cluster_epoch: u64,
-        /// The version of the replicated state's format that is in use. All nodes support it.
+        /// The cluster's level. All nodes support it.
         level: u64,
         ring_epoch: u64,
         /// The versions (epochs) of the hash ring that are not settled yet, newest first. A version is settled once

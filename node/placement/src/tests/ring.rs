@@ -56,7 +56,7 @@ proptest! {
         for key in keys(50).map(|key| RingKey(key.0 ^ start)) {
             let owners = map.owners(REGION, key, copies);
             let distinct: BTreeSet<NodeId> = owners.iter().collect();
-            prop_assert_eq!(distinct.len(), copies.min(nodes.len()), "each copy must have its own owner, as far as there are nodes");
+            prop_assert_eq!(distinct.len(), copies.min(nodes.len()), "the owners must be distinct nodes");
             prop_assert_eq!(owners.len(), map.copies(REGION, copies));
             let used: BTreeSet<&str> = owners.iter().map(|owner| zone_of(&nodes, owner)).collect();
             prop_assert_eq!(used.len(), zones.len().min(owners.len()));
