@@ -16,7 +16,7 @@ use flotilla_state::{ApplyError, Cluster, Command, CommandBatch, Op, Overlay, Re
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, timeout},
+    time::{sleep, timeout},
 };
 
 use crate::{flaw::Flaw, network::Network, rng::SeededRng, tags::TagChecker};
@@ -60,8 +60,6 @@ struct Log {
     hashes: BTreeMap<u64, StateHash>,
     /// A cache of the membership and rings, by the index at which they changed.
     clusters: BTreeMap<u64, Arc<Cluster>>,
-    /// When each ring epoch was first applied.
-    rings: BTreeMap<u64, Instant>,
     /// A description of a state hash mismatch, if one was found.
     diverged: Option<String>,
 }
@@ -112,11 +110,6 @@ impl FakeRaft {
 
     pub fn len(&self) -> u64 {
         self.log().entries.len() as u64
-    }
-
-    /// Returns how long ago the first node replaced the ring of `epoch`; zero if none has.
-    pub fn ring_replaced_for(&self, epoch: u64) -> Duration {
-        self.log().rings.get(&(epoch + 1)).map_or(Duration::ZERO, Instant::elapsed)
     }
 
     pub fn is_empty(&self) -> bool {
@@ -320,7 +313,6 @@ impl FakeRaft {
         let after = before.after(LogIndex(index), changes).expect("a store in memory");
         if cluster_changed {
             self.log().clusters.insert(index, Arc::clone(&after.cluster));
-            self.log().rings.entry(after.cluster.map.epoch()).or_insert_with(Instant::now);
         }
         Some(after)
     }

@@ -8,7 +8,7 @@ use flotilla_transfer::{LeaseGuard, LeaseKey};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::time::sleep;
 
-use crate::{node::Process, trace::Trace, world::RING_CHANGE_INTERVAL};
+use crate::{node::Process, trace::Trace};
 
 /// Tracks all leases that the test tasks hold. Clones share the state.
 #[derive(Clone, Default)]
@@ -44,18 +44,11 @@ impl LeaseChecker {
     /// Spawns a task on `node` that claims `key` and holds the lease for `hold`.
     pub fn claim_and_hold(&self, node: NodeId, process: &Process, key: LeaseKey, hold: Duration, trace: Trace) {
         let (checker, lease) = (self.clone(), Arc::clone(process.transfer.lease()));
-        let (view, raft) = (process.replica.view.clone(), process.consensus.raft.clone());
         process.tasks.spawn("locker", async move {
             let Ok(guard) = lease.claim(&key).await else { return };
             let guard: Arc<dyn LeaseGuard> = Arc::from(guard);
             let governed = guard.has_majority();
             trace.note(format_args!("{node} holds {key}, governed: {governed}"));
-            // Skip the check if this node's ring is outdated. Two nodes that both missed a ring change can grant a
-            // lease that the new ring's nodes never learn about. That costs a second fetch and is accepted
-            // (`docs/design/accepted-races.md`).
-            if raft.ring_replaced_for(view.load().cluster.map.epoch()) > RING_CHANGE_INTERVAL {
-                return sleep(hold).await;
-            }
             checker.record_grant(node, &key, &guard);
             sleep(hold).await;
             // Check again at the end, as a real holder does before it commits its work.

@@ -6,6 +6,7 @@ pub(crate) mod have;
 pub(crate) mod holder_hints;
 pub(crate) mod lease;
 pub(crate) mod lease_table;
+mod lease_votes;
 pub(crate) mod protocol;
 pub(crate) mod relay;
 pub(crate) mod remove;
@@ -128,15 +129,15 @@ impl ClusterHandle {
     pub(crate) async fn watch_ring(self) {
         let mut view = self.view.clone();
         let drain = self.host.tasks.drain();
-        let mut epoch = view.load().cluster.map.epoch();
+        let mut epochs: Vec<u64> = view.load().cluster.map.epochs().collect();
         loop {
-            let moved = view.wait_until(|view| view.cluster.map.epoch() != epoch);
+            let moved = view.wait_until(|view| !view.cluster.map.epochs().eq(epochs.iter().copied()));
             let moved = tokio::select! {
                 () = drain.begun() => return,
                 moved = moved => moved,
             };
             let Some(view) = moved else { return };
-            epoch = view.cluster.map.epoch();
+            epochs = view.cluster.map.epochs().collect();
             self.lease_table().observe(&view.cluster.map, Instant::now());
         }
     }

@@ -25,8 +25,8 @@ use tokio::{
 
 use super::{
     ClusterHandle, ShutdownGuard,
-    protocol::{Claim, ClaimAnswer, ClaimId, ClaimRequest, Release, ReleaseRequest},
-    ring_key,
+    lease_votes::{Electorate, RoundResult, majority_of},
+    protocol::{Claim, ClaimId, ClaimRequest, Release, ReleaseRequest},
 };
 use crate::{
     HeldBy, Lease, LeaseGuard, LeaseKey,
@@ -54,23 +54,6 @@ pub(crate) struct MajorityLease {
     metrics: Metrics,
 }
 
-/// The result of asking each member once.
-#[derive(Debug)]
-enum RoundResult {
-    Granted {
-        sent: Instant,
-        last_holder: Option<NodeId>,
-    },
-    /// This competing claim has won: it has a majority, or neither claim has one and its id is lower.
-    HeldBy(ClaimId),
-    Split,
-    /// A member knows this newer ring epoch. The ring chooses the members, so the votes collected so far do not count.
-    Stale(u64),
-    IdExpired,
-    /// Fewer than a majority of the members answered.
-    NoQuorum,
-}
-
 impl MajorityLease {
     pub(crate) fn new(cluster: ClusterHandle, metrics: Metrics) -> Self {
         let boot = cluster.host.entropy.u64();
@@ -89,8 +72,9 @@ impl MajorityLease {
         let started = Instant::now();
         let mut attempt = ClaimAttempt::new(&self.cluster, key, self.new_claim_id());
         loop {
+            let sent = Instant::now();
             match attempt.round(false).await {
-                RoundResult::Granted { sent, last_holder } => {
+                RoundResult::Granted { last_holder } => {
                     self.metrics.record_lease(LeaseResult::Granted);
                     return Ok(Box::new(attempt.into_guard(Some(sent), last_holder, self.metrics.clone())));
                 }
@@ -98,13 +82,19 @@ impl MajorityLease {
                     self.metrics.record_lease(LeaseResult::HeldByOther);
                     return Err(HeldBy(fill_id.node));
                 }
-                round @ (RoundResult::NoQuorum | RoundResult::Split | RoundResult::Stale(_))
+                round @ (RoundResult::Unconfirmed { .. }
+                | RoundResult::NoQuorum
+                | RoundResult::Split
+                | RoundResult::Stale(_))
                     if attempt.should_give_up(&round, started) =>
                 {
                     self.metrics.record_lease(LeaseResult::Ungoverned);
                     self.metrics.ungoverned.inc();
                     tracing::warn!(%key, "no majority granted the lease, continuing without one");
-                    return Ok(Box::new(attempt.into_guard(None, None, self.metrics.clone())));
+                    // The claim keeps the votes that it has, so the nodes that reach these members still share one fetch.
+                    let last_holder =
+                        if let RoundResult::Unconfirmed { last_holder } = round { last_holder } else { None };
+                    return Ok(Box::new(attempt.into_guard(None, last_holder, self.metrics.clone())));
                 }
                 RoundResult::Stale(epoch) => attempt.catch_up(epoch).await,
                 RoundResult::IdExpired => {
@@ -113,7 +103,10 @@ impl MajorityLease {
                 }
                 // Wait and try again. `HeldBy` gets here only if the holder is this node itself. It has released its
                 // earlier lease, but the members do not know that yet.
-                RoundResult::HeldBy(_) | RoundResult::Split | RoundResult::NoQuorum => attempt.back_off().await,
+                RoundResult::HeldBy(_)
+                | RoundResult::Unconfirmed { .. }
+                | RoundResult::Split
+                | RoundResult::NoQuorum => attempt.back_off().await,
             }
         }
     }
@@ -148,11 +141,11 @@ impl ClaimAttempt {
         }
     }
 
-    fn members(&self) -> (u64, Vec<NodeId>) {
-        let nodes = self.cluster.nodes();
-        let members = nodes.map.lease_members(ring_key(&self.key), None).as_slice().to_vec();
-        let members = if members.is_empty() { vec![self.cluster.node] } else { members };
-        (nodes.map.epoch(), members)
+    fn electorate(&self) -> Electorate {
+        let (nodes, now) = (self.cluster.nodes(), Instant::now());
+        let mut table = self.cluster.lease_table();
+        table.observe(&nodes.map, now);
+        table.electorate(&self.key, now)
     }
 
     /// Returns how long to wait for the answers of `members`.
@@ -169,90 +162,55 @@ impl ClaimAttempt {
     ///
     /// Cancel safe: votes that were already granted are released when `self` is dropped.
     async fn round(&mut self, renew: bool) -> RoundResult {
-        let (epoch, members) = self.members();
-        for member in &members {
+        let mut electorate = self.electorate();
+        if renew {
+            // The former members have confirmed this lease already, and never return to their old ring.
+            electorate.former.clear();
+        }
+        for member in &electorate.members {
             if !self.contacted.contains(member) {
                 self.contacted.push(*member);
             }
         }
-        let request = ClaimRequest { key: self.key.clone(), epoch, fill_id: self.fill_id, renew };
-        let sent = Instant::now();
-        if members == [self.cluster.node] {
-            let answer = self.cluster.claim_locally(&request);
-            return self.tally(sent, renew, 1, &[answer]);
-        }
-        let response_timeout = self.response_timeout(&members);
+        let request = ClaimRequest { key: self.key.clone(), epoch: electorate.epoch, fill_id: self.fill_id, renew };
+        let nodes = electorate.nodes();
+        let response_timeout = self.response_timeout(&nodes);
         let (cluster, request) = (&self.cluster, &request);
-        let mut answers: FuturesUnordered<_> = members
+        let mut answers: FuturesUnordered<_> = nodes
             .iter()
             .map(|member| async move {
                 if *member == cluster.node {
-                    return Some(cluster.claim_locally(request));
+                    return Some((*member, cluster.claim_locally(request)));
                 }
                 // Ask even a node that is suspected to be down, since the suspicion may be wrong. If it is down, the
                 // others can form a majority without waiting for it.
                 let answer = timeout(response_timeout, cluster.peers.call::<Claim>(*member, request)).await;
-                answer.ok()?.ok().map(|answer| answer.head)
+                answer.ok()?.ok().map(|answer| (*member, answer.head))
             })
             .collect();
-        let mut received = Vec::with_capacity(members.len());
+        let mut received = Vec::with_capacity(nodes.len());
         while let Some(answer) = answers.next().await {
             received.extend(answer);
-            if !matches!(self.tally(sent, renew, members.len(), &received), RoundResult::Split | RoundResult::NoQuorum)
-            {
+            if electorate.tally(request, &received).is_final() {
                 break;
             }
         }
-        drop(answers);
-        self.tally(sent, renew, members.len(), &received)
-    }
-
-    /// Counts the votes of one round.
-    ///
-    /// One `IdExpired` fails a new claim. A renewal ignores it, because that member may just have missed an earlier
-    /// renewal.
-    fn tally(&self, sent: Instant, renew: bool, members: usize, received: &[ClaimAnswer]) -> RoundResult {
-        let majority = members / 2 + 1;
-        let mut granted = 0;
-        let mut last_holder = None;
-        let mut running: Vec<(ClaimId, usize)> = Vec::new();
-        for answer in received {
-            match answer {
-                ClaimAnswer::Stale { epoch } => return RoundResult::Stale(*epoch),
-                ClaimAnswer::IdExpired if renew => {}
-                ClaimAnswer::IdExpired => return RoundResult::IdExpired,
-                ClaimAnswer::Ok { last_holder: last } => {
-                    granted += 1;
-                    last_holder = last_holder.or(*last);
-                }
-                ClaimAnswer::HeldBy { fill_id } => match running.iter_mut().find(|(known, _)| known == fill_id) {
-                    Some((_, count)) => *count += 1,
-                    None => running.push((*fill_id, 1)),
-                },
-                ClaimAnswer::Behind | ClaimAnswer::NotMember | ClaimAnswer::WarmingUp | ClaimAnswer::Full => {}
-            }
-        }
-        if granted >= majority {
-            return RoundResult::Granted { sent, last_holder };
-        }
-        let wins = |fill_id: &ClaimId| !renew && *fill_id < self.fill_id;
-        let holder = running.iter().find(|(fill_id, count)| *count >= majority || wins(fill_id));
-        match holder {
-            Some((fill_id, _)) => RoundResult::HeldBy(*fill_id),
-            None if received.len() >= majority => RoundResult::Split,
-            None => RoundResult::NoQuorum,
-        }
+        electorate.tally(request, &received)
     }
 
     /// Returns whether to go ahead without the lease, because the reachable members are no majority or the claim has
     /// taken too long. For example, members keep refusing while their ring epoch differs from this node's.
     fn should_give_up(&self, round: &RoundResult, started: Instant) -> bool {
-        let (_, members) = self.members();
-        let suspects = members.iter().filter(|member| self.cluster.is_suspect(**member)).count();
-        let enough = if members.len() < 3 { 1 } else { 2 };
-        let waited = started.elapsed();
-        let is_cut_off = matches!(round, RoundResult::NoQuorum) && suspects >= enough;
-        (is_cut_off && waited >= self.response_timeout(&members)) || waited >= CLAIM_TIMEOUT
+        let (electorate, waited) = (self.electorate(), started.elapsed());
+        let (members, is_suspect) = (&electorate.members, |node| self.cluster.is_suspect(node));
+        let is_cut_off = match round {
+            RoundResult::NoQuorum => {
+                members.iter().filter(|node| is_suspect(**node)).count() >= majority_of(members.len())
+            }
+            RoundResult::Unconfirmed { .. } => electorate.has_former_majority(is_suspect),
+            _ => false,
+        };
+        (is_cut_off && waited >= self.response_timeout(members)) || waited >= CLAIM_TIMEOUT
     }
 
     async fn catch_up(&self, epoch: u64) {
@@ -390,7 +348,8 @@ async fn renew_loop(
         if !state.is_valid() {
             break;
         }
-        next_round = Instant::now() + RENEW_EVERY;
+        let sent = Instant::now();
+        next_round = sent + RENEW_EVERY;
         let renew = !state.ungoverned.load(Ordering::Acquire);
         let round = tokio::select! {
             biased;
@@ -400,7 +359,7 @@ async fn renew_loop(
         match round {
             // Extend the lease only if it is still valid. If it expired while the votes were being collected, it is
             // lost: an expired claim must never become valid again.
-            RoundResult::Granted { sent, .. } if state.is_valid() => {
+            RoundResult::Granted { .. } if state.is_valid() => {
                 state.extend(sent);
                 state.ungoverned.store(false, Ordering::Release);
             }
@@ -411,7 +370,11 @@ async fn renew_loop(
                 attempt.catch_up(epoch).await;
                 next_round = Instant::now();
             }
-            RoundResult::HeldBy(_) | RoundResult::IdExpired | RoundResult::Split | RoundResult::NoQuorum => {}
+            RoundResult::HeldBy(_)
+            | RoundResult::IdExpired
+            | RoundResult::Unconfirmed { .. }
+            | RoundResult::Split
+            | RoundResult::NoQuorum => {}
         }
     }
     state.lost.store(true, Ordering::Release);

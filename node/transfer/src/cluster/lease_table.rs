@@ -18,6 +18,7 @@ use flotilla_placement::ClusterMap;
 use tokio::time::Instant;
 
 use super::{
+    lease_votes::{Electorate, FormerMembers, majority_of},
     protocol::{ClaimAnswer, ClaimId, ClaimRequest, ReleaseRequest},
     ring_key,
 };
@@ -44,7 +45,7 @@ pub(crate) struct LeaseTable {
     started: Instant,
     map: ClusterMap,
     /// Recent cluster maps, each with the time at which it was replaced. They show whether this node has only just
-    /// become a member for a key, and must warm up.
+    /// become a member for a key, and which rings have only just ceased to count.
     previous_maps: VecDeque<(ClusterMap, Instant)>,
     slots: HashMap<LeaseKey, Slot>,
     sweep_at: usize,
@@ -132,12 +133,33 @@ impl LeaseTable {
     /// Updates the ring. For keys of which this node becomes a member, [`WARM_UP`] starts with this call, so call it
     /// soon after the ring changes.
     pub(crate) fn observe(&mut self, map: &ClusterMap, now: Instant) {
-        if map.epoch() == self.map.epoch() {
+        if map.epochs().eq(self.map.epochs()) {
             return;
         }
         let former = std::mem::replace(&mut self.map, map.clone());
         self.previous_maps.push_back((former, now));
-        self.previous_maps.retain(|(_, replaced)| now.saturating_duration_since(*replaced) < WARM_UP);
+        self.previous_maps.retain(|(_, replaced)| is_recent(*replaced, now));
+    }
+
+    /// Returns the nodes that decide a claim on `key`. Before the cluster is founded, that is only this node.
+    pub(super) fn electorate(&self, key: &LeaseKey, now: Instant) -> Electorate {
+        let members = self.map.lease_members(ring_key(key), None).as_slice().to_vec();
+        let is_present = |node: &NodeId| self.map.nodes().binary_search_by_key(node, |node| node.id).is_ok();
+        let recent = self.previous_maps.iter().filter(|(_, replaced)| is_recent(*replaced, now)).map(|(map, _)| map);
+        let former = recent
+            .chain([&self.map])
+            .flat_map(|map| map.lease_members_by_epoch(ring_key(key)))
+            .filter(|former| former.as_slice() != members)
+            .map(|former| FormerMembers {
+                present: former.iter().filter(is_present).collect(),
+                majority: majority_of(former.len()),
+            })
+            .collect();
+        Electorate {
+            epoch: self.map.epoch(),
+            members: if members.is_empty() { vec![self.me] } else { members },
+            former,
+        }
     }
 
     pub(crate) fn claim(&mut self, claim: &ClaimRequest, now: Instant) -> ClaimAnswer {
@@ -149,7 +171,7 @@ impl LeaseTable {
             return ClaimAnswer::Behind;
         }
         if !is_member(&self.map, self.me, &claim.key) {
-            return ClaimAnswer::NotMember;
+            return self.answer_as_former_member(claim, now);
         }
         let is_warming_up = !claim.renew && self.rules.warm_up && self.is_warming_up(&claim.key, now);
         if let Some(slot) = self.slots.get_mut(&claim.key) {
@@ -189,8 +211,16 @@ impl LeaseTable {
         }
     }
 
+    /// Answers `NotMember` only if no vote that this node gave under an earlier ring can still be valid.
+    fn answer_as_former_member(&self, claim: &ClaimRequest, now: Instant) -> ClaimAnswer {
+        match self.slots.get(&claim.key).and_then(|slot| slot.held) {
+            Some((fill_id, expires)) if expires > now && fill_id != claim.fill_id => ClaimAnswer::HeldBy { fill_id },
+            _ if self.rules.warm_up && is_recent(self.started, now) => ClaimAnswer::WarmingUp,
+            _ => ClaimAnswer::NotMember,
+        }
+    }
+
     fn is_warming_up(&self, key: &LeaseKey, now: Instant) -> bool {
-        let is_recent = |since: Instant| now.saturating_duration_since(since) < WARM_UP;
         // A restarted node has forgotten its votes, so it waits for them to expire. The only node of a cluster need
         // not: its old leases belonged to its own previous process.
         let alone = self.map.nodes().len() <= 1;
@@ -198,8 +228,8 @@ impl LeaseTable {
         // A ring change requires the same wait if the earlier members could have granted a lease without this node:
         // either it was not a member, or there were enough others to form a majority.
         let is_new = |map: &ClusterMap| !is_member(map, self.me, key) || count(map) > count(&self.map);
-        let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced) && is_new(map));
-        became || (is_recent(self.started) && !alone)
+        let became = self.previous_maps.iter().any(|(map, replaced)| is_recent(*replaced, now) && is_new(map));
+        became || (is_recent(self.started, now) && !alone)
     }
 
     fn slot(&mut self, key: &LeaseKey, now: Instant) -> Option<&mut Slot> {
@@ -224,4 +254,8 @@ impl LeaseTable {
 fn is_member(map: &ClusterMap, node: NodeId, key: &LeaseKey) -> bool {
     let members = map.lease_members(ring_key(key), None);
     members.is_empty() || members.contains(node)
+}
+
+fn is_recent(since: Instant, now: Instant) -> bool {
+    now.saturating_duration_since(since) < WARM_UP
 }

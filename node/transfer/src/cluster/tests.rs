@@ -1,3 +1,4 @@
 mod frames;
 mod members;
 mod simulation;
+mod votes;

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-const OK: ClaimAnswer = ClaimAnswer::Ok { last_holder: None };
+pub(super) const OK: ClaimAnswer = ClaimAnswer::Ok { last_holder: None };
 
 pub(super) fn map(epoch: u64, ids: &[u64]) -> ClusterMap {
     let node =
@@ -26,11 +26,11 @@ fn key() -> LeaseKey {
     LeaseKey::Fill(Digest::Sha256([7; 32]))
 }
 
-fn claim_id(node: u64, counter: u64) -> ClaimId {
+pub(super) fn claim_id(node: u64, counter: u64) -> ClaimId {
     ClaimId { priority: counter, node: NodeId(node), boot: 1, counter }
 }
 
-fn claim(fill_id: ClaimId) -> ClaimRequest {
+pub(super) fn claim(fill_id: ClaimId) -> ClaimRequest {
     ClaimRequest { key: key(), epoch: 1, fill_id, renew: false }
 }
 
@@ -136,6 +136,18 @@ async fn a_new_member_warms_up_and_refuses_claims_of_other_epochs() {
     assert_eq!(member.claim(&claim(1, claim_id(2, 1)), now), ClaimAnswer::Stale { epoch: 2 });
     assert_eq!(member.claim(&claim(2, claim_id(2, 1)), now), ClaimAnswer::WarmingUp);
     assert_eq!(member.claim(&claim(2, claim_id(2, 1)), now + WARM_UP), OK);
+}
+
+#[tokio::test]
+async fn a_former_member_confirms_a_claim_only_after_its_own_vote_has_expired() {
+    let (mut member, now) = warmed_up_table();
+    assert_eq!(member.claim(&claim(claim_id(2, 1)), now), OK);
+    member.observe(&map(2, &[2, 3, 4]), now);
+    let rival = ClaimRequest { epoch: 2, ..claim(claim_id(4, 2)) };
+    assert_eq!(member.claim(&rival, now), ClaimAnswer::HeldBy { fill_id: claim_id(2, 1) });
+    assert_eq!(member.claim(&rival, now + LEASE_TTL), ClaimAnswer::NotMember);
+    let mut restarted = LeaseTable::new(NodeId(1), now, map(2, &[2, 3, 4]));
+    assert_eq!(restarted.claim(&rival, now), ClaimAnswer::WarmingUp);
 }
 
 #[tokio::test]
