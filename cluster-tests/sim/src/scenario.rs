@@ -340,10 +340,7 @@ impl World {
                 self.trace.note("upstream cuts bodies");
                 upstream.set_cut_rate(0.05);
             }
-            // Skip this fault in runs with disk faults. A node may keep the start of a wrong blob, which costs a later
-            // pull one attempt (`docs/known-limits.md`). The check of invariant 4 could not distinguish that from disk
-            // damage that reaches a client.
-            4 if !self.env.scrubs => {
+            4 => {
                 self.trace.note("upstream sends wrong bytes");
                 upstream.set_corruption_rate(0.5);
             }

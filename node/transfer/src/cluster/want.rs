@@ -188,6 +188,11 @@ impl PeerBody {
         Self { check: Some(check), ..self }
     }
 
+    /// Returns the hashes of the blob's pieces, which only a node with the complete blob sends.
+    pub(crate) fn verifier(&self) -> Option<&PieceVerifier> {
+        self.check.as_ref()
+    }
+
     /// Returns the next frame.
     ///
     /// # Errors

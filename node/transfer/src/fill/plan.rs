@@ -66,6 +66,8 @@ pub(crate) struct Facts {
     pub is_streaming: bool,
     pub has_lease: bool,
     pub origins: Origins,
+    /// Whether the next origin has recently sent wrong bytes, which other nodes may still have in their partial files.
+    pub has_origin_erred: bool,
     /// The possible region heads that come before this node, best first.
     pub heads: Vec<NodeId>,
     /// A node of this region that was recently seen with the complete blob.

@@ -3,6 +3,7 @@
 mod claim;
 mod decide;
 mod read_source;
+mod resumed_file;
 mod sources;
 mod speed_test;
 
@@ -275,7 +276,14 @@ impl<'a> FillTask<'a> {
 
     /// Opens the partial file for writing. Returns `None` if the blob is already complete.
     async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
-        match self.core.blobs.begin(&self.fill.digest, len).await {
+        let begun = match self.core.blobs.begin(&self.fill.digest, len).await {
+            Ok(writer) if !self.plan.is_proof() && self.is_known_wrong(&writer).await => {
+                writer.discard().await;
+                self.core.blobs.begin(&self.fill.digest, len).await
+            }
+            begun => begun,
+        };
+        match begun {
             Ok(writer) if writer.resume_at() > 0 && self.plan.is_proof() => {
                 writer.abandon().await;
                 Err(FillError::PassThrough(PassThroughReason::Unproven))

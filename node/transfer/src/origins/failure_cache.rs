@@ -56,6 +56,11 @@ impl FailureCache {
         Some(TransferError::Upstream(Arc::new(UpstreamError::Throttled { host: host.clone(), retry_after })))
     }
 
+    /// Returns whether `origin` has recently sent wrong bytes for the blob.
+    pub(crate) fn has_mismatch(&self, digest: &Digest, origin: &Origin) -> bool {
+        self.mismatches.get(&(*digest, origin.clone())).is_some()
+    }
+
     /// Caches `error`, so that a request that would probably fail again is not repeated. The kind of error decides how
     /// long it is cached.
     ///

@@ -187,7 +187,7 @@ impl From<BlobChunk> for Bytes {
 /// If the stream starts in the middle of a piece, that first piece cannot be verified here. Only the final check of the
 /// blob's digest covers it.
 pub struct PieceVerifier {
-    hashes: Arc<[Hash]>,
+    pub(in crate::blob) hashes: Arc<[Hash]>,
     hasher: Option<PieceHasher>,
     offset: u64,
     len: u64,

@@ -79,9 +79,10 @@ impl Fetcher {
     }
 
     fn choose_under_lease(&mut self, history: &History, facts: &Facts) -> Action {
+        let trusts_parts = !history.has_refetched && !facts.has_origin_erred;
         while !self.copies.is_empty() {
             let KnownCopy { source, prefix } = self.copies.remove(0);
-            let is_useful = prefix.is_none_or(|prefix| prefix > facts.offset && !history.has_refetched);
+            let is_useful = prefix.is_none_or(|prefix| prefix > facts.offset && trusts_parts);
             if is_useful && !history.corrupt.contains(&source) {
                 return Action::Read(Read::copy(source));
             }

@@ -277,6 +277,13 @@ fn a_fetcher_asks_the_upstream_last_and_only_under_the_lease() {
             vec![start(), (Claimed(GRANTED, vec![part(HEAD, 50), part(OTHER, 100)]), copy(OTHER)), (Cut, upstream())],
         ),
         (
+            "no part is copied after wrong bytes from the origin",
+            vec![
+                start(),
+                (Claimed(GRANTED, vec![part(OTHER, 100)]).with(|facts| facts.has_origin_erred = true), upstream()),
+            ],
+        ),
+        (
             "the last holder is sought twice",
             vec![
                 start(),

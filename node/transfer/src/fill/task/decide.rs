@@ -9,7 +9,7 @@ use crate::{
     TransferError,
     cluster::want::PeerDownloadError,
     fill::{
-        plan::{Action, Event, Facts, GiveUp, Note},
+        plan::{Action, Event, Facts, GiveUp, Note, Origins},
         source::{Interruption, Read, Source, SourceFailure},
         urgency::Urgency,
     },
@@ -19,11 +19,12 @@ use crate::{
 impl FillTask<'_> {
     /// Asks the plan what follows `event`. The partial file has `offset` bytes.
     pub(super) fn decide(&mut self, event: Event, offset: u64) -> Action {
-        let (cluster, fill) = (&self.core.cluster, self.fill);
+        let (cluster, failures, fill) = (&self.core.cluster, &self.core.failures, self.fill);
         if let Event::Interrupted(read, reason) = &event {
             tracing::debug!(digest = %fill.digest, source = ?read.source, ?reason, "a read ended early");
             self.record_origin_failures(read, reason);
         }
+        let origins = fill.peek_origins(failures);
         let facts = Facts {
             age: self.began.elapsed(),
             offset,
@@ -31,7 +32,8 @@ impl FillTask<'_> {
             is_background: fill.urgency() == Urgency::Nobody,
             is_streaming: fill.is_streaming(),
             has_lease: self.has_lease(),
-            origins: fill.peek_origins(&self.core.failures),
+            has_origin_erred: matches!(&origins, Origins::Next(next) if failures.has_mismatch(&fill.digest, next)),
+            origins,
             heads: cluster.candidates(&fill.digest).into_iter().take_while(|node| *node != cluster.node).collect(),
             hint: cluster.hint_in_region(&fill.digest),
             health: cluster.health.load(),
