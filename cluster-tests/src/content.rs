@@ -185,7 +185,14 @@ fn head(key: u64) -> [u8; 16] {
 
 fn pool() -> &'static [u8] {
     static POOL: OnceLock<Vec<u8>> = OnceLock::new();
-    POOL.get_or_init(|| (0..POOL_BYTES / 8).flat_map(|i| mix(i).to_le_bytes()).collect())
+    POOL.get_or_init(|| {
+        // Each test process builds the pool, and in a debug build `flat_map` would take several times as long.
+        let mut pool = vec![0; POOL_BYTES as usize];
+        for (word, number) in pool.as_chunks_mut().0.iter_mut().zip(0..) {
+            *word = mix(number).to_le_bytes();
+        }
+        pool
+    })
 }
 
 /// SplitMix64's finaliser: a bijection that scatters neighbouring numbers.

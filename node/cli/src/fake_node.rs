@@ -58,9 +58,13 @@ impl FakeNode {
 
     /// Like [`FakeNode::start`], but `script` computes each reply. Use this when the order of calls is not fixed.
     pub(crate) async fn answering(script: impl FnMut(&Call) -> Option<(u16, String)> + Send + 'static) -> Self {
+        Self::serve(Script { answer: Box::new(script), calls: Vec::new() }).await
+    }
+
+    async fn serve(script: Script) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
-        let script = Arc::new(Mutex::new(Script { answer: Box::new(script), calls: Vec::new() }));
+        let script = Arc::new(Mutex::new(script));
         let shared = script.clone();
         let server = tokio::spawn(async move {
             let mut connections = tokio::task::JoinSet::new();

@@ -381,8 +381,11 @@ impl File for Handle {
         let mut state = self.disk.lock();
         state.step()?;
         let file = &mut state.files[self.inode];
-        file.durable.clone_from(&file.data);
-        file.pending.clear();
+        // Copy only from the first change on, because a fill syncs its growing file many times.
+        let starts = file.pending.drain(..).map(|(Write::At(start, _) | Write::Len(start))| start);
+        let unchanged = starts.fold(file.durable.len(), usize::min);
+        file.durable.truncate(unchanged);
+        file.durable.extend_from_slice(&file.data[unchanged..]);
         Ok(())
     }
 }

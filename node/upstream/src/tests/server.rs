@@ -155,28 +155,27 @@ pub(super) struct Server {
     _tasks: JoinSet<()>,
 }
 
+type Script = Box<dyn Fn(&Request) -> Reply + Send + Sync>;
+
 impl Server {
     pub(super) async fn start(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> Self {
-        Self::start_on(Ipv4Addr::LOCALHOST.into(), None, script).await
+        Self::start_on(Ipv4Addr::LOCALHOST.into(), None, Box::new(script)).await
     }
 
     /// Starts the server with TLS. Also returns its PEM certificate, which is valid for `127.0.0.1` and [`NAME`].
     pub(super) async fn start_tls(script: impl Fn(&Request) -> Reply + Send + Sync + 'static) -> (Self, String) {
         let (tls, pem) = certificate();
-        (Self::start_on(Ipv4Addr::LOCALHOST.into(), Some(tls), script).await, pem)
+        (Self::start_on(Ipv4Addr::LOCALHOST.into(), Some(tls), Box::new(script)).await, pem)
     }
 
-    async fn start_on(
-        ip: IpAddr,
-        tls: Option<TlsAcceptor>,
-        script: impl Fn(&Request) -> Reply + Send + Sync + 'static,
-    ) -> Self {
+    /// Takes the script in a box, so that the server is not compiled once for each test.
+    async fn start_on(ip: IpAddr, tls: Option<TlsAcceptor>, script: Script) -> Self {
         let scheme = if tls.is_some() { "https" } else { "http" };
         let listener = TcpListener::bind((ip, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let (log, sent, accepted) = (Arc::default(), Arc::<AtomicU64>::default(), Arc::<AtomicU64>::default());
         let (opened, open) = watch::channel(0);
-        let serve = Arc::new(ConnectionHandler { script: Box::new(script), log: Arc::clone(&log), sent: sent.clone() });
+        let serve = Arc::new(ConnectionHandler { script, log: Arc::clone(&log), sent: sent.clone() });
         let mut tasks = JoinSet::new();
         let count = accepted.clone();
         tasks.spawn(async move {
@@ -241,7 +240,7 @@ impl Server {
 }
 
 struct ConnectionHandler {
-    script: Box<dyn Fn(&Request) -> Reply + Send + Sync>,
+    script: Script,
     log: Arc<watch::Sender<Vec<Request>>>,
     sent: Arc<AtomicU64>,
 }
