@@ -1,7 +1,7 @@
 use serde_json::json;
 
 use super::{
-    Fault, Shared, lock,
+    Fault, Shared,
     wire::{Answer, BodyMode, Head},
 };
 use crate::Content;
@@ -12,7 +12,7 @@ pub(super) fn decide(shared: &Shared, head: &Head) -> Option<Answer> {
     // Subscribe before looking up the fault. `heal` removes the faults and then notifies, so this order cannot miss the
     // notification.
     let healed = shared.healed.subscribe();
-    let fault = lock(&shared.faults).take(head);
+    let fault = shared.faults.lock().take(head);
     match fault {
         Some(Fault::HangUp) => None,
         Some(Fault::Status(status, headers)) => {
@@ -76,10 +76,10 @@ fn normal_answer(shared: &Shared, head: &Head, ranges: bool) -> Answer {
         return site.answer(*role, head);
     }
     if head.path == "/token" {
-        return lock(&shared.auth).token(head);
+        return shared.auth.lock().token(head);
     }
     if let Some(digest) = head.path.strip_prefix("/cdn/blobs/") {
-        let content = lock(&shared.store).cdn(digest);
+        let content = shared.store.lock().cdn(digest);
         return content.map_or_else(|| Answer::error(403, "DENIED"), |content| blob(head, content, ranges));
     }
     let Some(rest) = head.path.strip_prefix("/v2/") else {
@@ -87,10 +87,10 @@ fn normal_answer(shared: &Shared, head: &Head, ranges: bool) -> Answer {
     };
     let route = Route::parse(rest);
     let origin = head.header("host").unwrap_or_default();
-    if let Some(refusal) = lock(&shared.auth).refuse(head, route.repository(), origin) {
+    if let Some(refusal) = shared.auth.lock().refuse(head, route.repository(), origin) {
         return refusal;
     }
-    let store = lock(&shared.store);
+    let store = shared.store.lock();
     match route {
         Route::Ping => Answer::json(200, &json!({})),
         Route::Manifest(repository, reference) => {

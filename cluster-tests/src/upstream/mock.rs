@@ -8,13 +8,14 @@ mod tests;
 use std::{
     collections::HashMap,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
 };
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::{
-    Request, Shared, Upstream, lock,
+    Request, Shared, Upstream,
     profile::{Blobs, Forward, Profile, Referrers, SignIn},
     store::Store,
     wire::{Answer, Head},
@@ -133,13 +134,13 @@ impl Mock {
 
     /// Stores `image` with its blobs and child images in `repository`, and points `tag` at it.
     pub fn put(&self, repository: &str, tag: &str, image: &Image) {
-        let mut store = lock(&self.site.store);
+        let mut store = self.site.store.lock();
         store.put_image(repository, image);
         store.tag(repository, tag, image.digest());
     }
 
     pub fn put_blob(&self, repository: &str, content: &Content) {
-        lock(&self.site.store).put_blob(repository, content);
+        self.site.store.lock().put_blob(repository, content);
     }
 
     /// Stores a manifest that has a `subject`. If the profile lacks the referrers API, also updates the fallback tag,
@@ -157,8 +158,8 @@ impl Mock {
             "artifactType": manifest.get("artifactType").unwrap_or(&manifest["config"]["mediaType"]),
             "annotations": manifest.get("annotations").unwrap_or(&json!({})),
         });
-        lock(&self.site.store).put_image(repository, referrer);
-        lock(&self.site.referrers).entry((repository.to_owned(), subject.to_owned())).or_default().push(descriptor);
+        self.site.store.lock().put_image(repository, referrer);
+        self.site.referrers.lock().entry((repository.to_owned(), subject.to_owned())).or_default().push(descriptor);
         if self.profile().referrers != Referrers::Api {
             let index = Image::from_parts(OCI_INDEX, self.site.referrers_index(repository, subject), vec![], vec![]);
             self.put(repository, &subject.replace(':', "-"), &index);
@@ -167,7 +168,7 @@ impl Mock {
 
     /// Expires every token issued so far.
     pub fn expire_tokens(&self) {
-        lock(&self.site.tokens).expire();
+        self.site.tokens.lock().expire();
     }
 
     /// Stops all hosts of the registry.
@@ -228,7 +229,7 @@ impl Site {
     }
 
     fn exists(&self, repository: &str) -> bool {
-        lock(&self.store).has(repository)
+        self.store.lock().has(repository)
     }
 }
 

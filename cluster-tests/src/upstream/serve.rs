@@ -7,7 +7,7 @@ use tokio::{
 };
 
 use super::{
-    Request, Shared, answer, lock,
+    Request, Shared, answer,
     wire::{AfterResponse, Head},
 };
 
@@ -25,7 +25,7 @@ async fn connection(mut stream: TcpStream, shared: Arc<Shared>) {
     let _ = stream.set_nodelay(true);
     let mut buffer = Vec::new();
     while let Some(head) = Head::read(&mut stream, &mut buffer).await {
-        let entry = lock(&shared.record).begin(Request {
+        let entry = shared.record.lock().begin(Request {
             method: head.method.clone(),
             path: head.path.clone(),
             query: head.query.clone(),
@@ -34,8 +34,8 @@ async fn connection(mut stream: TcpStream, shared: Arc<Shared>) {
             sent_bytes: 0,
         });
         let Some(answer) = answer::decide(&shared, &head) else { return };
-        lock(&shared.record).set_status(entry, answer.status);
-        let sent = |entry, bytes| lock(&shared.record).add_sent_bytes(entry, bytes);
+        shared.record.lock().set_status(entry, answer.status);
+        let sent = |entry, bytes| shared.record.lock().add_sent_bytes(entry, bytes);
         match answer.write(&mut stream, &head.method, entry, sent).await {
             Ok(AfterResponse::KeepAlive) => {}
             Ok(AfterResponse::Close) => {

@@ -3,7 +3,7 @@ use std::{
     sync::Arc,
 };
 
-use super::{Shared, lock};
+use super::Shared;
 use crate::{Content, Image};
 
 #[derive(Default)]
@@ -84,7 +84,7 @@ impl Store {
     /// If redirects are enabled, copies the blob to the CDN upstream and returns its URL there.
     pub(super) fn redirect(&self, content: &Content) -> Option<String> {
         let redirect = self.redirect.as_ref()?;
-        lock(&redirect.to.store).cdn.insert(content.digest().to_owned(), content.clone());
+        redirect.to.store.lock().cdn.insert(content.digest().to_owned(), content.clone());
         Some(format!("{}/cdn/blobs/{}?signature=for-this-address-only", redirect.url, content.digest()))
     }
 }

@@ -1,5 +1,5 @@
 use std::{
-    sync::{Arc, Mutex, OnceLock, atomic::AtomicBool},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -7,6 +7,7 @@ use flotilla_base::{NodeId, OpId, causes};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::Publisher;
 use flotilla_state::Op;
+use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 

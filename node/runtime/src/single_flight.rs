@@ -1,6 +1,6 @@
 use std::{collections::HashMap, hash::Hash, sync::Arc};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Deduplicates concurrent work by key. The first caller becomes the leader and does the work, and later callers follow
@@ -27,13 +27,9 @@ pub struct Lead<K: Eq + Hash + Clone, T> {
     table: Table<K, T>,
 }
 
-fn lock<K, T>(table: &Table<K, T>) -> MutexGuard<'_, HashMap<K, watch::Receiver<Option<T>>>> {
-    table.lock()
-}
-
 impl<K: Eq + Hash + Clone, T> SingleFlight<K, T> {
     pub fn claim(&self, key: K) -> Flight<K, T> {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         if let Some(flight) = table.get(&key) {
             return Flight::Follow(flight.clone());
         }
@@ -44,12 +40,12 @@ impl<K: Eq + Hash + Clone, T> SingleFlight<K, T> {
 
     /// Follows the work in progress for `key`, if there is any. Never makes the caller the leader.
     pub fn follow(&self, key: &K) -> Option<watch::Receiver<Option<T>>> {
-        lock(&self.0).get(key).cloned()
+        self.0.lock().get(key).cloned()
     }
 
     /// Returns the number of keys with work in progress.
     pub fn len(&self) -> usize {
-        lock(&self.0).len()
+        self.0.lock().len()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -85,7 +81,7 @@ impl<K, T> Clone for SingleFlight<K, T> {
 
 impl<K: Eq + Hash + Clone, T> Drop for Lead<K, T> {
     fn drop(&mut self) {
-        lock(&self.table).remove(&self.key);
+        self.table.lock().remove(&self.key);
     }
 }
 

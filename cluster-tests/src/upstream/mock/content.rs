@@ -7,7 +7,7 @@ use crate::{
     Content,
     image::OCI_INDEX,
     upstream::{
-        answer, lock,
+        answer,
         profile::{BlobHead, Blobs, DigestHeader, Referrers, Tags},
         wire::{Answer, Head},
     },
@@ -45,7 +45,7 @@ impl Site {
     }
 
     fn manifest(&self, head: &Head, repository: &str, reference: &str) -> Answer {
-        let Some((media_type, content)) = lock(&self.store).manifest(repository, reference) else {
+        let Some((media_type, content)) = self.store.lock().manifest(repository, reference) else {
             return Answer::error(404, "MANIFEST_UNKNOWN");
         };
         let mut answer = Answer::new(200, content.clone()).with("Content-Type", media_type);
@@ -58,7 +58,7 @@ impl Site {
             answer = answer.with("Docker-Content-Digest", content.digest());
         }
         if self.profile.rate_limit_headers {
-            let mut gets = lock(&self.manifest_gets);
+            let mut gets = self.manifest_gets.lock();
             *gets += u64::from(head.method == "GET");
             answer = answer
                 .with("ratelimit-limit", &format!("{RATE_LIMIT};w=21600"))
@@ -72,7 +72,7 @@ impl Site {
         if let (BlobHead::Unauthorized, Some(tokens)) = (manner, self.profile.tokens()) {
             return unauthorized(&self.challenge(tokens, head, Some(repository)));
         }
-        let Some(content) = lock(&self.store).blob(repository, digest) else {
+        let Some(content) = self.store.lock().blob(repository, digest) else {
             return Answer::error(404, "BLOB_UNKNOWN");
         };
         let (status, origin) = match (self.profile.blobs, manner) {
@@ -80,7 +80,7 @@ impl Site {
             (Blobs::Storage(status), _) => (status, self.url(Role::Storage)),
             (Blobs::Relative, _) => (302, String::new()),
         };
-        lock(&self.signed).insert(digest.to_owned(), content);
+        self.signed.lock().insert(digest.to_owned(), content);
         redirect(status, &format!("{origin}{SIGNED_PATH}{digest}?{SIGNATURE}"))
     }
 
@@ -90,7 +90,7 @@ impl Site {
             return Answer::new(400, Content::from_bytes("<Error><Code>InvalidArgument</Code></Error>"));
         }
         let refuses_method = head.method == "HEAD" && self.profile.blob_head == BlobHead::SignedForGet;
-        let content = lock(&self.signed).get(digest).cloned();
+        let content = self.signed.lock().get(digest).cloned();
         let Some(content) = content.filter(|_| head.query == SIGNATURE && !refuses_method) else {
             return Answer::new(403, Content::from_bytes("<Error><Code>AccessDenied</Code></Error>"));
         };
@@ -108,7 +108,7 @@ impl Site {
             Tags::AtMost100 => asked.unwrap_or(100).min(100),
             Tags::OnRequest | Tags::LinkLacksFirstPart | Tags::LinkIsInternal => asked.unwrap_or(usize::MAX),
         };
-        let mut tags = lock(&self.store).tags(repository).unwrap_or_default();
+        let mut tags = self.store.lock().tags(repository).unwrap_or_default();
         let cursor = |tag: &str| if style == Tags::Ecr { hex::encode(tag) } else { tag.to_owned() };
         if style == Tags::Ecr {
             tags.reverse();
@@ -148,7 +148,7 @@ impl Site {
     }
 
     pub(super) fn referrers_index(&self, repository: &str, subject: &str) -> Content {
-        let manifests = lock(&self.referrers).get(&(repository.to_owned(), subject.to_owned())).cloned();
+        let manifests = self.referrers.lock().get(&(repository.to_owned(), subject.to_owned())).cloned();
         let index = json!({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": manifests.unwrap_or_default()});
         Content::from_bytes(index.to_string())
     }

@@ -10,7 +10,6 @@ use serde_json::json;
 
 use super::{Site, parameters};
 use crate::upstream::{
-    lock,
     profile::{Access, SignIn, Tokens, Unknown},
     wire::{Answer, Head},
 };
@@ -57,7 +56,7 @@ impl Site {
     pub(super) fn owns(&self, authorization: &str) -> bool {
         self.is_login(authorization)
             || self.is_signed_for_ecr(authorization)
-            || lock(&self.tokens).0.contains_key(authorization)
+            || self.tokens.lock().0.contains_key(authorization)
     }
 
     fn may_read(&self, repository: &str, has_login: bool) -> bool {
@@ -117,7 +116,7 @@ impl Site {
                 actions.split(',').map(|action| (repository.to_owned(), action.to_owned()))
             })
             .collect();
-        let mut issued = lock(&self.tokens);
+        let mut issued = self.tokens.lock();
         let token = format!("token-of-{}-{}", self.profile.name, issued.0.len());
         issued.0.insert(format!("Bearer {token}"), Grant { allowed, is_expired: false });
         let mut reply = json!({});
@@ -153,7 +152,7 @@ impl Site {
             return None;
         }
         let challenge = self.challenge(tokens, head, repository);
-        let issued = lock(&self.tokens);
+        let issued = self.tokens.lock();
         let Some(grant) = presented.and_then(|value| issued.0.get(value)) else {
             return Some(unauthorized(&challenge));
         };

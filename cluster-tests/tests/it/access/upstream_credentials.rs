@@ -106,7 +106,9 @@ fn upstream_credentials_work_and_never_reach_logs_metrics_or_disk() {
 fn the_leak_check_detects_a_planted_secret() {
     let (_hub, flotilla) = start(Auth::None, &Image::oci(302, &[10]));
     fs::write(flotilla.folder().join("leak"), BASE64_STANDARD.encode("user:a-secret-that-leaked")).unwrap();
-    let searched = std::panic::catch_unwind(|| assert_secret_not_leaked(&flotilla, "a-secret-that-leaked"));
+    let searched = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+        assert_secret_not_leaked(&flotilla, "a-secret-that-leaked");
+    }));
     assert!(searched.is_err());
 }
 

@@ -10,7 +10,7 @@ use std::{fmt, fs, io, os::unix::fs::MetadataExt, path::Path, sync::Arc, time::D
 use flotilla_base::{ByteLen, ClusterId, Timestamp, causes, text};
 use flotilla_peer::{ServerAuthority, ServerCertificate};
 use flotilla_runtime::{Host, Published, Publisher};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustls::{
     ServerConfig,
     crypto::aws_lc_rs,
@@ -111,7 +111,7 @@ impl Certificates {
         let wanted = config.clone();
         let (seen, pair) = host.blocking.run(move || (stamps(&wanted), pair(&wanted))).await;
         let pair = pair?;
-        *lock(files) = WatchedFiles { config: config.clone(), seen };
+        *files.lock() = WatchedFiles { config: config.clone(), seen };
         self.publisher.publish(pair);
         Ok(())
     }
@@ -134,14 +134,14 @@ impl Certificates {
 
     async fn reload_if_changed(&self, host: &Host) {
         let Some(files) = &self.files else { return };
-        let current = lock(files).clone();
+        let current = files.lock().clone();
         let (now, current) = host.blocking.run(move || (stamps(&current.config), current)).await;
         if now == current.seen {
             return;
         }
         if let Err(error) = self.reload_files(&current.config, files, host).await {
             tracing::warn!(error = causes(&error), "the new certificate cannot be used; still serving the old one");
-            lock(files).seen = now;
+            files.lock().seen = now;
         }
     }
 
@@ -153,10 +153,6 @@ impl Certificates {
         }
         tracing::info!(ends_unix_seconds = ends, "serving a TLS certificate");
     }
-}
-
-fn lock(files: &Mutex<WatchedFiles>) -> MutexGuard<'_, WatchedFiles> {
-    files.lock()
 }
 
 struct CertResolver(Published<CertifiedKey>);
@@ -245,7 +241,7 @@ mod tests {
         let ((files, first), host) = (certificate(dir.path(), "a"), Host::system());
         let (certificates, _acceptor) = Certificates::read(&TlsConfig::Files(files.clone())).unwrap();
         let serving = || certificates.serving.load().cert[0].to_vec();
-        let seen = || lock(certificates.files.as_ref().unwrap()).seen;
+        let seen = || certificates.files.as_ref().unwrap().lock().seen;
         let (other, second) = certificate(dir.path(), "b");
         fs::rename(&other.cert_file, &files.cert_file).unwrap();
         let before = seen();

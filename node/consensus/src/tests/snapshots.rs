@@ -305,7 +305,7 @@ async fn a_snapshot_whose_view_keeps_expiring_is_written_with_applying_paused() 
     let machine = machine_with_small_log();
     let consensus = machine.founded().await;
     let state = std::sync::Arc::downgrade(&consensus.state);
-    machine.stores.expire_views_while(move || state.upgrade().is_some_and(|state| state.applied.try_lock().is_ok()));
+    machine.stores.expire_views_while(move || state.upgrade().is_some_and(|state| state.applied.try_lock().is_some()));
     for n in 0..20 {
         create(&consensus, &format!("r{n}")).await.unwrap();
     }

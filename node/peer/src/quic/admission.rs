@@ -8,10 +8,7 @@ use quinn::Connection;
 use rustls_pki_types::CertificateDer;
 use tokio::time::{Instant, timeout};
 
-use super::{
-    serve::CLOSE_REDIAL,
-    shared::{QuicShared, lock},
-};
+use super::{serve::CLOSE_REDIAL, shared::QuicShared};
 use crate::{
     PeerRefusal, ProvenIdentity,
     identity::{UnverifiedCertificate, VerifiedCertificate},
@@ -105,7 +102,7 @@ impl QuicShared {
 
     fn may_refresh(&self) -> bool {
         let now = Instant::now();
-        let mut last = lock(&self.last_refresh);
+        let mut last = self.last_refresh.lock();
         let may = last.is_none_or(|last| now.duration_since(last) >= MIN_REFRESH_INTERVAL);
         if may {
             *last = Some(now);

@@ -6,14 +6,13 @@
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv6Addr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 
 use flotilla_runtime::TtlCache;
+use parking_lot::Mutex;
 use tokio::time::Instant;
-
-use super::shared::lock;
 
 /// Once this many handshakes are unfinished, a new sender must first prove that its address is not forged.
 const MAX_UNVALIDATED: usize = 64;
@@ -78,7 +77,7 @@ pub(super) struct HalfOpen {
 
 impl Drop for HalfOpen {
     fn drop(&mut self) {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         open.all -= 1;
         if let Some(own) = open.by_address.get_mut(&self.from) {
             *own -= 1;
@@ -121,7 +120,7 @@ impl HandshakeLimiter {
             true if self.members.get(&from).is_some() => MAX_HALF_OPEN,
             true => MAX_HALF_OPEN - RESERVED_FOR_MEMBERS,
         };
-        let mut open = lock(&self.half_open);
+        let mut open = self.half_open.lock();
         let own = open.by_address.get(&from).copied().unwrap_or_default();
         if open.all >= limit || own >= MAX_PER_ADDRESS || !self.take_token((from, validated)) {
             return reject();

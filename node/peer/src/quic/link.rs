@@ -2,20 +2,18 @@
 //! dial continues even if the request that triggered it is cancelled. A connection that is no longer used
 //! is closed, and the next request dials again.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::Backoff;
+use parking_lot::Mutex;
 use quinn::{Connection, ConnectionError, VarInt};
 use tokio::{sync::watch, time::Instant};
 
 use super::{
     dial,
     serve::{CLOSE_REDIAL, CLOSE_REPLACED},
-    shared::{QuicShared, lock},
+    shared::QuicShared,
 };
 use crate::{Class, PeerError, PeerRefusal, identity::VerifiedCertificate, metrics::Direction};
 
@@ -44,7 +42,7 @@ pub(super) struct RunningExchange(Arc<Link>);
 
 impl Drop for RunningExchange {
     fn drop(&mut self) {
-        let mut usage = lock(&self.0.usage);
+        let mut usage = self.0.usage.lock();
         usage.running_exchanges -= 1;
         usage.last_ended = Instant::now();
     }
@@ -71,7 +69,7 @@ impl Link {
 
     /// Counts an exchange as running. Call this before [`Link::connection`].
     pub(super) fn begin_exchange(self: &Arc<Self>) -> RunningExchange {
-        lock(&self.usage).running_exchanges += 1;
+        self.usage.lock().running_exchanges += 1;
         RunningExchange(self.clone())
     }
 
@@ -79,7 +77,7 @@ impl Link {
     pub(super) fn close_if_unused_for(&self, span: Duration) {
         // The lock is held while closing. An exchange that begins now therefore either prevents the close, or finds the
         // connection closed and dials again.
-        let usage = lock(&self.usage);
+        let usage = self.usage.lock();
         if usage.running_exchanges == 0
             && usage.last_ended.elapsed() >= span
             && let Some((connection, _)) = self.open()

@@ -11,7 +11,7 @@ use super::{
     body::{BODY_IDLE_TIMEOUT, BodyError, FORWARDED_IDLE_TIMEOUT, SendHalf, receive},
     config::ConnectionLimits,
     frame::{self, FrameError},
-    shared::{QuicShared, lock},
+    shared::QuicShared,
 };
 use crate::{Class, Fault, FaultKind, Peer, Request, identity::VerifiedCertificate, metrics::Direction};
 
@@ -48,7 +48,7 @@ pub(super) async fn serve(
     connection.set_send_window(u64::from(limits.connection_window));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(limits.max_streams));
     let incoming = Arc::new(IncomingConnection { connection: connection.clone(), proof });
-    let before = lock(&shared.incoming).insert((peer.node, peer.class), incoming.clone());
+    let before = shared.incoming.lock().insert((peer.node, peer.class), incoming.clone());
     if let Some(before) = before {
         before.connection.close(CLOSE_REPLACED, b"a newer connection took its place");
     }
@@ -73,7 +73,7 @@ pub(super) async fn serve(
     };
     open.dec();
     tracing::debug!(peer = %peer.node, class = peer.class.label(), reason = %ended, "connection from a node ended");
-    let mut served = lock(&shared.incoming);
+    let mut served = shared.incoming.lock();
     if served.get(&(peer.node, peer.class)).is_some_and(|now| now.connection.stable_id() == connection.stable_id()) {
         served.remove(&(peer.node, peer.class));
     }

@@ -6,7 +6,7 @@ use std::{
 use flotilla_base::{BootId, NodeId};
 use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use quinn::{
     ClientConfig, Endpoint, ServerConfig, TransportConfig,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
@@ -104,11 +104,6 @@ fn client(tls: Arc<QuicClientConfig>, transport: Arc<TransportConfig>) -> Client
     config
 }
 
-/// Locks a mutex for a single map operation. Never hold the guard across an await.
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock()
-}
-
 impl QuicShared {
     pub(super) fn new(parts: QuicParts, endpoints: Vec<Endpoint>) -> Result<Self, BindError> {
         let QuicParts { host, config, identity, boot, level, metrics } = parts;
@@ -136,12 +131,12 @@ impl QuicShared {
     }
 
     pub(super) fn credentials(&self) -> Arc<TlsCredentials> {
-        lock(&self.credentials).clone()
+        self.credentials.lock().clone()
     }
 
     pub(super) fn set_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
         let new = TlsCredentials::new(&self.host, &self.config, &self.metrics, identity)?;
-        *lock(&self.credentials) = Arc::new(new);
+        *self.credentials.lock() = Arc::new(new);
         if self.router.get().is_some() {
             self.start_accepting();
         }
@@ -156,15 +151,15 @@ impl QuicShared {
     }
 
     pub(super) fn link(&self, node: NodeId, class: Class) -> Arc<Link> {
-        lock(&self.links).entry((node, class)).or_insert_with(|| Arc::new(Link::new(node, class))).clone()
+        self.links.lock().entry((node, class)).or_insert_with(|| Arc::new(Link::new(node, class))).clone()
     }
 
     pub(super) fn links(&self) -> Vec<Arc<Link>> {
-        lock(&self.links).values().cloned().collect()
+        self.links.lock().values().cloned().collect()
     }
 
     pub(super) fn drop_link(&self, link: &Link) {
-        lock(&self.links).remove(&(link.node, link.class));
+        self.links.lock().remove(&(link.node, link.class));
     }
 }
 
@@ -175,12 +170,12 @@ pub(super) struct DisconnectNotifier(Mutex<Option<mpsc::Sender<NodeId>>>);
 impl DisconnectNotifier {
     pub(super) fn subscribe(&self) -> Option<mpsc::Receiver<NodeId>> {
         let (tx, rx) = mpsc::channel(MAX_QUEUED_DISCONNECTS);
-        *lock(&self.0) = Some(tx);
+        *self.0.lock() = Some(tx);
         Some(rx)
     }
 
     pub(super) fn notify(&self, node: NodeId) {
-        if let Some(tx) = &*lock(&self.0) {
+        if let Some(tx) = &*self.0.lock() {
             let _ = tx.try_send(node);
         }
     }

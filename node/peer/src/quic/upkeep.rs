@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::shared::{QuicShared, lock};
+use super::shared::QuicShared;
 use crate::{Class, detector::FULL_MESH_MAX_NODES};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ fn recheck(shared: &QuicShared) {
             shared.drop_link(link);
         }
     }
-    let incoming: Vec<_> = lock(&shared.incoming).values().cloned().collect();
+    let incoming: Vec<_> = shared.incoming.lock().values().cloned().collect();
     for incoming in incoming {
         shared.recheck_admission(&incoming.connection, &incoming.proof);
     }

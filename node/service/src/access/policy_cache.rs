@@ -176,11 +176,11 @@ impl PolicySnapshot {
         name: &str,
         make: impl FnOnce() -> Option<IamIdentity>,
     ) -> Option<Arc<IamIdentity>> {
-        if let Some(known) = lock(members).get(name) {
+        if let Some(known) = members.lock().get(name) {
             return Some(known.clone());
         }
         let member = Arc::new(make()?);
-        lock(members).insert(name.to_owned(), member.clone());
+        members.lock().insert(name.to_owned(), member.clone());
         Some(member)
     }
 }

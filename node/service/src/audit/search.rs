@@ -12,7 +12,7 @@ use flotilla_runtime::{ByteStream, RotatingLogSnapshot};
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-use super::{Audit, AuditOutcome, AuditRecord, lock};
+use super::{Audit, AuditOutcome, AuditRecord};
 use crate::{Permit, ServiceError};
 
 /// Maximum size of another node's response. A thousand lines need far less.
@@ -145,7 +145,7 @@ impl Audit {
         self.flush().await;
         let Some(logs) = self.logs.clone() else { return Ok(Matches::new()) };
         let search = move || {
-            let read = lock(&logs).lines_to_read()?;
+            let read = logs.lock().lines_to_read()?;
             let found = RefCell::new(Matches::new());
             read.iter().try_for_each(|lines| search(lines, &query, &found))?;
             Ok(found.into_inner())

@@ -112,7 +112,7 @@ fn a_large_step_must_be_alone_in_its_entry() {
 
 #[test]
 fn an_undecodable_entry_or_one_of_an_unknown_version_stops_the_node() {
-    let store = flotilla_base::store::InMemoryStore::default();
+    let store = InMemoryStore::default();
     let mut overlay = Overlay::over(&store).unwrap();
     assert!(matches!(apply(&mut overlay, &[2, 0, 0]), Err(ApplyError::Unknown(2))));
     for bytes in [&[][..], &[1], &[1, 0, 0, 0], &[1; 70_000]] {

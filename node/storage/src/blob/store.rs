@@ -364,7 +364,7 @@ impl Inner {
 
     /// Takes the lock that guards the files of all blobs whose hash begins with `byte`. Those blobs share one folder.
     pub(super) fn lock_stripe_for_byte(&self, byte: u8) -> MutexGuard<'_, ()> {
-        lock(&self.stripes[usize::from(byte) % STRIPES])
+        self.stripes[usize::from(byte) % STRIPES].lock()
     }
 
     /// Returns the seconds since the store was opened, starting at 1.

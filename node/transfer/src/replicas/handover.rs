@@ -84,7 +84,7 @@ impl Serve<Verify> for Transfer {
         let _permit = blobs.unless_hung(verifier.reads.acquire()).await.map_err(|error| Fault::failed(&error))?;
         // A node that asks again is about to give up a copy later than it planned, or another copy. It gets a new
         // check.
-        let is_first_request = |told: Arc<Mutex<BTreeSet<_>>>| told.lock().is_ok_and(|mut told| told.insert(from.node));
+        let is_first_request = |told: Arc<Mutex<BTreeSet<_>>>| told.lock().insert(from.node);
         if verifier.verified.get(&request).is_some_and(is_first_request) {
             return self.holds(digest).await.map(Answer::head).map_err(|error| Fault::failed(&error));
         }

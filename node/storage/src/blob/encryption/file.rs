@@ -174,9 +174,9 @@ impl EncryptedFile {
             return Ok(Some(count));
         }
         let tail = match self.tail.try_read() {
-            Ok(tail) => tail,
-            Err(_) if may_wait => self.tail.read(),
-            Err(_) => return Ok(None),
+            Some(tail) => tail,
+            None if may_wait => self.tail.read(),
+            None => return Ok(None),
         };
         // The writer may have filled and written the frame since the length was read.
         let (offset, len) = (offset + in_full_frames as u64, self.len.load(Ordering::Acquire));

@@ -12,11 +12,12 @@
 //!
 //! Folders are not synced. If a power loss undoes an eviction, the blob is simply cached again.
 
-use std::{collections::HashSet, sync::MutexGuard, time::Duration};
+use std::{collections::HashSet, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
 use flotilla_runtime::DiskUsage;
+use parking_lot::MutexGuard;
 use tokio::time::Instant;
 
 use super::lru::{LruClass, Shortfall, Victim};

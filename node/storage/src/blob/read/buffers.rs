@@ -152,7 +152,7 @@ impl BufferPool {
         Buffer { bytes, part: 0..len, pool: self.clone(), guard: None }
     }
 
-    fn idle(&self) -> std::sync<'_, Vec<Vec<u8>>> {
+    fn idle(&self) -> parking_lot::MutexGuard<'_, Vec<Vec<u8>>> {
         self.0.idle.lock()
     }
 }

@@ -1,13 +1,11 @@
 //! Commits an upload as a complete blob. The steps are the same as for a fill (see `blob/store.rs`): sync the piece
 //! hashes and the data, rename both files, then sync the folder. Concurrent uploads of the same blob leave one copy.
 
-use std::{
-    sync::{Arc, Mutex},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use super::{
     super::{layout, store::Inner},
@@ -23,10 +23,6 @@ impl UploadReservation {
     pub(super) fn of(len: u64) -> Self {
         Self { reserved: len, written: len }
     }
-
-    pub(super) fn lock(room: &Mutex<Self>) -> MutexGuard<'_, Self> {
-        room.lock()
-    }
 }
 
 impl Inner {
@@ -40,7 +36,7 @@ impl Inner {
         received: u64,
         wanted: u64,
     ) -> Result<(), UploadError> {
-        let mut room = UploadReservation::lock(room);
+        let mut room = room.lock();
         let required = wanted.saturating_sub(room.reserved);
         {
             let mut space = self.space();
@@ -77,7 +73,7 @@ impl Inner {
 
     /// Releases an upload's reservation.
     pub(super) fn release_upload_reservation(&self, room: &Mutex<UploadReservation>) {
-        let room = std::mem::take(&mut *UploadReservation::lock(room));
+        let room = std::mem::take(&mut *room.lock());
         let mut space = self.space();
         space.reserved_bytes = space.reserved_bytes.saturating_sub(room.reserved);
         space.unwritten_bytes = space.unwritten_bytes.saturating_sub(room.reserved.saturating_sub(room.written));

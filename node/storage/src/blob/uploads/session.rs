@@ -243,7 +243,7 @@ impl Upload {
     async fn reserve(&mut self, more: u64) -> Result<(), UploadError> {
         let (taken, reservation) = (self.state.accepted_bytes, self.state.reservation.clone());
         let wanted = taken.saturating_add(more);
-        if wanted <= UploadReservation::lock(&reservation).reserved {
+        if wanted <= reservation.lock().reserved {
             return Ok(());
         }
         let inner = self.inner.clone();
