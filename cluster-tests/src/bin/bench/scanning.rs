@@ -45,7 +45,7 @@ impl Node {
 
     /// Starts a node whose database has `advisories`, and scans an image of [`packages`] on it.
     pub fn with(flotilla: &Path, advisories: &Advisories) -> Self {
-        let trivy = Trivy::find().expect("Trivy, which cluster-tests/run installs");
+        let trivy = Trivy::find().expect("Trivy, which cluster-tests/install-tools installs");
         let (hub, publisher) = (Upstream::start(), Upstream::start());
         publisher.put(DATABASE_NAME, "2", &advisories.artifact(20));
         let builder = Builder::new(flotilla, 1).upstream("registry-1.docker.io", &hub);

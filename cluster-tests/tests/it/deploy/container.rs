@@ -121,7 +121,7 @@ fn the_quick_start_of_the_trivy_variant_caches_and_scans_an_image_and_survives_a
 #[test]
 fn the_dockerfile_pins_the_versions_that_the_tests_use() {
     let read = |file: &str| fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(file)).unwrap();
-    let (dockerfile, installer) = (read("../deploy/container/Dockerfile"), read("run"));
+    let (dockerfile, installer) = (read("../deploy/container/Dockerfile"), read("install-tools"));
     assert!(dockerfile.contains(concat!("/rust:", env!("CARGO_PKG_RUST_VERSION"), "-")));
     let (_, trivy) = installer.split_once("trivy=").unwrap();
     let version: String = trivy.chars().take_while(|c| c.is_ascii_digit() || *c == '.').collect();
