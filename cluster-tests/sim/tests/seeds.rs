@@ -1,7 +1,7 @@
 //! Runs the simulator over many seeds. Each seed runs in its own process, because tokio's wake-up order depends on how
 //! many runtimes the process has created.
 //!
-//! To replay a seed, run `SEED=N cargo nextest run -p cluster-sim one`. Add `BUG=…` to inject a bug.
+//! To replay a seed, run `SEED=N cargo test --workspace --test seeds -- --ignored --exact one`. Add `BUG=…` to inject a bug.
 
 mod crowd;
 
@@ -32,11 +32,11 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> i
     isize::try_from(length).unwrap_or(-1)
 }
 
-/// Runs the seed in the `SEED` environment variable, and does nothing if it is unset. The other tests run this one in a
-/// child process.
+/// Runs the seed in the `SEED` environment variable. The other tests run this one in a child process.
 #[test]
+#[ignore = "needs SEED"]
 fn one() {
-    let Some(seed) = std::env::var("SEED").ok().and_then(|text| text.parse().ok()) else { return };
+    let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).expect("SEED must be a number");
     let result = match std::env::var("BUG").as_deref() {
         Err(_) => run::seed(seed),
         Ok("no-warming") => {
@@ -58,8 +58,10 @@ fn one() {
 }
 
 fn world(seed: u64, bug: Option<&str>) -> Output {
-    let mut command = Command::new(std::env::current_exe().expect("this program"));
-    command.args(["one", "--exact", "--nocapture", "--test-threads=1"]).env("SEED", seed.to_string());
+    // Simulated time does not depend on the CPU, so give way to the tests that run in real time.
+    let mut command = Command::new("nice");
+    command.args(["-n", "19"]).arg(std::env::current_exe().expect("this program"));
+    command.args(["one", "--exact", "--ignored", "--nocapture", "--test-threads=1"]).env("SEED", seed.to_string());
     command.env("RUST_BACKTRACE", "0");
     match bug {
         Some(bug) => command.env("BUG", bug),
