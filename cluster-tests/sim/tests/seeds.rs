@@ -111,6 +111,12 @@ eighths!(
     all_at_once_and_more = 7
 );
 
+/// In seed 1575 a node keeps the wrong start of a blob. In seed 1918 members of a lease miss a ring change.
+#[test]
+fn rare_races_pass() {
+    assert_seeds_pass([1_575, 1_918].into_iter());
+}
+
 // These seeds cover all kinds of faults equally. Network faults include cutting off a whole region.
 
 #[test]
