@@ -137,6 +137,10 @@ impl Drop for Observation {
         if fields.is_probe && status == 200 {
             return;
         }
+        // The client is not told the cause, and the access log may be switched off.
+        if status == 500 {
+            tracing::error!(request_id = %self.request, error = fields.error, "a request failed with an internal error");
+        }
         tracing::info!(
             target: "flotilla::access",
             request_id = %self.request,
