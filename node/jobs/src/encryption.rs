@@ -269,10 +269,10 @@ impl Conversion {
     /// part of the log still holds.
     async fn erase(&self, digest: &Digest) -> Result<bool, Box<dyn std::error::Error + Send + Sync>> {
         let is_locked = self.parts.blobs.locked_copy(digest).await.is_some();
-        let Ok(hidden) = self.parts.blobs.hide(digest).await else { return Ok(false) };
+        let grace = if is_locked { Duration::ZERO } else { ERASE_GRACE };
+        let Ok(hidden) = self.parts.blobs.hide(digest, grace).await else { return Ok(false) };
         let Some(hidden) = hidden else { return Ok(true) };
-        let is_old = self.parts.host.clock.now().since(hidden.used_at()) >= ERASE_GRACE;
-        if !(is_locked || is_old) || !self.parts.group.barrier().await || !self.parts.view.load().is_erased(digest) {
+        if !self.parts.group.barrier().await || !self.parts.view.load().is_erased(digest) {
             return Ok(false);
         }
         hidden.remove().await?;

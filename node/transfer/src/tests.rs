@@ -11,6 +11,7 @@ mod hanging_disk;
 mod holders;
 mod ranges;
 mod regions;
+mod removal;
 mod replicas;
 mod rollouts;
 mod untrusted_origins;

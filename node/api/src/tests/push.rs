@@ -469,7 +469,7 @@ async fn a_pushed_blob_is_released_once_it_is_recorded() {
     let digest = sha256(b"a layer").parse().unwrap();
     let released = async {
         // A blob cannot be hidden while it is held open.
-        while world.blobs.hide(&digest).await.is_err() {
+        while world.blobs.hide(&digest, Duration::ZERO).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };

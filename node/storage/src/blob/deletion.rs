@@ -2,12 +2,17 @@
 //! lookups do not find it and cannot come to rely on it. The caller then checks that deletion is safe, and either
 //! removes the files or makes the blob visible again.
 
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 
 use flotilla_base::Timestamp;
 use flotilla_oci::Digest;
+use tokio::time::Instant;
 
 use super::{BlobStore, StorageError, store::Inner};
+
+/// How long a writer or a push waits for a hidden blob to be either deleted or made visible again.
+const DECISION_TIMEOUT: Duration = Duration::from_secs(5);
+const DECISION_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A complete blob that is hidden from lookups, pending deletion. Dropping this value makes the blob visible again.
 pub struct HiddenBlob {
@@ -33,10 +38,12 @@ impl BlobStore {
     /// Hides a complete blob from lookups. Returns `None` if the blob is absent or already hidden.
     ///
     /// # Errors
-    /// [`StorageError::Pinned`] while the blob is being read, and [`StorageError::Busy`] while it is being written.
-    pub async fn hide(&self, digest: &Digest) -> Result<Option<HiddenBlob>, StorageError> {
+    /// - [`StorageError::Pinned`] while the blob is being read, and [`StorageError::Busy`] while it is being written.
+    /// - [`StorageError::Recent`] if it was stored or used within `grace`. Hiding it even for a moment could fail the
+    ///   push that relies on it.
+    pub async fn hide(&self, digest: &Digest, grace: Duration) -> Result<Option<HiddenBlob>, StorageError> {
         let (inner, digest) = (self.0.clone(), *digest);
-        self.0.host.blocking.run(move || inner.hide(&digest)).await
+        self.0.host.blocking.run(move || inner.hide(&digest, grace)).await
     }
 }
 
@@ -72,6 +79,14 @@ impl Inner {
         self.table().hidden.contains(digest)
     }
 
+    /// Waits a limited time for a hidden blob to be either deleted or made visible again.
+    pub(super) async fn wait_while_hidden(&self, digest: &Digest) {
+        let deadline = Instant::now() + DECISION_TIMEOUT;
+        while self.is_hidden(digest) && Instant::now() < deadline {
+            tokio::time::sleep(DECISION_POLL_INTERVAL).await;
+        }
+    }
+
     /// Returns, for each digest in order, whether the blob may be evicted.
     pub(super) fn may_be_evicted(&self, digests: &[Digest]) -> Vec<bool> {
         let mut answers = self.evictable.evictable(digests);
@@ -82,11 +97,14 @@ impl Inner {
         answers
     }
 
-    fn hide(self: &Arc<Self>, digest: &Digest) -> Result<Option<HiddenBlob>, StorageError> {
+    fn hide(self: &Arc<Self>, digest: &Digest, grace: Duration) -> Result<Option<HiddenBlob>, StorageError> {
         let _stripe = self.lock_stripe(digest);
         let Ok(stat) = self.host.disk.stat(&self.layout.complete(digest).data) else { return Ok(None) };
         let mut table = self.table();
         self.check_idle(&table, digest)?;
+        if self.host.clock.now().since(stat.modified) < grace {
+            return Err(StorageError::Recent { digest: *digest });
+        }
         let hidden = table.hidden.insert(*digest);
         drop(table);
         Ok(hidden.then(|| HiddenBlob { inner: self.clone(), digest: *digest, used_at: stat.modified }))

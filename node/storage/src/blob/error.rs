@@ -30,6 +30,9 @@ pub enum StorageError {
     /// The blob cannot be removed while it is being read.
     #[error("{digest} is being read")]
     Pinned { digest: Digest },
+    /// The blob cannot be removed yet, because a reference to it may be about to be recorded.
+    #[error("{digest} was stored or used a moment ago")]
+    Recent { digest: Digest },
     /// The writer stopped before the blob was complete. The bytes written so far are kept for the next writer.
     #[error("the writer of {digest} stopped before finishing")]
     Abandoned { digest: Digest },

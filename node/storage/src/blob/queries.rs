@@ -77,8 +77,9 @@ impl BlobStore {
     /// caller time to record a reference to the blob. Returns the blob's length, or `None` if the blob is absent.
     ///
     /// # Errors
-    /// [`StorageError::Busy`] if the blob is being written or is about to be deleted.
+    /// [`StorageError::Busy`] if the blob is being written, or stays hidden for long.
     pub async fn touch(&self, digest: &Digest) -> Result<Option<ByteLen>, StorageError> {
+        self.0.wait_while_hidden(digest).await;
         let digest = *digest;
         let touch = move |inner: &Arc<Inner>| {
             let _stripe = inner.lock_stripe(&digest);

@@ -86,12 +86,6 @@ const STRIPES: usize = 64;
 /// How long a blob's new writer waits for the previous writer to finish its last write or sync. The wait is long
 /// because a busy disk can take seconds, and a timeout fails the request.
 const PREVIOUS_WRITER_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new writer waits for a *hidden* blob to be either deleted or made visible again. A blob is hidden from
-/// readers while the node decides whether to delete it.
-const HIDDEN_BLOB_TIMEOUT: Duration = Duration::from_secs(5);
-/// A blob is hidden while the node decides whether to delete it. A new writer of that blob checks for the decision at
-/// this interval.
-const HIDDEN_BLOB_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const FULL_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug)]
@@ -228,11 +222,7 @@ impl BlobStore {
         {
             return Err(StorageError::Busy { digest: *digest });
         }
-        // A blob is hidden from readers while the node decides whether to delete it. Wait for that decision.
-        let hidden_until = Instant::now() + HIDDEN_BLOB_TIMEOUT;
-        while self.0.is_hidden(digest) && Instant::now() < hidden_until {
-            tokio::time::sleep(HIDDEN_BLOB_POLL_INTERVAL).await;
-        }
+        self.0.wait_while_hidden(digest).await;
         let (inner, digest) = (self.0.clone(), *digest);
         self.0.host.blocking.run(move || inner.begin(digest, len.0)).await
     }

@@ -2,7 +2,7 @@
 //! removes blobs is eviction, which removes only cached blobs.
 //!
 //! A deletion has these steps:
-//! 1. Hide the blob from readers.
+//! 1. Hide the blob from readers, unless it is unreferenced and still in its grace period.
 //! 2. Wait until the local state is up to date.
 //! 3. Decide from that state whether the blob may go.
 //! 4. Delete the file.
@@ -147,9 +147,12 @@ impl Transfer {
                 hidden.push(Err(Removal::Unconfirmed));
                 continue;
             }
-            hidden.push(match self.core.blobs.hide(digest).await {
+            let is_unreferenced = self.surplus_of(digest) == Some(Surplus::Unreferenced);
+            let grace = if is_unreferenced { barrier.grace() } else { Duration::ZERO };
+            hidden.push(match self.core.blobs.hide(digest, grace).await {
                 Ok(Some(leaving)) => Ok(leaving),
                 Ok(None) => Err(Removal::Absent),
+                Err(StorageError::Recent { .. }) => Err(Removal::TooRecent),
                 Err(StorageError::Pinned { .. } | StorageError::Busy { .. }) => Err(Removal::InUse),
                 Err(error) => {
                     tracing::warn!(%digest, %error, "failed to check a blob for removal");
@@ -183,21 +186,22 @@ impl Transfer {
     /// Returns one entry per reassigned blob: the nodes that now keep it, or `None` if any of them did not confirm.
     /// Other blobs in `digests` get no entry.
     async fn verified_by_keepers(&self, digests: &[Digest]) -> BTreeMap<Digest, Option<Vec<NodeId>>> {
-        let cluster = &self.core.cluster;
         let mut verified = BTreeMap::new();
         for digest in digests {
-            let surplus = {
-                let view = cluster.view.load();
-                let record = view.tables().blob(digest).ok().flatten();
-                BlobPlacement::of(&view, cluster.node, digest).surplus(record.as_ref())
-            };
-            if surplus == Some(Surplus::Moved) && self.holds(digest).await.unwrap_or(false) {
+            if self.surplus_of(digest) == Some(Surplus::Moved) && self.holds(digest).await.unwrap_or(false) {
                 let keepers = self.other_keepers(digest);
                 let are_intact = self.verify_on(&keepers, digest).await.len() == keepers.len();
                 verified.insert(*digest, are_intact.then_some(keepers));
             }
         }
         verified
+    }
+
+    /// Returns why the blob may be deleted, according to the local state. That state may be outdated.
+    fn surplus_of(&self, digest: &Digest) -> Option<Surplus> {
+        let view = self.core.cluster.view.load();
+        let record = view.tables().blob(digest).ok().flatten();
+        BlobPlacement::of(&view, self.core.cluster.node, digest).surplus(record.as_ref())
     }
 
     fn decide_removal(

@@ -14,7 +14,7 @@ use super::{
     ignore_delivery, origin, pull_blob, wanted,
 };
 use crate::{
-    Blob, BlobRequest, Removal, TransferError,
+    Blob, BlobRequest, TransferError,
     cluster::{
         protocol::{WantMode, WantRequest},
         want::PeerDownloadError,
@@ -451,49 +451,4 @@ async fn a_blob_that_does_not_fit_passes_through_from_a_node_that_stores_it() {
     fleet.fetch.trust("b");
     let unproven = open_unproven(&fleet, last, &super::wanted(&bytes, "b")).await.unwrap();
     assert!(unproven.is_none(), "an origin that has not answered must not get a copy (invariant 6)");
-}
-
-/// A read barrier with a fixed result: `true` if the state is up to date, `false` if that cannot be confirmed.
-struct FixedBarrier(bool);
-
-impl crate::RemovalBarrier for FixedBarrier {
-    fn pass(&self) -> flotilla_runtime::BoxFuture<'_, bool> {
-        Box::pin(std::future::ready(self.0))
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_unreferenced_blob_is_removed_unless_it_is_open_recent_or_guarded() {
-    let fleet = Fleet::new(3).await;
-    let bytes = blob_of(16, LEN);
-    fleet.fetch.script("a", [Reply::body(&bytes)]);
-    let wanted = wanted(&bytes, "a");
-    let node = &fleet.nodes[0];
-    let reader = expect_local(node.transfer.open(&wanted).await.unwrap());
-    let batch = [wanted.digest, super::fake::digest_of(b"nowhere")];
-    assert_eq!(read_all(reader.reopen()).await.unwrap(), bytes);
-    assert!(node.transfer.wait_for_fill(&wanted.digest).await);
-    // Wait until the other nodes have finished copying from this one.
-    tokio::time::sleep(Duration::from_secs(10)).await;
-    let removed = node.transfer.remove_local(&batch, &FixedBarrier(true)).await;
-    assert_eq!(removed, [Removal::InUse, Removal::Absent]);
-    drop(reader);
-    // The in-memory disk has no clock, so set the modification time explicitly.
-    let path = data_path(std::path::Path::new("/blobs"), &wanted.digest.hex());
-    node.host.disk.set_modified(&path, node.host.clock.now()).unwrap();
-    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::TooRecent]);
-    node.host.disk.set_modified(&path, flotilla_base::Timestamp(0)).unwrap();
-    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(false)).await, [Removal::Unconfirmed]);
-    assert!(
-        node.transfer.open_local(&wanted.digest).await.unwrap().is_some(),
-        "a blob that was kept must be readable again"
-    );
-    let offered = || node.transfer.surplus(0, 10).unwrap().blobs.len();
-    assert_eq!(offered(), 1);
-    node.blobs.set_retained([wanted.digest].into());
-    assert_eq!(offered(), 0);
-    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::TooRecent]);
-    node.blobs.set_retained([].into());
-    assert_eq!(node.transfer.remove_local(&batch[..1], &FixedBarrier(true)).await, [Removal::Removed]);
-    assert!(node.transfer.open_local(&wanted.digest).await.unwrap().is_none());
 }

@@ -348,7 +348,7 @@ async fn a_replica_may_use_free_space_or_that_of_edge_copies_but_leaves_a_margin
     assert!(is_stored(&store, &spare).await, "checking for room must not evict anything");
     assert!(pull(&store, &content(350, 3)).await);
     assert!(is_stored(&store, &kept).await && !is_stored(&store, &spare).await);
-    let leaving = store.hide(&sha256(&kept)).await.unwrap().unwrap();
+    let leaving = store.hide(&sha256(&kept), Duration::ZERO).await.unwrap().unwrap();
     assert!(!store.is_complete(&sha256(&kept)).await.unwrap(), "a hidden blob must not count as complete");
     drop(leaving);
     assert!(store.is_complete(&sha256(&kept)).await.unwrap());
