@@ -139,7 +139,7 @@ impl Drop for Observation {
         }
         // The client is not told the cause, and the access log may be switched off.
         if status == 500 {
-            tracing::error!(request_id = %self.request, error = fields.error, "a request failed with an internal error");
+            tracing::error!(request_id = %self.request, error = fields.error, "a request failed internally");
         }
         tracing::info!(
             target: "flotilla::access",

@@ -31,7 +31,7 @@ pub enum StorageError {
     #[error("{digest} is being read")]
     Pinned { digest: Digest },
     /// The blob cannot be removed yet, because a reference to it may be about to be recorded.
-    #[error("{digest} was stored or used a moment ago")]
+    #[error("{digest} is still in its grace period")]
     Recent { digest: Digest },
     /// The writer stopped before the blob was complete. The bytes written so far are kept for the next writer.
     #[error("the writer of {digest} stopped before finishing")]
