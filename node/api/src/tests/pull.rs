@@ -108,8 +108,9 @@ async fn a_blob_that_is_lost_is_fetched_again_for_one_range_and_for_several() {
         world.upstream.put_image("library/app", "v1", &layer);
         world.get("/v2/quay/library/app/manifests/v1", &[]).await;
         let path = format!("/v2/quay/library/app/blobs/{}", digest_of(&layer));
-        // The first client receives the last byte just before the blob is marked complete, so wait for a cache hit.
-        while world.get(&path, &[]).await.header("x-flotilla-cache") != "hit" {}
+        world.get(&path, &[]).await;
+        world.wait_for_fill(&layer).await;
+        assert_eq!(world.get(&path, &[]).await.header("x-flotilla-cache"), "hit");
         world.truncate_blob(layer.len());
         let reply = world.get(&path, &[&format!("Range: {range}")]).await;
         let announced: usize = reply.header("content-length").parse().unwrap();

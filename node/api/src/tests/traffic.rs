@@ -46,6 +46,7 @@ async fn cached_repositories_count_requests_and_bytes_and_pushed_ones_only_pulls
     }
     assert_eq!(requests(&flushed(&world, 300, 1).await), [[1, 0, 2]]);
 
+    world.wait_for_fill(&layer).await;
     clock.fetch_add(600_000, Ordering::Relaxed);
     assert_eq!(world.pull(&blob, &["Range: bytes=0-9"]).await.status, 206);
     world.json(flotilla_aws::Service::Ecr, "CreateRepository", json!({ "repositoryName": "own" })).await;

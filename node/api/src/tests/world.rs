@@ -19,7 +19,7 @@ use flotilla_upstream::{HostConfig, UpstreamConfig, Upstreams};
 use http::Request;
 use prometheus_client::registry::Registry;
 
-use super::upstream::Upstream;
+use super::upstream::{Upstream, digest_of};
 use crate::{
     AppState, BoundListeners, HttpConfig, ListenersConfig, Server,
     http::test_client::{Reply, send},
@@ -45,6 +45,7 @@ pub(super) struct World {
     pub(super) services: Arc<Services>,
     pub(super) admin: Admin,
     pub(super) blobs: BlobStore,
+    transfer: Arc<Transfer>,
     dir: tempfile::TempDir,
 }
 
@@ -138,7 +139,7 @@ impl World {
             host: host.clone(),
             view,
             consensus: consensus.clone(),
-            transfer,
+            transfer: transfer.clone(),
             origins,
             upstreams,
             blobs: blobs.clone(),
@@ -159,7 +160,8 @@ impl World {
         let config = listeners(ListenersConfig { http, ..ListenersConfig::default() });
         let bound = BoundListeners::bind(config.clone()).unwrap();
         let server = bound.serve(AppState::new(services.clone(), admin.clone(), host.clone(), config, registry)).await;
-        let world = Self { to: server.addresses()[0], upstream, host, server, consensus, services, admin, blobs, dir };
+        let to = server.addresses()[0];
+        let world = Self { to, upstream, host, server, consensus, services, admin, blobs, transfer, dir };
         let rule = flotilla_aws::ecr::CreatePullThroughCacheRuleInput {
             ecr_repository_prefix: "quay".into(),
             upstream_registry_url: UPSTREAM.into(),
@@ -172,6 +174,11 @@ impl World {
     /// Returns the node's data folder.
     pub(super) fn dir(&self) -> &std::path::Path {
         self.dir.path()
+    }
+
+    /// Waits until a pulled blob is stored. A client gets the last byte before the fill has synced the file.
+    pub(super) async fn wait_for_fill(&self, blob: &[u8]) {
+        assert!(self.transfer.wait_for_fill(&digest_of(blob)).await, "the fill must store the blob");
     }
 
     /// Truncates the file of the only blob that is `len` bytes long.
