@@ -122,13 +122,21 @@ echo "secret=${{NODE_SECRET-none}} nice=$(nice) memory=$(ulimit -d)"
 exit 1
 "#
     );
-    fs::write(&script, "#!/bin/bash\n").unwrap();
-    fs::set_permissions(&script, fs::Permissions::from_mode(0o755)).unwrap();
+    // Linux refuses to write to a program while it starts, so replace the file as a package manager does.
+    let install = |text: &str| {
+        let file = tempfile::NamedTempFile::new_in(&folder).unwrap().into_temp_path();
+        fs::write(&file, text).unwrap();
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).unwrap();
+        file.persist(&script).unwrap();
+    };
+    install("#!/bin/bash\n[[ $1 == --version ]] || echo > \"$TMPDIR/checked\"\n");
     let config = format!("[scanning]\ntrivy = \"{}\"", script.display());
     let fixture = Fixture::start_with(trivy, 1, |builder| builder.config(&config).env("NODE_SECRET", "x"));
-    wait_for("the scanner to report", WAIT_TIMEOUT, || fixture.scanning(0)["scanners"][0].is_object());
+    // The status lists a scanner before its check, so only the script can tell that the check has happened.
+    let checked = fixture.cluster.node(0).folder().join("scanner/work/temp/checked");
+    wait_for("the node to check the first script", WAIT_TIMEOUT, || checked.exists());
     // The node notices that the program was replaced, as in an upgrade, and checks it again.
-    fs::write(&script, text).unwrap();
+    install(&text);
     let problem = wait_for_some("the script's report", WAIT_TIMEOUT, || {
         fixture.scanning(0)["scanners"][0]["problem"].as_str().map(str::to_owned)
     });
