@@ -15,6 +15,7 @@ pub mod profile;
 mod record;
 mod serve;
 mod store;
+mod stream_limit;
 mod wire;
 
 use std::{
@@ -28,6 +29,7 @@ pub use mock::{Mock, Role};
 use parking_lot::Mutex;
 pub use profile::PROFILES;
 pub use record::Request;
+pub use stream_limit::RangeProfile;
 use tokio::{runtime::Runtime, sync::watch};
 
 use crate::{Content, Image, ports};
@@ -45,6 +47,7 @@ struct Shared {
     store: Mutex<store::Store>,
     faults: Mutex<fault::Script>,
     auth: Mutex<auth::Authenticator>,
+    stream_limit: Mutex<Option<stream_limit::StreamLimit>>,
     record: Mutex<record::RequestLog>,
     /// Notified by each [`Upstream::heal`], to release the responses that a fault is holding back.
     healed: watch::Sender<()>,
@@ -123,6 +126,11 @@ impl Upstream {
     /// without credentials.
     pub fn redirect_blobs_to(&self, other: &Self) {
         self.shared.store.lock().redirect_to(other.url(), Arc::clone(&other.shared));
+    }
+
+    /// Limits the rate of each blob response, and treats requests for ranges as `profile` says.
+    pub fn limit_streams(&self, profile: RangeProfile) {
+        *self.shared.stream_limit.lock() = Some(stream_limit::StreamLimit::new(profile));
     }
 
     pub fn set_auth(&self, auth: Auth) {

@@ -2,6 +2,7 @@ use serde_json::json;
 
 use super::{
     Fault, Shared,
+    stream_limit::SIGNED_PATH,
     wire::{Answer, BodyMode, Head},
 };
 use crate::Content;
@@ -82,6 +83,10 @@ fn normal_answer(shared: &Shared, head: &Head, ranges: bool) -> Answer {
         let content = shared.store.lock().cdn(digest);
         return content.map_or_else(|| Answer::error(403, "DENIED"), |content| blob(head, content, ranges));
     }
+    let mut stream_limit = shared.stream_limit.lock();
+    if let Some(limit) = stream_limit.as_mut().filter(|_| head.path.starts_with(SIGNED_PATH)) {
+        return limit.signed_blob(head);
+    }
     let Some(rest) = head.path.strip_prefix("/v2/") else {
         return Answer::error(404, "NOT_FOUND");
     };
@@ -102,6 +107,7 @@ fn normal_answer(shared: &Shared, head: &Head, ranges: bool) -> Answer {
         }
         Route::Blob(repository, digest) => match store.blob(repository, digest) {
             None => Answer::error(404, "BLOB_UNKNOWN"),
+            Some(content) if let Some(limit) = stream_limit.as_mut() => limit.blob(head, content),
             Some(content) => match store.redirect(&content) {
                 Some(location) => Answer::new(307, Content::from_bytes("")).with("Location", &location),
                 None => blob(head, content, ranges),

@@ -6,6 +6,7 @@ use super::wire::Head;
 #[derive(Clone, Debug)]
 pub struct On {
     method: Option<&'static str>,
+    needs_range: bool,
     path: Path,
 }
 
@@ -80,32 +81,38 @@ impl Fault {
 
 impl On {
     pub const fn any() -> Self {
-        Self { method: None, path: Path::Any }
+        Self { method: None, needs_range: false, path: Path::Any }
     }
 
     pub fn manifests() -> Self {
-        Self { method: None, path: Path::Contains("/manifests/".into()) }
+        Self { method: None, needs_range: false, path: Path::Contains("/manifests/".into()) }
     }
 
     pub fn manifest(reference: &str) -> Self {
-        Self { method: None, path: Path::Ends(format!("/manifests/{reference}")) }
+        Self { method: None, needs_range: false, path: Path::Ends(format!("/manifests/{reference}")) }
     }
 
     pub fn blobs() -> Self {
-        Self { method: None, path: Path::Contains("/blobs/".into()) }
+        Self { method: None, needs_range: false, path: Path::Contains("/blobs/".into()) }
     }
 
     pub fn blob(digest: &str) -> Self {
-        Self { method: None, path: Path::Ends(format!("/blobs/{digest}")) }
+        Self { method: None, needs_range: false, path: Path::Ends(format!("/blobs/{digest}")) }
     }
 
     pub fn token() -> Self {
-        Self { method: None, path: Path::Ends("/token".into()) }
+        Self { method: None, needs_range: false, path: Path::Ends("/token".into()) }
     }
 
     /// Restricts the match to requests with `method`.
     pub const fn by(mut self, method: &'static str) -> Self {
         self.method = Some(method);
+        self
+    }
+
+    /// Restricts the match to requests with a `Range` header.
+    pub const fn with_range(mut self) -> Self {
+        self.needs_range = true;
         self
     }
 
@@ -116,6 +123,7 @@ impl On {
             Path::Ends(end) => head.path.ends_with(end.as_str()),
         };
         path && self.method.is_none_or(|method| method == head.method)
+            && (!self.needs_range || head.header("range").is_some())
     }
 }
 

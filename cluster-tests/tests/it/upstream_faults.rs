@@ -2,5 +2,6 @@
 
 pub(crate) mod broken_bodies;
 pub(crate) mod isolation;
+pub(crate) mod limited_streams;
 pub(crate) mod loops;
 pub(crate) mod stale_content;

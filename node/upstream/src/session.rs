@@ -13,7 +13,7 @@ use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::{Bytes, BytesMut};
 use flotilla_base::{ByteLen, Secret};
 use flotilla_oci::Name;
-use flotilla_runtime::{Clock, Entropy, Host, TtlCache};
+use flotilla_runtime::{Clock, Entropy, Host, Tasks, TtlCache};
 use http::{HeaderMap, HeaderValue};
 use parking_lot::{Mutex, MutexGuard};
 use rustls::ClientConfig;
@@ -33,7 +33,7 @@ use crate::{
         http_client::{Body, ClientProfile, HttpClient, OutgoingRequest, UpstreamResponse},
         origin::UrlOrigin,
     },
-    requests::{gzip::Gunzip, headers},
+    requests::{download::RangeBudget, gzip::Gunzip, headers},
 };
 
 /// Maximum number of repositories per account whose authentication challenge is remembered. Challenges are kept per
@@ -53,6 +53,8 @@ pub(crate) struct SharedState {
     pub(crate) tokens: TokenCache,
     pub(crate) clock: Clock,
     pub(crate) entropy: Entropy,
+    pub(crate) tasks: Tasks,
+    pub(crate) range_budget: RangeBudget,
     pub(crate) head_timeout: Duration,
     /// Total time limit for getting a token. If another task is already fetching the token, the wait for that task
     /// counts too.
@@ -79,6 +81,8 @@ impl SharedState {
             tokens: TokenCache::new(),
             clock: host.clock.clone(),
             entropy: host.entropy.clone(),
+            tasks: host.tasks.clone(),
+            range_budget: RangeBudget::default(),
             head_timeout: config.head_timeout,
             token_timeout: config.connect_timeout + config.head_timeout + config.progress_timeout,
             realm_allow: config.realm_allow.clone(),
@@ -106,6 +110,8 @@ pub(crate) struct HostState {
     pub(crate) ecr: Option<EcrEndpoint>,
     pub(crate) limiter: NodeShareLimiter,
     pub(crate) breaker: Arc<Breaker>,
+    /// The earliest time at which downloads may read ahead again, after the host has ignored or throttled a range.
+    pub(crate) no_ranges_before: Mutex<Option<Instant>>,
 }
 
 pub(crate) struct UpstreamSession {

@@ -269,6 +269,7 @@ impl Upstreams {
             ecr: EcrEndpoint::of(host, host_config.and_then(|host_config| host_config.ecr_endpoint.as_ref())),
             limiter: NodeShareLimiter::new(concurrency, config.head_timeout, config.queue_timeout, clients.nodes),
             breaker: Arc::new(Breaker::new(name.clone(), metrics.circuit_open.clone())),
+            no_ranges_before: Mutex::default(),
             profile: ClientProfile {
                 number: shared.next_number(),
                 tls: tls.get(host).unwrap_or(system_tls).clone(),

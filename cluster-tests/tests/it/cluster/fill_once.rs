@@ -35,7 +35,7 @@ fn sixty_clients_over_all_nodes(nodes: usize, image: &Image) -> (Upstream, Clust
 }
 
 #[test]
-fn sixty_clients_on_three_nodes_cost_one_upstream_get() {
+fn sixty_clients_on_three_nodes_cost_one_download() {
     let image = Image::oci(610, &[256 * MIB]);
     let (mut hub, cluster) = sixty_clients_over_all_nodes(3, &image);
     // Pull the rest of the image through the first node. Every node must then serve all of it without the upstream.
@@ -48,7 +48,7 @@ fn sixty_clients_on_three_nodes_cost_one_upstream_get() {
 }
 
 #[test]
-fn sixty_clients_on_five_nodes_cost_one_upstream_get() {
+fn sixty_clients_on_five_nodes_cost_one_download() {
     sixty_clients_over_all_nodes(5, &Image::oci(611, &[256 * MIB]));
 }
 

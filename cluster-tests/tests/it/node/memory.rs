@@ -16,7 +16,9 @@ use cluster_tests::{
 
 use crate::{
     node::serve::ServeFixture,
-    support::common::{APP, DOCKER_HUB, MIB, assert_complete, blob_path, client, create_rule, server_with_hub},
+    support::common::{
+        APP, DOCKER_HUB, MIB, assert_complete, assert_fetched_once, blob_path, client, create_rule, server_with_hub,
+    },
 };
 
 const MEMORY_BOUND: u64 = 200 * MIB;
@@ -74,7 +76,7 @@ fn thirty_two_clients_of_uncached_1_gib_blobs_stay_within_200_mib() {
     });
     assert!(peak < MEMORY_BOUND, "{} MiB", peak / MIB);
     for layer in image.layers() {
-        assert_eq!(hub.blob_gets(layer.digest()), 1);
+        assert_fetched_once(&hub, layer);
     }
 }
 

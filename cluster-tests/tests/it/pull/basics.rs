@@ -9,7 +9,8 @@ use cluster_tests::{
 };
 
 use crate::support::common::{
-    APP, MIB, WAIT_TIMEOUT, assert_complete, blob_path, client, manifest_path, pull, server_with_hub, with_image,
+    APP, MIB, WAIT_TIMEOUT, assert_complete, assert_fetched_once, blob_path, client, manifest_path, pull,
+    server_with_hub, with_image,
 };
 
 #[test]
@@ -42,7 +43,7 @@ fn every_image_format_is_pulled_and_then_served_from_the_cache() {
 }
 
 #[test]
-fn fifty_clients_on_one_cold_blob_cost_one_upstream_get() {
+fn fifty_clients_on_one_cold_blob_cost_one_download() {
     let image = Image::oci(20, &[256 * MIB]);
     let (hub, flotilla) = with_image(&image);
     let client = client(&flotilla);
@@ -53,8 +54,7 @@ fn fifty_clients_on_one_cold_blob_cost_one_upstream_get() {
             assert_complete(&fetch.join().unwrap(), layer);
         }
     });
-    assert_eq!(hub.blob_gets(layer.digest()), 1);
-    assert_eq!(hub.blob_bytes_sent(layer.digest()), layer.len());
+    assert_fetched_once(&hub, layer);
 }
 
 #[test]

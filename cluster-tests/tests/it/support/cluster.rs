@@ -13,10 +13,13 @@ use cluster_tests::{
     aws::Aws,
     cluster::Builder,
     process::{Metrics, files_below},
+    upstream::Request,
     wait_for, wait_for_some,
 };
 
-use crate::support::common::{APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, blob_path, create_rule, manifest_path};
+use crate::support::common::{
+    APP, DOCKER_HUB, MIB, WAIT_TIMEOUT, assert_fetched_once, blob_path, create_rule, manifest_path,
+};
 
 /// Returns a builder for a cluster that uses `hub` as Docker Hub.
 pub fn cluster_with_hub(hub: &Upstream, nodes: usize) -> Builder {
@@ -117,10 +120,15 @@ pub fn allowed_refetches(cluster: &Cluster) -> usize {
 #[track_caller]
 pub fn assert_sent_once(hub: &Upstream, cluster: &Cluster, blob: &Content) {
     let excused = allowed_refetches(cluster);
-    let (gets, sent_bytes) = (hub.blob_gets(blob.digest()), hub.blob_bytes_sent(blob.digest()));
     if excused == 0 {
-        assert_eq!((gets, sent_bytes), (1, blob.len()), "{:?}", hub.requests());
+        return assert_fetched_once(hub, blob);
     }
+    // A closed range continues a download.
+    let begins = |request: &&Request| request.header("range").is_none_or(|range| range.ends_with('-'));
+    let is_get = |request: &&Request| request.method == "GET" && request.path.ends_with(blob.digest());
+    let gets = hub.requests().iter().filter(is_get).filter(begins).count();
+    // A download that has used ranges may ask for the rest in one more request.
+    let excused = excused + (1 + excused) * usize::from(blob.len() >= 64 * MIB);
     assert!(gets <= 1 + excused, "the blob may be requested again only {excused} times: {:?}", hub.requests());
 }
 

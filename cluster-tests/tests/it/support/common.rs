@@ -8,6 +8,7 @@ use std::{
 
 use cluster_tests::{
     Client, Content, Flotilla, Image, Upstream, aws::Aws, http::Fetched, image::ACCEPT_ALL, process::Builder,
+    upstream::Request,
 };
 use serde_json::json;
 
@@ -111,4 +112,27 @@ impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
+}
+
+/// Asserts that the upstream sent `blob` once: in one response, or from 64 MiB on possibly in ranges.
+#[track_caller]
+pub fn assert_fetched_once(hub: &Upstream, blob: &Content) {
+    let (mut gets, sent) = (hub.requests(), hub.blob_bytes_sent(blob.digest()));
+    gets.retain(|request| request.method == "GET" && request.path.ends_with(blob.digest()) && request.status < 300);
+    if blob.len() < 64 * MIB || gets.len() == 1 {
+        assert_eq!((gets.len(), sent), (1, blob.len()), "{gets:?}");
+        return;
+    }
+    // Only the first stream is closed early, which loses the bytes in the socket buffers.
+    let (first, ranges) = gets.split_first().expect("the blob must be requested");
+    assert!(ranges.iter().all(|request| request.status == 206), "only one request may be for all bytes: {gets:?}");
+    let start = |request: &Request| -> u64 {
+        let range = request.header("range").and_then(|range| range.strip_prefix("bytes=")?.split_once('-'));
+        range.and_then(|(start, _)| start.parse().ok()).expect("a range")
+    };
+    let mut parts: Vec<_> = ranges.iter().map(|request| (start(request), request.sent_bytes)).collect();
+    parts.sort_unstable();
+    let end = parts.iter().try_fold(parts[0].0, |end, (start, sent)| (*start == end).then_some(end + sent));
+    assert_eq!(end, Some(blob.len()), "the ranges must neither overlap nor leave a gap: {parts:?}");
+    assert!(first.sent_bytes <= parts[0].0 + 16 * MIB, "the first stream must end where the ranges begin: {gets:?}");
 }

@@ -17,7 +17,7 @@ use crate::support::common::{
 #[test]
 fn a_download_cut_at_forty_percent_is_resumed() {
     for (seed, how) in [(300, Cut::Fin), (301, Cut::Reset)] {
-        let image = Image::oci(seed, &[256 * MIB]);
+        let image = Image::oci(seed, &[60 * MIB]);
         let (hub, flotilla) = with_image(&image);
         let layer = &image.layers()[0];
         let after_bytes = layer.len() * 2 / 5;

@@ -75,6 +75,12 @@ struct Lane {
 /// Holds a request's slots until the request and its body are finished.
 pub(crate) struct ConcurrencyPermit(#[expect(dead_code, reason = "held, not read")] Vec<OwnedSemaphorePermit>);
 
+impl From<OwnedSemaphorePermit> for ConcurrencyPermit {
+    fn from(permit: OwnedSemaphorePermit) -> Self {
+        Self(vec![permit])
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SlotKind {
     Request,
@@ -132,6 +138,16 @@ impl ConcurrencyLimiter {
         timeout(self.blob_timeout, self.wait_for(shared_priority, SlotKind::Blob)).await.ok()?
     }
 
+    /// Takes a slot for one more stream of a running download, whatever its priority. A quarter of the slots for blobs
+    /// stays free for new downloads.
+    pub(crate) fn try_acquire_spare(&self) -> Option<ConcurrencyPermit> {
+        let Lane { all, blobs } = &self.total;
+        if blobs.available_permits() <= (self.max_concurrent_blobs / 4).max(1) {
+            return None;
+        }
+        Some(ConcurrencyPermit(vec![blobs.clone().try_acquire_owned().ok()?, all.clone().try_acquire_owned().ok()?]))
+    }
+
     /// Waits in the queue for the current priority, and switches queues when the priority rises.
     async fn wait_for(&self, shared_priority: &SharedPriority, kind: SlotKind) -> Option<ConcurrencyPermit> {
         let mut shared_priority = shared_priority.clone();
@@ -172,6 +188,17 @@ mod tests {
 
     fn gate(concurrency: usize) -> ConcurrencyLimiter {
         ConcurrencyLimiter::new(concurrency, Duration::from_secs(1), Duration::from_secs(2))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn spare_slots_leave_room_for_a_new_download() {
+        for (concurrency, expected) in [(32, 17), (11, 6), (8, 4), (4, 1), (2, 0), (1, 0)] {
+            let limiter = gate(concurrency);
+            let _running = limiter.acquire_blob(&Priority::Anonymous.into()).await.unwrap();
+            let spare: Vec<_> = std::iter::from_fn(|| limiter.try_acquire_spare()).collect();
+            assert_eq!(spare.len(), expected, "concurrency {concurrency}");
+            assert!(concurrency == 1 || limiter.acquire_blob(&Priority::Authenticated.into()).await.is_some());
+        }
     }
 
     #[tokio::test(start_paused = true)]

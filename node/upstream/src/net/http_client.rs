@@ -222,6 +222,11 @@ impl Body {
         &self.target
     }
 
+    /// Returns the error for a body that has ended before all expected bytes arrived.
+    pub(crate) fn short(&self) -> HttpError {
+        HttpError::Short { target: self.target.clone() }
+    }
+
     /// Returns the next chunk, or `None` at the end. Fails if no byte arrives within the progress timeout, or if the
     /// body is truncated. Cancel safe.
     pub(crate) async fn chunk(&mut self) -> Option<Result<Bytes, HttpError>> {

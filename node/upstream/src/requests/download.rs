@@ -1,7 +1,10 @@
-//! Blob downloads that resume after disconnects and stalls.
+//! Blob downloads that resume after disconnects and stalls. A large one also [reads ahead](read_ahead).
 //!
 //! Invariant: the returned bytes have no gaps or overlaps. If a resumed response starts at the wrong offset or reports
 //! another total length, the body ends with an error.
+
+mod pace;
+mod read_ahead;
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,14 +14,19 @@ use flotilla_oci::{Digest, Name};
 use flotilla_runtime::{ByteStream, StreamError, Trail};
 use futures_util::stream;
 use http::{Method, StatusCode};
-use tokio::time::sleep;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep},
+};
 
+pub(crate) use self::read_ahead::RangeBudget;
+use self::read_ahead::{MIN_DOWNLOAD_BYTES, ReadAhead};
 use crate::{
     Download, HttpError, UpstreamError,
     limits::concurrency::ConcurrencyPermit,
     net::http_client::Body,
     requests::{
-        exchange::{FinalResponse, RegistryRequest},
+        exchange::{FinalAddress, FinalResponse, RegistryRequest},
         gzip::Gunzip,
         headers,
         headers::ContentRange,
@@ -42,13 +50,17 @@ struct BlobResponse {
     skip: u64,
     /// The blob's total length, if this response reports it.
     total: Option<u64>,
+    /// The offset at which this response ends, if it is a partial one.
+    end: Option<u64>,
+    /// The address for further ranges, unless the response speaks against them.
+    range_address: Option<Arc<FinalAddress>>,
     /// The decoder of a gzip-encoded body, and the input that it has not consumed yet.
     decoding: Option<(Gunzip, Bytes)>,
 }
 
 /// The outcome of the first request for a blob.
 enum FirstResponse {
-    Streaming(BlobResponse),
+    Streaming(Box<BlobResponse>),
     /// The whole body has already been read and checked against the digest. This is done if the headers leave doubt
     /// that the body is the blob. It could be an error page, for example.
     Scanned(Scanned),
@@ -61,6 +73,7 @@ struct ResumingDownload {
     total: u64,
     position: u64,
     response: Option<BlobResponse>,
+    read_ahead: Option<ReadAhead>,
     /// Whether the upstream sends this blob with `Content-Encoding: gzip`. Such a download cannot be resumed at an
     /// offset, because HTTP ranges and lengths count the compressed bytes. It has to start again from the beginning.
     gzipped: bool,
@@ -92,10 +105,10 @@ pub(crate) async fn open(
     let get = ask(Method::GET, name, digest, from);
     let (opened, stat) = match session.with_retries(|| first_request(session, &get, digest)).await? {
         FirstResponse::Scanned(scanned) => (None, BlobStat::Scanned(scanned)),
-        FirstResponse::Streaming(opened @ BlobResponse { total: Some(total), .. }) => {
-            (Some(opened), BlobStat::FromHeaders(total))
+        FirstResponse::Streaming(opened) if let Some(total) = opened.total => {
+            (Some(*opened), BlobStat::FromHeaders(total))
         }
-        FirstResponse::Streaming(opened) => (Some(opened), Box::pin(stat(session, name, digest)).await?),
+        FirstResponse::Streaming(opened) => (Some(*opened), Box::pin(stat(session, name, digest)).await?),
     };
     let total = stat.len();
     if from > total {
@@ -113,25 +126,26 @@ pub(crate) async fn open(
         BlobStat::Scanned(Scanned { gzipped, .. }) => gzipped,
         BlobStat::FromHeaders(_) => false,
     };
-    let resuming = ResumingDownload {
+    let response = opened.filter(|_| !gzipped);
+    let address = response.as_ref().and_then(|response| response.range_address.clone());
+    let address = address.filter(|_| total - from >= MIN_DOWNLOAD_BYTES);
+    let resuming = Box::new(ResumingDownload {
         session: session.clone(),
         name: name.clone(),
         digest: *digest,
         total,
         position: from,
-        response: opened.filter(|_| !gzipped),
+        response,
+        read_ahead: address.map(|address| ReadAhead::new(session.clone(), get, address, total)),
         gzipped,
         scanned,
         attempts: 0,
         failed: false,
         trail: Trail::current(),
         permit: Some(permit),
-    };
-    let body = stream::unfold(Box::new(resuming), |mut resuming| async {
-        let chunk = resuming.next().await?;
-        Some((chunk.map_err(|error| StreamError(Box::new(error))), resuming))
     });
-    Ok(Download { len: ByteLen(total), body: ByteStream::new(body) })
+    let body = if resuming.read_ahead.is_some() { resuming.into_task() } else { resuming.into_stream() };
+    Ok(Download { len: ByteLen(total), body })
 }
 
 pub(crate) fn ask(method: Method, name: &Name, digest: &Digest, from: u64) -> RegistryRequest {
@@ -167,17 +181,19 @@ async fn first_request(
     if answer.status == StatusCode::OK && needs_scan(&answer.headers, len, digest) {
         return Box::pin(scan(session, answer, digest)).await.map(FirstResponse::Scanned);
     }
-    BlobResponse::new(session, answer, request.from).map(FirstResponse::Streaming)
+    BlobResponse::new(session, answer, request.from).map(|opened| FirstResponse::Streaming(Box::new(opened)))
 }
 
 impl BlobResponse {
     /// Validates the response to a blob request. `from` is the offset of the first requested byte.
     fn new(session: &UpstreamSession, answer: FinalResponse, from: u64) -> Result<Self, UpstreamError> {
-        let FinalResponse { status, headers, body, .. } = answer;
+        let FinalResponse { status, headers, body, address, .. } = answer;
         let mismatch = |reason| UpstreamError::Mismatch { host: session.site.name.clone(), reason };
         let len = headers::content_length(&headers).map(|len| len.0);
+        let range_address = Some(address).filter(|_| headers::invites_ranges(&headers));
         if status == StatusCode::OK {
-            return Ok(Self { body, skip: from, total: len, decoding: None });
+            let range_address = range_address.filter(|_| from == 0);
+            return Ok(Self { body, skip: from, total: len, end: None, range_address, decoding: None });
         }
         let ContentRange { start, end, total } = headers::content_range(&headers)
             .ok_or_else(|| mismatch("a partial response without a usable Content-Range"))?;
@@ -187,7 +203,7 @@ impl BlobResponse {
         if len.is_some_and(|len| len != end - start) {
             return Err(mismatch("a Content-Range that disagrees with the Content-Length"));
         }
-        Ok(Self { body, skip: 0, total, decoding: None })
+        Ok(Self { body, skip: 0, total, end: Some(end), range_address, decoding: None })
     }
 
     /// Returns the next chunk of the body, which may be empty. Returns `None` at the end of the body. Corrupt gzip data
@@ -205,8 +221,37 @@ impl BlobResponse {
 }
 
 impl ResumingDownload {
+    fn into_stream(self: Box<Self>) -> ByteStream {
+        ByteStream::new(stream::unfold(self, |mut download| async { Some((download.next().await?, download)) }))
+    }
+
+    /// Runs the download in its own task, which can tell the time that it waits for the upstream from the time that it
+    /// waits for its reader. The task ends when the returned stream is dropped.
+    fn into_task(mut self: Box<Self>) -> ByteStream {
+        let (sender, mut chunks) = mpsc::channel(1);
+        self.session.shared.tasks.clone().spawn("upstream download", async move {
+            let forward = async {
+                while let Some(chunk) = self.next().await {
+                    let offered = Instant::now();
+                    // The other branch ends the task if the reader is gone.
+                    let _ = sender.send(chunk).await;
+                    let own_end = self.response.as_ref().map(|response| response.end.unwrap_or(self.total));
+                    if let Some(read_ahead) = &mut self.read_ahead {
+                        read_ahead.advance(self.position, own_end, offered.elapsed());
+                    }
+                }
+            };
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                () = forward => {}
+            }
+        });
+        ByteStream::new(stream::poll_fn(move |cx| chunks.poll_recv(cx)))
+    }
+
     /// Returns the next chunk, or `None` at the end and after an error.
-    async fn next(&mut self) -> Option<Result<Bytes, UpstreamError>> {
+    async fn next(&mut self) -> Option<Result<Bytes, StreamError>> {
         if self.failed {
             return None;
         }
@@ -216,14 +261,22 @@ impl ResumingDownload {
         // reader that has received all the bytes may never make one.
         if self.failed || self.position == self.total {
             self.response = None;
+            self.read_ahead = None;
             self.permit = None;
         }
-        next.transpose()
+        next.map_err(|error| StreamError(Box::new(error))).transpose()
     }
 
     async fn try_next(&mut self) -> Result<Option<Bytes>, UpstreamError> {
         while self.position < self.total {
-            let Some(opened) = &mut self.response else {
+            if let Some(read_ahead) = &mut self.read_ahead
+                && let Some(chunk) = read_ahead.read(self.position).await
+            {
+                self.response = None;
+                return Ok(Some(self.count(chunk)));
+            }
+            let Some(opened) = self.response.as_mut().filter(|opened| opened.end != Some(self.position)) else {
+                self.response = None;
                 self.resume().await?;
                 continue;
             };
@@ -239,12 +292,10 @@ impl ResumingDownload {
                     if chunk.len() as u64 > self.total - self.position {
                         return Err(self.mismatch("more bytes than the announced length"));
                     }
-                    self.position += chunk.len() as u64;
-                    self.attempts = 0;
-                    return Ok(Some(chunk));
+                    return Ok(Some(self.count(chunk)));
                 }
                 Some(Err(error)) => error,
-                None => HttpError::Short { target: opened.body.target().clone() },
+                None => opened.body.short(),
             };
             self.response = None;
             let error = self.session.failed(error);
@@ -253,10 +304,19 @@ impl ResumingDownload {
         Ok(None)
     }
 
-    /// Requests the rest of the blob. It asks the registry again instead of reusing an earlier redirect, whose URL has
-    /// probably expired.
+    fn count(&mut self, chunk: Bytes) -> Bytes {
+        self.position += chunk.len() as u64;
+        self.attempts = 0;
+        chunk
+    }
+
+    /// Requests the rest of the blob, or the part before the next range. It asks the registry again instead of reusing
+    /// an earlier redirect, whose URL has probably expired.
     async fn resume(&mut self) -> Result<(), UpstreamError> {
-        let request = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
+        let mut request = ask(Method::GET, &self.name, &self.digest, if self.gzipped { 0 } else { self.position });
+        if let Some(read_ahead) = &mut self.read_ahead {
+            request.last = read_ahead.prepare_own_stream(self.position).await.map(|end| end - 1);
+        }
         // Boxed, because this future is rarely needed and much larger than the stream's own state.
         let answer = match self.trail.clone().scope(Box::pin(send(&self.session, &request))).await {
             Ok(answer) => answer,
@@ -271,6 +331,11 @@ impl ResumingDownload {
             return self.pause(UpstreamError::NotARegistry { host, reason: "it answers with a web page" }).await;
         } else if opened.total.is_some_and(|total| total != self.total) {
             return Err(self.mismatch("a different length than before"));
+        }
+        match (&mut self.read_ahead, &opened.range_address) {
+            (Some(read_ahead), Some(address)) => read_ahead.set_address(address.clone()),
+            // Leaving this response for a range would mean reading the blob from its start once more.
+            _ => self.read_ahead = None,
         }
         self.response = Some(opened);
         Ok(())

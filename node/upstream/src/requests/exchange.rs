@@ -2,10 +2,14 @@
 //! failures are retried.
 
 use std::{
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
+use flotilla_base::ByteRange;
 use flotilla_oci::Name;
 use flotilla_runtime::Backoff;
 use http::{HeaderMap, HeaderValue, Method, StatusCode, header};
@@ -17,7 +21,7 @@ use crate::{
     limits::{breaker::BreakerPermit, pauses::RequestKind},
     net::{
         destinations::NamedBy,
-        http_client::{Body, UpstreamResponse},
+        http_client::{Body, OutgoingRequest, UpstreamResponse},
     },
     requests::{block_page::is_block_page, headers, redirect::Hop},
     session::{Authorization, UpstreamSession},
@@ -51,11 +55,24 @@ pub(crate) struct FinalResponse {
     pub(crate) redirected: bool,
     /// Whether the request carried a credential or a token.
     pub(crate) authorized: bool,
+    pub(crate) address: Arc<FinalAddress>,
+}
+
+/// The address that gave a final response, and the authorization that it was sent.
+pub(crate) struct FinalAddress {
+    hop: Hop,
+    authorization: Option<Authorization>,
 }
 
 impl RegistryRequest {
     pub(crate) fn new(method: Method, path: String) -> Self {
         Self { method, path, name: None, accept: None, from: 0, last: None, failed: AtomicBool::new(false) }
+    }
+
+    /// Returns the request for a non-empty range of the same blob.
+    pub(crate) fn for_range(&self, range: ByteRange) -> Self {
+        let (from, last) = (range.start, Some(range.end.saturating_sub(1)));
+        Self { name: self.name.clone(), from, last, ..Self::new(self.method.clone(), self.path.clone()) }
     }
 
     /// Returns the kind of request for rate limiting. The kinds are tracked separately, because an upstream may limit
@@ -97,11 +114,36 @@ impl UpstreamSession {
     /// Sends the request and returns the final response after redirects, whatever its status. The exception is a 429
     /// from any host on the way, which is an error and pauses requests of this kind. Cancel safe.
     pub(crate) async fn exchange(&self, request: &RegistryRequest) -> Result<FinalResponse, UpstreamError> {
+        self.unless_paused(request, self.send_and_follow(request)).await
+    }
+
+    /// Like [`UpstreamSession::exchange`], but asks only the `address` that answered an earlier request for the same
+    /// path. It neither signs in nor follows redirects, and does not count for the circuit breaker.
+    pub(crate) async fn exchange_at(
+        &self,
+        request: &RegistryRequest,
+        address: &Arc<FinalAddress>,
+    ) -> Result<FinalResponse, UpstreamError> {
+        let FinalAddress { hop, authorization } = &**address;
+        let send = async {
+            let outgoing = OutgoingRequest::to(hop, request.method.clone(), request.headers(authorization.as_ref()));
+            let UpstreamResponse { status, headers, body, .. } = self.send(outgoing).await?;
+            let (redirected, authorized) = (hop.redirects > 0, authorization.is_some());
+            Ok(FinalResponse { status, headers, body, redirected, authorized, address: address.clone() })
+        };
+        self.unless_paused(request, send).await
+    }
+
+    async fn unless_paused(
+        &self,
+        request: &RegistryRequest,
+        send: impl Future<Output = Result<FinalResponse, UpstreamError>>,
+    ) -> Result<FinalResponse, UpstreamError> {
         let throttled = |wait| UpstreamError::Throttled { host: self.site.name.clone(), retry_after: Some(wait) };
         if let Some(left) = self.pauses.left(request.kind()) {
             return Err(throttled(left));
         }
-        match self.send_and_follow(request).await {
+        match send.await {
             Ok(answer) if answer.status == StatusCode::TOO_MANY_REQUESTS => {
                 let requested = headers::throttled_for(&answer.headers, self.shared.clock.now());
                 let wait = self.pauses.note_throttled(request.kind(), requested);
@@ -169,7 +211,8 @@ impl UpstreamSession {
             authorized |= authorization.is_some();
         }
         let UpstreamResponse { status, headers, body, .. } = answer;
-        Ok(FinalResponse { status, headers, body, redirected: hop.redirects > 0, authorized })
+        let (redirected, address) = (hop.redirects > 0, Arc::new(FinalAddress { hop, authorization }));
+        Ok(FinalResponse { status, headers, body, redirected, authorized, address })
     }
 
     /// Returns the response if its status is 200 or 206, and otherwise the matching error.

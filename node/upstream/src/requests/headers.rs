@@ -92,6 +92,13 @@ pub(crate) fn content_digest(headers: &HeaderMap) -> Option<Digest> {
     text(headers, CONTENT_DIGEST)?.parse().ok()
 }
 
+/// Returns whether ranges of this blob are worth trying. Many servers serve them without saying so. Another Flotilla
+/// that is still fetching the blob would fetch a range ahead of its fill a second time.
+pub(crate) fn invites_ranges(headers: &HeaderMap) -> bool {
+    text(headers, header::ACCEPT_RANGES).is_none_or(|units| !units.trim().eq_ignore_ascii_case("none"))
+        && headers.get("x-flotilla-cache").is_none_or(|status| status == "hit")
+}
+
 /// A parsed `Content-Range: bytes START-END/TOTAL`. Unlike in the header, `end` is exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ContentRange {
@@ -120,6 +127,13 @@ mod tests {
 
     fn with(name: HeaderName, value: &str) -> HeaderMap {
         HeaderMap::from_iter([(name, HeaderValue::from_bytes(value.as_bytes()).unwrap())])
+    }
+
+    #[test]
+    fn ranges_are_tried_unless_a_header_speaks_against_them() {
+        let cache = |status| with(HeaderName::from_static("x-flotilla-cache"), status);
+        assert!([HeaderMap::new(), with(header::ACCEPT_RANGES, "bytes"), cache("hit")].iter().all(invites_ranges));
+        assert!(![with(header::ACCEPT_RANGES, "None"), cache("miss"), cache("passthrough")].iter().any(invites_ranges));
     }
 
     #[test]

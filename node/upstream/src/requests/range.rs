@@ -13,7 +13,7 @@ use crate::{
     limits::concurrency::ConcurrencyPermit,
     requests::{
         download::{ask, send},
-        exchange::{FinalResponse, RegistryRequest},
+        exchange::FinalResponse,
         headers,
     },
     session::UpstreamSession,
@@ -28,19 +28,29 @@ pub(crate) async fn open(
     range: ByteRange,
     len: ByteLen,
 ) -> Result<ByteStream, UpstreamError> {
-    let last = Some(range.end.saturating_sub(1));
-    let request = RegistryRequest { last, ..ask(Method::GET, name, digest, range.start) };
-    let FinalResponse { status, headers, body, .. } = session.with_retries(|| send(session, &request)).await?;
-    let is_exact = headers::content_range(&headers).is_some_and(|sent| {
-        (sent.start, sent.end) == (range.start, range.end) && sent.total.is_none_or(|total| total == len.0)
-    });
-    // The range of an encoded response counts the compressed bytes, so it is not a range of the blob.
-    if status != StatusCode::PARTIAL_CONTENT || !is_exact || headers::is_encoded(&headers) {
-        let reason = "a response that is not the range that was asked for";
-        return Err(UpstreamError::Mismatch { host: session.site.name.clone(), reason });
-    }
-    Ok(ByteStream::new(stream::unfold((body, permit), |(mut body, permit)| async move {
+    let request = ask(Method::GET, name, digest, 0).for_range(range);
+    let answer = session.with_retries(|| send(session, &request)).await?;
+    check(session, &answer, range, len)?;
+    Ok(ByteStream::new(stream::unfold((answer.body, permit), |(mut body, permit)| async move {
         let chunk = body.chunk().await?;
         Some((chunk.map_err(|error| StreamError(Box::new(error))), (body, permit)))
     })))
+}
+
+/// Checks that `answer` carries exactly `range` of a blob of `len` bytes.
+pub(crate) fn check(
+    session: &UpstreamSession,
+    answer: &FinalResponse,
+    range: ByteRange,
+    len: ByteLen,
+) -> Result<(), UpstreamError> {
+    let is_exact = headers::content_range(&answer.headers).is_some_and(|sent| {
+        (sent.start, sent.end) == (range.start, range.end) && sent.total.is_none_or(|total| total == len.0)
+    });
+    // The range of an encoded response counts the compressed bytes, so it is not a range of the blob.
+    if answer.status != StatusCode::PARTIAL_CONTENT || !is_exact || headers::is_encoded(&answer.headers) {
+        let reason = "a response that is not the range that was asked for";
+        return Err(UpstreamError::Mismatch { host: session.site.name.clone(), reason });
+    }
+    Ok(())
 }

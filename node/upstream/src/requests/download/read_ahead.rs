@@ -1,0 +1,265 @@
+//! Fetches the next ranges of a large blob into memory, each over its own connection, and returns them in order.
+//!
+//! The ranges only add to the download's *own stream*, which signs in, follows redirects and retries. A range is tried
+//! once, at the address that last answered the own stream. Whatever the ranges do not deliver is left to that stream.
+
+use std::{collections::VecDeque, sync::Arc, time::Duration};
+
+use bytes::{Buf, Bytes, BytesMut};
+use flotilla_base::{ByteLen, ByteRange};
+use flotilla_runtime::Trail;
+use http::StatusCode;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::JoinSet,
+    time::Instant,
+};
+
+use super::pace::{MAX_STREAMS, Pace, RANGE_BYTES};
+use crate::{
+    UpstreamError,
+    limits::concurrency::ConcurrencyPermit,
+    requests::{
+        exchange::{FinalAddress, RegistryRequest},
+        range,
+    },
+    session::UpstreamSession,
+};
+
+/// The fewest bytes for which a download reads ahead. For fewer, new connections would cost what they gain.
+pub(super) const MIN_DOWNLOAD_BYTES: u64 = 8 * RANGE_BYTES;
+/// How long a host gets no ranges after it has ignored one or answered one with 429.
+const HOST_REST: Duration = Duration::from_secs(300);
+/// A range is copied into blocks of this size, because a small chunk may keep a large network buffer allocated.
+const BLOCK_BYTES: usize = 256 << 10;
+/// Maximum number of chunks that one range holds in memory. Only chunks smaller than a packet reach it.
+const MAX_CHUNKS: usize = 8192;
+
+/// The memory for the ranges of all downloads of a node.
+pub(crate) struct RangeBudget {
+    ranges: Arc<Semaphore>,
+    /// Each download that uses several streams holds a clone.
+    users: Arc<()>,
+}
+
+impl Default for RangeBudget {
+    fn default() -> Self {
+        Self { ranges: Arc::new(Semaphore::new(MAX_STREAMS as usize)), users: Arc::default() }
+    }
+}
+
+impl RangeBudget {
+    /// Returns how many ranges one download may hold, so that it leaves the others their share.
+    fn share(&self) -> u64 {
+        (MAX_STREAMS / (Arc::strong_count(&self.users) as u64 - 1).max(1)).max(2)
+    }
+}
+
+/// The ranges of one download. Dropping it closes their connections.
+pub(super) struct ReadAhead {
+    session: Arc<UpstreamSession>,
+    request: RegistryRequest,
+    address: Arc<FinalAddress>,
+    total: u64,
+    pace: Pace,
+    ranges: VecDeque<Range>,
+    /// The offset of the first byte that no range has asked for.
+    next_start: u64,
+    fetches: JoinSet<Result<(), UpstreamError>>,
+    /// Stands for the download's own slot at the upstream. A range may use it while the own stream is closed.
+    own_slot: Arc<Semaphore>,
+    own_stream: Option<OwnedSemaphorePermit>,
+    budget_user: Option<Arc<()>>,
+}
+
+struct Range {
+    /// The offset of the next chunk.
+    offset: u64,
+    end: u64,
+    chunks: mpsc::Receiver<Bytes>,
+    _memory: OwnedSemaphorePermit,
+}
+
+impl ReadAhead {
+    /// Prepares to read ahead of the own stream, which is open at `request.from`.
+    pub(super) fn new(
+        session: Arc<UpstreamSession>,
+        request: RegistryRequest,
+        address: Arc<FinalAddress>,
+        total: u64,
+    ) -> Self {
+        let own_slot = Arc::new(Semaphore::new(1));
+        Self {
+            session,
+            pace: Pace::new(request.from, Instant::now()),
+            request,
+            address,
+            total,
+            ranges: VecDeque::new(),
+            next_start: 0,
+            fetches: JoinSet::new(),
+            own_stream: own_slot.clone().try_acquire_owned().ok(),
+            own_slot,
+            budget_user: None,
+        }
+    }
+
+    /// Returns the bytes at `position` if a range delivers them. The caller must then close the own stream.
+    pub(super) async fn read(&mut self, position: u64) -> Option<Bytes> {
+        while let Some(range) = self.ranges.front_mut().filter(|range| range.offset <= position) {
+            let Some(mut chunk) = range.chunks.recv().await else {
+                if self.ranges.pop_front().is_some_and(|range| range.offset < range.end) {
+                    self.fall_back();
+                }
+                self.start_ranges(position);
+                continue;
+            };
+            // The own stream's last chunk may have reached into this range.
+            let known = (position - range.offset).min(chunk.len() as u64);
+            range.offset += chunk.len() as u64;
+            chunk.advance(known as usize);
+            if !chunk.is_empty() {
+                self.own_stream = None;
+                return Some(chunk);
+            }
+        }
+        None
+    }
+
+    /// Waits until the own stream may open again at `position`. Returns the offset at which it must end, if that is
+    /// before the end of the blob.
+    pub(super) async fn prepare_own_stream(&mut self, position: u64) -> Option<u64> {
+        if self.own_stream.is_none() {
+            // The wait is bounded by the timeouts of the range that uses the slot.
+            self.own_stream = self.own_slot.clone().acquire_owned().await.ok();
+        }
+        if let Some(range) = self.ranges.front() {
+            return Some(range.offset);
+        }
+        self.fall_back();
+        self.pace.begin_round(position, Instant::now());
+        // The stream ends where the next try's first range begins, so that no byte is on its way twice.
+        let end = self.pace.round_end().saturating_add(RANGE_BYTES);
+        (self.total.saturating_sub(end) >= MIN_DOWNLOAD_BYTES / 2 && !self.is_host_resting()).then_some(end)
+    }
+
+    /// Sends further ranges to `address`, because the earlier one may have expired.
+    pub(super) fn set_address(&mut self, address: Arc<FinalAddress>) {
+        self.address = address;
+    }
+
+    /// Records that the reader has taken the bytes before `position`, and starts the ranges that are due. `own_end` is
+    /// the offset at which the own stream ends, if it is open.
+    pub(super) fn advance(&mut self, position: u64, own_end: Option<u64>, reader_wait: Duration) {
+        let was_single = self.pace.streams() == 1;
+        // The ranges that are left over would distort the rate of a single stream.
+        if was_single && !self.ranges.is_empty() {
+            return self.pace.begin_round(position, Instant::now());
+        }
+        self.pace.advance(position, reader_wait, Instant::now());
+        if was_single && self.pace.streams() > 1 {
+            // The own stream stays open until a range has proved to work. A closed one is read to its end.
+            let closed_end = own_end.filter(|end| *end < self.total);
+            self.next_start = closed_end.unwrap_or(position.saturating_add(RANGE_BYTES));
+            self.budget_user = Some(self.session.shared.range_budget.users.clone());
+            if self.total.saturating_sub(self.next_start) < MIN_DOWNLOAD_BYTES / 2 {
+                self.fall_back();
+            }
+        }
+        self.start_ranges(position);
+    }
+
+    fn fall_back(&mut self) {
+        if self.pace.streams() > 1 {
+            self.pace.fall_back();
+        }
+        self.budget_user = None;
+    }
+
+    fn is_host_resting(&self) -> bool {
+        self.session.site.no_ranges_before.lock().is_some_and(|end| Instant::now() < end)
+    }
+
+    /// Starts as many ranges as the pace, the memory and the upstream's spare slots allow.
+    fn start_ranges(&mut self, position: u64) {
+        let mut has_failed = false;
+        while let Some(fetched) = self.fetches.try_join_next() {
+            has_failed |= !matches!(fetched, Ok(Ok(())));
+        }
+        if has_failed || self.pace.streams() == 1 || self.next_start < position || self.is_host_resting() {
+            return self.fall_back();
+        }
+        let session = self.session.clone();
+        let budget = &session.shared.range_budget;
+        let wanted = self.pace.streams().min(budget.share()) - u64::from(self.own_stream.is_some());
+        while (self.ranges.len() as u64) < wanted && self.next_start < self.total {
+            let Ok(memory) = budget.ranges.clone().try_acquire_owned() else { return };
+            let own_slot = self.own_slot.clone().try_acquire_owned().ok().map(ConcurrencyPermit::from);
+            let Some(slot) = own_slot.or_else(|| session.site.limiter.current().try_acquire_spare()) else { return };
+            let range = ByteRange { start: self.next_start, end: self.total.min(self.next_start + RANGE_BYTES) };
+            let (sender, chunks) = mpsc::channel(MAX_CHUNKS);
+            let fetch = RangeFetch {
+                session: session.clone(),
+                request: self.request.for_range(range),
+                address: self.address.clone(),
+                range,
+                len: ByteLen(self.total),
+                _slot: slot,
+            };
+            self.fetches.spawn(Trail::current().scope(fetch.run(sender)));
+            self.ranges.push_back(Range { offset: range.start, end: range.end, chunks, _memory: memory });
+            self.next_start = range.end;
+        }
+    }
+}
+
+/// The request for one range. It runs in its own task, so that it frees its slot however slow the reader is.
+struct RangeFetch {
+    session: Arc<UpstreamSession>,
+    request: RegistryRequest,
+    address: Arc<FinalAddress>,
+    range: ByteRange,
+    len: ByteLen,
+    _slot: ConcurrencyPermit,
+}
+
+impl RangeFetch {
+    async fn run(self, chunks: mpsc::Sender<Bytes>) -> Result<(), UpstreamError> {
+        let fetched = self.fetch(&chunks).await;
+        if let Err(error) = &fetched {
+            let site = &self.session.site;
+            tracing::debug!(upstream = %site.name, range = ?self.range, %error, "a range failed; returning to one stream");
+            if matches!(error, UpstreamError::Throttled { .. } | UpstreamError::Mismatch { .. }) {
+                *site.no_ranges_before.lock() = Some(Instant::now() + HOST_REST);
+            }
+        }
+        // The slot must be free by the time that the download sees the end of the range.
+        drop(self);
+        fetched
+    }
+
+    async fn fetch(&self, chunks: &mpsc::Sender<Bytes>) -> Result<(), UpstreamError> {
+        let session = &self.session;
+        let mut answer = session.exchange_at(&self.request, &self.address).await?;
+        if !matches!(answer.status, StatusCode::OK | StatusCode::PARTIAL_CONTENT) {
+            return Err(session.unavailable(&answer));
+        }
+        range::check(session, &answer, self.range, self.len)?;
+        let (mut left, mut block) = (self.range.len() as usize, BytesMut::new());
+        while left > 0 {
+            let Some(chunk) = answer.body.chunk().await else { return Err(session.failed(answer.body.short())) };
+            let mut chunk = chunk.map_err(|error| session.failed(error))?;
+            chunk.truncate(left);
+            left -= chunk.len();
+            while !chunk.is_empty() {
+                if block.capacity() == 0 {
+                    block = BytesMut::with_capacity(BLOCK_BYTES);
+                }
+                block.extend_from_slice(&chunk.split_to(chunk.len().min(block.capacity())));
+                // This fails only if the download was dropped, which also ends this task.
+                let _ = chunks.send(block.split().freeze()).await;
+            }
+        }
+        Ok(())
+    }
+}
