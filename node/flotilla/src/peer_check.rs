@@ -64,11 +64,9 @@ async fn check_as_member(
     if config.peer.listen.iter().any(SocketAddr::is_ipv6) {
         listen.push((Ipv6Addr::UNSPECIFIED, 0).into());
     }
-    let loopback = config.peer.listen.iter().all(|address| address.ip().is_loopback());
-    let mtu = config.peer.mtu.or(loopback.then_some(LOOPBACK_MTU));
     let parts = QuicParts {
         host: host.clone(),
-        config: PeerConfig { listen, mtu, ..PeerConfig::default() },
+        config: PeerConfig { listen, mtu: config.peer.mtu, ..PeerConfig::default() },
         identity,
         boot: BootId(host.entropy.u64()),
         level: MAX_LEVEL,
@@ -79,9 +77,6 @@ async fn check_as_member(
     quic.close().await;
     Ok(finding.map(|checked| describe_success(address, &checked)).map_err(|error| describe_error(&error)))
 }
-
-/// The MTU that `peer` uses when all addresses are on loopback.
-const LOOPBACK_MTU: u16 = 6500;
 
 fn describe_success(name: &str, checked: &ConnectivityReport) -> String {
     let ConnectivityReport { node, address, rtt, mtu, tried_mtu } = checked;

@@ -19,6 +19,7 @@
 
 mod accept;
 mod admission;
+mod batching;
 mod body;
 mod check;
 mod config;
@@ -37,6 +38,7 @@ mod upkeep;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 pub(crate) use admission::peer_certificate;
+use batching::BatchingRuntime;
 #[cfg(test)]
 pub(crate) use body::BODY_IDLE_TIMEOUT;
 pub use check::{CheckError, ConnectivityReport};
@@ -49,7 +51,7 @@ use flotilla_state::View;
 #[cfg(any(test, feature = "test-support"))]
 pub use frame::rewrite_frames;
 pub(crate) use handshake_limiter::rate_limit_key;
-use quinn::{Endpoint, TokioRuntime, VarInt};
+use quinn::{Endpoint, VarInt};
 use shared::{ClusterContext, QuicShared};
 use tokio::{sync::mpsc, time::timeout};
 
@@ -99,7 +101,7 @@ impl Quic {
         let mut endpoints = Vec::new();
         for &address in &parts.config.listen {
             let bound = bind(address)
-                .and_then(|socket| Endpoint::new(parts.config.endpoint(), None, socket, Arc::new(TokioRuntime)));
+                .and_then(|socket| Endpoint::new(parts.config.endpoint(), None, socket, Arc::new(BatchingRuntime)));
             endpoints.push(bound.map_err(|source| BindError::Bind { address, source })?);
         }
         Ok(Self(Arc::new(QuicShared::new(parts, endpoints)?)))

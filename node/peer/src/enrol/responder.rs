@@ -40,7 +40,7 @@ impl Responder {
         let tls = QuicServerConfig::try_from(empty_server_config(key)?)
             .expect("aws-lc-rs supports the cipher suite that QUIC requires");
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(config.transport(None)).max_incoming(MAX_CONNECTIONS);
+        server.transport_config(config.transport(None, None)).max_incoming(MAX_CONNECTIONS);
         let responder = Self { tasks: Arc::new(OwnedTasks(Mutex::new(Some(JoinSet::new())))) };
         for &address in &config.listen {
             let open = |socket| Endpoint::new(config.endpoint(), Some(server.clone()), socket, responder.tasks.clone());

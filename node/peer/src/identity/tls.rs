@@ -29,7 +29,10 @@ use super::{IdentityError, JOIN_ALPN, NodeIdentity, NodeKey, PEER_ALPN, TrustSto
 use crate::{PeerRefusal, metrics::RefusalCounter};
 
 fn provider() -> Arc<CryptoProvider> {
-    Arc::new(aws_lc_rs::default_provider())
+    let mut provider = aws_lc_rs::default_provider();
+    // Prefer AES-128, which takes less CPU time than AES-256. QUIC requires every node to support it.
+    provider.cipher_suites.sort_by_key(|suite| *suite != aws_lc_rs::cipher_suite::TLS13_AES_128_GCM_SHA256);
+    Arc::new(provider)
 }
 
 /// Returns the server configuration for both members and joining nodes. In the handshake, the client only proves that

@@ -63,7 +63,8 @@ fn on_incoming(shared: &Arc<QuicShared>, connections: &mut JoinSet<()>, incoming
 
 async fn handle_connection(shared: &Arc<QuicShared>, incoming: Incoming, half_open: HalfOpen) {
     let from = incoming.remote_address().ip().to_canonical();
-    let Ok(connecting) = incoming.accept() else { return };
+    let config = shared.server_config(incoming.remote_address());
+    let Ok(connecting) = incoming.accept_with(config) else { return };
     let connection = match timeout(SETUP_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => return shared.refusal_log.handshake_failed(from, &error),

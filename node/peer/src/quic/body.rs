@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use flotilla_runtime::{ByteStream, StreamError, concat_bytes};
-use futures_util::StreamExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
 use prometheus_client::metrics::counter::Counter;
 use quinn::{ReadError, RecvStream, SendStream, VarInt, WriteError};
 use tokio::time::timeout;
@@ -27,12 +27,13 @@ pub(super) const FORWARDED_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 /// (2 MiB of 16 MiB for a blob). This time is enough for that at 35 kB/s.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Maximum number of received packets that are merged into one chunk. A full chunk is about 90 KiB, or 400 KiB with
-/// jumbo frames.
+/// Received packets are merged into one chunk until it has this many bytes, or no more have arrived.
 ///
 /// Merging saves the reader from handling each packet separately. It also saves memory: until its data is copied out,
 /// even a small packet keeps a whole 64 KiB receive buffer allocated.
-const MAX_PACKETS_PER_CHUNK: usize = 64;
+const FULL_CHUNK_BYTES: usize = 256 << 10;
+/// Maximum number of packets that are taken from the connection at once. They have 208 kB with jumbo frames.
+const PACKETS_PER_READ: usize = 32;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BodyError {
@@ -141,11 +142,22 @@ pub(super) fn receive(stream: RecvStream, received: Counter, idle_timeout: Durat
 }
 
 async fn next_chunk(stream: &mut RecvStream) -> Result<Option<Bytes>, ReadError> {
-    let mut packets: [Bytes; MAX_PACKETS_PER_CHUNK] = std::array::from_fn(|_| Bytes::new());
-    let Some(count) = stream.read_chunks(&mut packets).await? else { return Ok(None) };
-    let packets = &mut packets[..count];
-    if let [only] = packets {
-        return Ok(Some(std::mem::take(only)));
+    let mut read = [const { Bytes::new() }; PACKETS_PER_READ];
+    let Some(mut count) = stream.read_chunks(&mut read).await? else { return Ok(None) };
+    if count == 1 {
+        return Ok(Some(std::mem::take(&mut read[0])));
     }
-    Ok(Some(concat_bytes(packets)))
+    let (mut packets, mut len) = (Vec::new(), 0);
+    while count > 0 {
+        len += read[..count].iter().map(Bytes::len).sum::<usize>();
+        packets.extend(read[..count].iter_mut().map(std::mem::take));
+        let may_have_more = count == PACKETS_PER_READ && len < FULL_CHUNK_BYTES;
+        let more = may_have_more.then(|| stream.read_chunks(&mut read).now_or_never()).flatten();
+        count = match more {
+            // The next read reports a lost connection again, after the bytes that arrived before.
+            None | Some(Err(ReadError::ConnectionLost(_))) => 0,
+            Some(more) => more?.unwrap_or(0),
+        };
+    }
+    Ok(Some(concat_bytes(&packets)))
 }

@@ -66,7 +66,7 @@ pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<Connectivit
     let from = endpoint_for(&shared.endpoints, address).ok_or(CheckError::NoListener(address))?;
     // Connect as for blob transfers (the bulk class). This check measures the packet size, which matters most for that
     // traffic.
-    let connecting = from.connect_with(shared.credentials().client(Class::Bulk), address, SERVER_NAME);
+    let connecting = from.connect_with(shared.client_config(Class::Bulk, address), address, SERVER_NAME);
     let connecting = connecting.map_err(|_| CheckError::NoListener(address))?;
     let connection = match timeout(HANDSHAKE_TIMEOUT, connecting).await {
         Ok(Ok(connection)) => connection,
@@ -83,7 +83,7 @@ pub(super) async fn check(shared: &QuicShared, name: &str) -> Result<Connectivit
         connection.close(refusal.code(), b"");
         CheckError::Refused { address, refusal }
     })?;
-    let tried_mtu = shared.config.mtu();
+    let tried_mtu = shared.config.mtu_to(address);
     let _ = timeout(MTU_PROBE_TIMEOUT, wait_for_mtu(&connection, tried_mtu)).await;
     let mtu = connection.stats().path.current_mtu;
     let checked = ConnectivityReport { node: proof.node, address, rtt: connection.rtt(), mtu, tried_mtu };

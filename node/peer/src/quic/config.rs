@@ -8,6 +8,7 @@ use std::{
 };
 
 use quinn::{EndpointConfig, IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt, congestion::CubicConfig};
+use rustix::net::sockopt;
 use serde::Deserialize;
 use socket2::{Domain, Protocol, Socket, Type};
 
@@ -23,10 +24,8 @@ pub struct PeerConfig {
     pub listen: Vec<SocketAddr>,
     /// The largest UDP payload to try, from 1200 to 65527 bytes.
     ///
-    /// The default is 1452, which fits any Ethernet. If `listen` has only loopback addresses, the default is 6500.
-    ///
-    /// On a network with jumbo frames, 6500 more than doubles the throughput per core. Values above 6553 are slower,
-    /// because the kernel can then no longer use segmentation offload.
+    /// The default follows the route to each peer, from 1452, which fits any Ethernet, up to 6500 with jumbo frames.
+    /// Values above 6553 are slower, because the kernel can then no longer use segmentation offload.
     pub mtu: Option<u16>,
     /// The packet loss, as a fraction from 0 to 0.1, that this node tolerates on a long-distance path without slowing
     /// down. It still slows down if rising round-trip times indicate congestion.
@@ -43,6 +42,8 @@ const LARGEST_MTU: u16 = 65527;
 const LARGEST_LOSS_TOLERANCE: f64 = 0.1;
 const ETHERNET_MTU: u16 = 1452;
 const JUMBO_MTU: u16 = 6500;
+/// The bytes of the IPv6 and UDP headers, which a route's MTU includes.
+const HEADER_BYTES: u32 = 48;
 /// The requested size of each socket's send and receive buffer. The kernel limits it to `net.core.rmem_max` and
 /// `wmem_max`.
 const SOCKET_BUFFER: usize = 4 << 20;
@@ -103,24 +104,27 @@ impl PeerConfig {
         }
     }
 
-    pub(super) fn mtu(&self) -> u16 {
-        let local = !self.listen.is_empty() && self.listen.iter().all(|address| address.ip().is_loopback());
-        self.mtu.unwrap_or(if local { JUMBO_MTU } else { ETHERNET_MTU }).max(SMALLEST_MTU)
+    /// Returns the largest packet size to try on the path to `peer`. QUIC then probes how much of it passes. Probing
+    /// for jumbo frames on every path would keep packets small for a dozen lost probes.
+    pub(super) fn mtu_to(&self, peer: SocketAddr) -> u16 {
+        self.mtu.unwrap_or_else(|| route_mtu(peer).map_or(ETHERNET_MTU, mtu_for_route)).max(SMALLEST_MTU)
     }
 
     pub(crate) fn endpoint(&self) -> EndpointConfig {
         let mut config = EndpointConfig::default();
-        config.max_udp_payload_size(self.mtu().max(ETHERNET_MTU)).expect("quinn accepts 1200 to 65527");
+        config
+            .max_udp_payload_size(self.mtu.unwrap_or(JUMBO_MTU).max(ETHERNET_MTU))
+            .expect("quinn accepts 1200 to 65527");
         config
     }
 
     /// Returns the QUIC transport settings for a connection. Pass the traffic `class` for an outgoing connection, and
-    /// `None` for an incoming one.
+    /// `None` for an incoming one. Without a `peer`, packets stay within Ethernet's size.
     ///
     /// The receive windows set here limit how much unread data the peer may send to this node.
-    pub(crate) fn transport(&self, class: Option<Class>) -> Arc<TransportConfig> {
+    pub(crate) fn transport(&self, class: Option<Class>, peer: Option<SocketAddr>) -> Arc<TransportConfig> {
         let mut config = TransportConfig::default();
-        let mtu = self.mtu();
+        let mtu = peer.map_or(self.mtu.unwrap_or(ETHERNET_MTU).min(ETHERNET_MTU), |peer| self.mtu_to(peer));
         let mut discovery = MtuDiscoveryConfig::default();
         discovery.upper_bound(mtu);
         config.mtu_discovery_config(Some(discovery));
@@ -157,6 +161,18 @@ impl PeerConfig {
     }
 }
 
+fn mtu_for_route(route_mtu: u32) -> u16 {
+    route_mtu.saturating_sub(HEADER_BYTES).clamp(ETHERNET_MTU.into(), JUMBO_MTU.into()) as u16
+}
+
+/// Asks the kernel for the MTU of the route to `peer`. Connecting a UDP socket sends nothing.
+fn route_mtu(peer: SocketAddr) -> io::Result<u32> {
+    let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
+    let socket = Socket::new(Domain::for_address(peer), Type::DGRAM, Some(Protocol::UDP))?;
+    socket.connect(&peer.into())?;
+    Ok(if peer.is_ipv4() { sockopt::ip_mtu(&socket) } else { sockopt::ipv6_mtu(&socket) }?)
+}
+
 /// Binds a UDP socket. An unspecified IPv6 address also accepts IPv4.
 pub(crate) fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
@@ -175,15 +191,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mtu_is_jumbo_only_on_loopback_unless_configured() {
+    fn the_packet_size_follows_the_route_unless_it_is_set() {
+        assert_eq!([1280, 1500, 4000, 9001, 65_536].map(mtu_for_route), [1452, 1452, 3952, 6500, 6500]);
+        let everywhere = PeerConfig { listen: vec!["0.0.0.0:0".parse().unwrap()], ..PeerConfig::default() };
+        for loopback in ["127.0.0.1:1", "[::ffff:127.0.0.1]:1"] {
+            assert_eq!(everywhere.mtu_to(loopback.parse().unwrap()), 6500);
+            assert_eq!(PeerConfig { mtu: Some(1300), ..everywhere.clone() }.mtu_to(loopback.parse().unwrap()), 1300);
+        }
+    }
+
+    #[test]
+    fn the_mtu_must_be_one_that_quinn_accepts() {
         let config = |listen: &[&str], mtu| PeerConfig {
             listen: listen.iter().map(|address| address.parse().unwrap()).collect(),
             mtu,
             ..PeerConfig::default()
         };
-        assert_eq!(config(&["127.0.0.1:1", "[::1]:1"], None).mtu(), JUMBO_MTU);
-        assert_eq!(config(&["127.0.0.1:1", "10.0.0.1:1"], None).mtu(), ETHERNET_MTU);
-        assert_eq!(config(&["0.0.0.0:1"], Some(6500)).mtu(), 6500);
         assert!(config(&[], None).validate().is_ok());
         for mtu in [1199, 65528] {
             assert!(config(&[], Some(mtu)).validate().unwrap_err().contains("1200 to 65527"));
@@ -192,7 +215,7 @@ mod tests {
             let config = config(&["127.0.0.1:1"], Some(mtu));
             config.validate().unwrap();
             config.endpoint();
-            config.transport(None);
+            config.transport(None, Some(([127, 0, 0, 1], 1).into()));
         }
     }
 

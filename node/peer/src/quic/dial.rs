@@ -88,7 +88,7 @@ async fn attempt(
 ) -> Result<DialedConnection, DialError> {
     let endpoint = endpoint_for(&shared.endpoints, address)
         .ok_or_else(|| DialError::new(format!("this node has no listen address that can reach {address}")))?;
-    let config = shared.credentials().client(class);
+    let config = shared.client_config(class, address);
     let connecting = endpoint
         .connect_with(config, address, SERVER_NAME)
         .map_err(|error| DialError::new(format!("cannot dial {address}: {error}")))?;

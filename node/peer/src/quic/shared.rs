@@ -1,5 +1,6 @@
 use std::{
     collections::BTreeMap,
+    net::SocketAddr,
     sync::{Arc, OnceLock},
 };
 
@@ -8,7 +9,7 @@ use flotilla_runtime::{Host, Published};
 use flotilla_state::View;
 use parking_lot::Mutex;
 use quinn::{
-    ClientConfig, Endpoint, ServerConfig, TransportConfig,
+    ClientConfig, Endpoint, ServerConfig,
     crypto::rustls::{QuicClientConfig, QuicServerConfig},
 };
 use tokio::{sync::mpsc, time::Instant};
@@ -64,7 +65,7 @@ pub(super) struct ClusterContext {
 pub(super) struct TlsCredentials {
     pub(super) identity: NodeIdentity,
     pub(super) trust: Arc<TrustStore>,
-    clients: BTreeMap<Class, ClientConfig>,
+    client: Arc<QuicClientConfig>,
     server: ServerConfig,
 }
 
@@ -77,31 +78,20 @@ impl TlsCredentials {
     ) -> Result<Self, IdentityError> {
         let trust = Arc::new(identity.trust(host));
         let tls = client_config(&identity, trust.clone(), metrics.refusals.clone())?;
-        let tls =
+        let client =
             Arc::new(QuicClientConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires"));
-        let clients = Class::ALL.map(|class| (class, client(tls.clone(), config.transport(Some(class)))));
         let tls = server_config(&identity)?;
         let tls = QuicServerConfig::try_from(tls).expect("aws-lc-rs supports the cipher suite that QUIC requires");
         let mut server = ServerConfig::with_crypto(Arc::new(tls));
-        server.transport_config(config.transport(None));
+        server.transport_config(config.transport(None, None));
         server.max_incoming(super::handshake_limiter::MAX_QUEUED);
         server
             .incoming_buffer_size(super::handshake_limiter::MAX_QUEUED_BYTES)
             .incoming_buffer_size_total(super::handshake_limiter::MAX_TOTAL_QUEUED_BYTES);
         // Connection migration is disabled. A node whose address changes dials again.
         server.migration(false);
-        Ok(Self { identity, trust, clients: clients.into(), server })
+        Ok(Self { identity, trust, client, server })
     }
-
-    pub(super) fn client(&self, class: Class) -> ClientConfig {
-        self.clients[&class].clone()
-    }
-}
-
-fn client(tls: Arc<QuicClientConfig>, transport: Arc<TransportConfig>) -> ClientConfig {
-    let mut config = ClientConfig::new(tls);
-    config.transport_config(transport);
-    config
 }
 
 impl QuicShared {
@@ -132,6 +122,18 @@ impl QuicShared {
 
     pub(super) fn credentials(&self) -> Arc<TlsCredentials> {
         self.credentials.lock().clone()
+    }
+
+    pub(super) fn client_config(&self, class: Class, peer: SocketAddr) -> ClientConfig {
+        let mut config = ClientConfig::new(self.credentials().client.clone());
+        config.transport_config(self.config.transport(Some(class), Some(peer)));
+        config
+    }
+
+    pub(super) fn server_config(&self, peer: SocketAddr) -> Arc<ServerConfig> {
+        let mut config = self.credentials().server.clone();
+        config.transport_config(self.config.transport(None, Some(peer)));
+        Arc::new(config)
     }
 
     pub(super) fn set_identity(&self, identity: NodeIdentity) -> Result<(), IdentityError> {
