@@ -297,6 +297,24 @@ async fn a_damaged_outboard_is_rebuilt_if_the_data_matches_the_digest() {
 }
 
 #[tokio::test]
+async fn many_fast_readers_get_chunks_that_fit_the_processor_cache() {
+    let store = open(&MemoryDisk::default()).await;
+    let bytes = content(3 << 20, 9);
+    let first = fill(&store, &bytes).await.unwrap();
+    let (mut readers, mut lengths) = (Vec::new(), Vec::new());
+    for _ in 0..5 {
+        let mut reader = first.reopen();
+        lengths.push(reader.chunk().await.unwrap().unwrap().len() >> 10);
+        readers.push(reader);
+    }
+    assert_eq!(lengths, [1024, 1024, 1024, 256, 256]);
+    for (reader, length) in readers.into_iter().zip(lengths) {
+        assert!(read(reader).await.unwrap() == bytes[length << 10..]);
+    }
+    assert_eq!(first.reopen().chunk().await.unwrap().unwrap().len(), 1 << 20);
+}
+
+#[tokio::test]
 async fn a_blob_with_an_open_reader_is_not_removed() {
     let disk = MemoryDisk::default();
     let store = open(&disk).await;

@@ -1,6 +1,7 @@
 //! Manages the memory of the chunks that blob readers return.
 //!
-//! Buffers of 1 MiB are reused. A new one would cause 256 page faults, which takes longer than reading the data.
+//! Buffers of 256 KiB and 1 MiB are reused. A new one would have to be cleared and would cause page faults, which takes
+//! longer than reading the data.
 //!
 //! The total size of large chunks is limited by a budget that all readers share. Otherwise stalled clients, which never
 //! release their chunks, could use up the memory.
@@ -26,17 +27,20 @@ pub(in crate::blob) const SMALL_BYTES: u64 = 32 << 10;
 const BUDGET_BYTES: usize = 128 << 20;
 /// Total memory for caching the last bytes written to each partial blob, so that followers need no disk read.
 const TAILS_BYTES: usize = 32 << 20;
-/// Maximum number of idle buffers in the pool. Sending a blob to another node uses about this many buffers, and may
-/// free them all at once.
+/// Maximum number of idle buffers of each size. Sending a blob to another node may free this many at once.
 const IDLE_BUFFERS: usize = 24;
-/// Reads longer than this use a pooled buffer. Shorter reads allocate a buffer of their own length.
-const POOLED_FROM_BYTES: usize = 256 << 10;
+/// Reads of this length use a pooled buffer, and longer ones use a pooled buffer for a whole piece. Shorter reads
+/// allocate a buffer of their own length.
+const MEDIUM_BYTES: usize = 256 << 10;
 
 #[derive(Clone)]
 pub(in crate::blob) struct BufferPool(Arc<Shared>);
 
 struct Shared {
-    idle: Mutex<Vec<Vec<u8>>>,
+    idle_medium: Mutex<Vec<Vec<u8>>>,
+    idle_pieces: Mutex<Vec<Vec<u8>>>,
+    /// Each reader that has been fast holds a clone.
+    fast_readers: Arc<()>,
     chunks: Budget,
     tails: Budget,
 }
@@ -59,7 +63,8 @@ impl Budget {
 impl Default for BufferPool {
     fn default() -> Self {
         let (chunks, tails) = (Budget::of(BUDGET_BYTES), Budget::of(TAILS_BYTES));
-        Self(Arc::new(Shared { idle: Mutex::default(), chunks, tails }))
+        let (idle_medium, idle_pieces) = (Mutex::default(), Mutex::default());
+        Self(Arc::new(Shared { idle_medium, idle_pieces, fast_readers: Arc::default(), chunks, tails }))
     }
 }
 
@@ -131,7 +136,7 @@ impl BufferPool {
     /// memory budget for chunks is used up.
     pub(in crate::blob) fn reserve(&self, len: u64) -> Option<Reservation> {
         let bytes = usize::try_from(len).ok()?;
-        let bytes = if bytes > POOLED_FROM_BYTES { PIECE_BYTES as usize } else { bytes };
+        let bytes = if bytes > MEDIUM_BYTES { PIECE_BYTES as usize } else { bytes };
         self.0.chunks.reserve(bytes)
     }
 
@@ -143,17 +148,26 @@ impl BufferPool {
 
     /// Returns a buffer of `len` bytes with arbitrary content. `len` must not exceed one piece.
     pub(in crate::blob) fn get(&self, len: usize) -> Buffer {
-        let pooled = len > POOLED_FROM_BYTES;
-        let mut bytes = pooled.then(|| self.idle().pop()).flatten().unwrap_or_default();
+        let mut bytes = self.idle(len).and_then(|idle| idle.lock().pop()).unwrap_or_default();
         if bytes.len() < len {
             // `Vec::resize` would write one byte at a time, because this crate is optimised for size.
-            bytes = vec![0; if pooled { len.max(PIECE_BYTES as usize) } else { len }];
+            bytes = vec![0; if len > MEDIUM_BYTES { len.max(PIECE_BYTES as usize) } else { len }];
         }
         Buffer { bytes, part: 0..len, pool: self.clone(), guard: None }
     }
 
-    fn idle(&self) -> parking_lot::MutexGuard<'_, Vec<Vec<u8>>> {
-        self.0.idle.lock()
+    /// Returns the idle buffers for reads of `len` bytes, or `None` if such buffers are not reused.
+    fn idle(&self, len: usize) -> Option<&Mutex<Vec<Vec<u8>>>> {
+        match len {
+            ..MEDIUM_BYTES => None,
+            MEDIUM_BYTES => Some(&self.0.idle_medium),
+            _ => Some(&self.0.idle_pieces),
+        }
+    }
+
+    /// Counts a reader as fast for as long as it keeps `token`, and returns the number of fast readers.
+    pub(in crate::blob) fn count_fast_reader(&self, token: &mut Option<Arc<()>>) -> usize {
+        Arc::strong_count(token.get_or_insert_with(|| self.0.fast_readers.clone())) - 1
     }
 }
 
@@ -165,7 +179,7 @@ impl Buffer {
     /// Converts the range `part` of this buffer into `Bytes`. `guard` is dropped only when the last clone of those
     /// `Bytes` is dropped.
     pub(in crate::blob) fn into_bytes(mut self, part: Range<usize>, guard: ChunkGuard) -> Bytes {
-        if self.is_pooled() && part.len() <= POOLED_FROM_BYTES {
+        if self.bytes.len() > MEDIUM_BYTES && part.len() <= MEDIUM_BYTES {
             // Copy a short range, so that it does not keep a piece-sized buffer alive.
             let mut short = self.pool.get(part.len());
             short.as_mut().copy_from_slice(&self.bytes[part.clone()]);
@@ -174,10 +188,6 @@ impl Buffer {
         self.part = part;
         self.guard = Some(guard);
         Bytes::from_owner(self)
-    }
-
-    fn is_pooled(&self) -> bool {
-        self.bytes.len() > POOLED_FROM_BYTES
     }
 }
 
@@ -189,8 +199,8 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        if self.is_pooled() {
-            let mut idle = self.pool.idle();
+        if let Some(idle) = self.pool.idle(self.bytes.len()) {
+            let mut idle = idle.lock();
             if idle.len() < IDLE_BUFFERS {
                 idle.push(std::mem::take(&mut self.bytes));
             }
@@ -215,14 +225,14 @@ mod tests {
         let place = first.as_ptr();
         let part = first.slice(10..20);
         drop(first);
-        assert!(buffers.idle().is_empty(), "a buffer must not be reused while a slice of it exists");
+        assert!(buffers.0.idle_pieces.lock().is_empty(), "a buffer must not be reused while a slice of it exists");
         assert_eq!(part, [1; 10].as_slice());
         drop(part);
         let again = chunk(&buffers, 300 << 10, 2);
         assert_eq!((again.as_ptr(), again.len()), (place, 300 << 10));
         let many: Vec<_> = (0..2 * IDLE_BUFFERS).map(|_| chunk(&buffers, 1 << 20, 3)).collect();
         drop(many);
-        assert_eq!(buffers.idle().len(), IDLE_BUFFERS);
+        assert_eq!(buffers.0.idle_pieces.lock().len(), IDLE_BUFFERS);
     }
 
     #[test]
@@ -231,7 +241,7 @@ mod tests {
         let mut buffer = buffers.get(1 << 20);
         buffer.as_mut()[7] = 9;
         let part = buffer.into_bytes(7..8, ChunkCounter::default().track(None));
-        assert_eq!((part.as_ref(), buffers.idle().len()), (&[9][..], 1));
+        assert_eq!((part.as_ref(), buffers.0.idle_pieces.lock().len()), (&[9][..], 1));
     }
 
     #[test]

@@ -27,13 +27,16 @@ const INLINE_BYTES: u64 = 256 << 10;
 /// A caller that holds this many chunks and asks for more fills a window of its own, as QUIC does. Small chunks would
 /// not reduce its memory.
 const WINDOW_CHUNKS: usize = 8;
+/// From this many fast readers on, the readers keep the cores busy by themselves. Reading ahead would then only add
+/// thread switches, and push the bytes out of the processor's cache before they are sent.
+const MANY_READERS: usize = 4;
 
 /// Reads a complete or partial blob, and verifies every byte that it reads from the disk. The blob cannot be removed
 /// while the reader exists.
 ///
 /// The reader adapts to the speed of its caller:
 /// - A caller that drops each chunk before it asks for the next counts as fast. It gets large chunks. Of a complete
-///   blob, another thread reads one chunk ahead.
+///   blob, another thread reads one chunk ahead, unless there are many fast callers.
 /// - A caller that holds many chunks and still asks for more gets large chunks, without read-ahead.
 /// - Any other caller gets small chunks, without read-ahead.
 ///
@@ -50,6 +53,7 @@ pub struct BlobReader {
     ahead: Option<PendingRead>,
     growth: Option<BoxFuture<'static, ()>>,
     live_chunks: ChunkCounter,
+    fast_token: Option<Arc<()>>,
     /// Whether a chunk from the blocking pool has been returned yet.
     has_returned_chunk: bool,
     /// Whether this reader is waiting for the blob to be completely written, because it has found a damaged piece.
@@ -87,6 +91,7 @@ impl BlobReader {
             ahead: None,
             growth: None,
             live_chunks,
+            fast_token: None,
             has_returned_chunk: false,
             awaits_completion: false,
             reads_unverified_end: false,
@@ -295,11 +300,17 @@ impl BlobReader {
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         let keeps_up = std::mem::replace(&mut self.has_returned_chunk, true) && self.live_chunks.count() == 1;
         if keeps_up
+            && !self.is_one_of_many()
             && let NextStep::Read { upto, is_complete: true } = self.plan()
             && let Some(reservation) = self.reserve(upto)
         {
             self.read(upto, true, Some(reservation), cx);
         }
+    }
+
+    /// Counts this reader as fast, and returns whether there are many.
+    fn is_one_of_many(&mut self) -> bool {
+        self.inner.buffers.count_fast_reader(&mut self.fast_token) >= MANY_READERS
     }
 
     fn reserve(&self, upto: u64) -> Option<Reservation> {
@@ -308,9 +319,14 @@ impl BlobReader {
     }
 
     /// Returns where the next chunk ends, at most at `upto`, and the chunk's reservation if it is large.
-    fn limit_chunk(&self, upto: u64) -> (u64, Option<Reservation>) {
-        let end_for = |size| upto.min(aligned_end(self.read_offset, size));
+    fn limit_chunk(&mut self, upto: u64) -> (u64, Option<Reservation>) {
+        let from = self.read_offset;
+        let end_for = |size| upto.min(aligned_end(from, size));
         let wanted = match self.live_chunks.count() {
+            // A piece that is due for its BLAKE3 check has to be read whole anyway.
+            0 if upto - from > INLINE_BYTES && self.is_one_of_many() && self.has_checksums(upto) => {
+                end_for(INLINE_BYTES)
+            }
             0 => upto,
             1..WINDOW_CHUNKS => end_for(SMALL_BYTES),
             _ => end_for(INLINE_BYTES),
@@ -319,6 +335,10 @@ impl BlobReader {
             Some(reservation) => (wanted, Some(reservation)),
             None => (end_for(SMALL_BYTES), None),
         }
+    }
+
+    fn has_checksums(&self, upto: u64) -> bool {
+        expected(&self.inner, self.blob(), self.read_offset, upto).is_some()
     }
 
     /// Returns the next bytes, at most to `upto`, from the blob's tail or from the page cache. They take `reservation`
