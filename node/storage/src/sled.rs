@@ -20,6 +20,7 @@
 mod compact;
 mod frozen;
 mod live_size;
+mod row_cache;
 mod rows;
 mod side_files;
 
@@ -36,6 +37,7 @@ use compact::Threshold;
 use flotilla_base::store::{Batch, Row, Rows, Store, StoreError, Table};
 use frozen::{BeforeImages, FrozenView};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use row_cache::RowCache;
 
 /// The size of sled's page cache. It is large enough for the frequently read part of the replicated state. The
 /// operating system caches the rest.
@@ -67,6 +69,7 @@ struct LockedState {
     views: Vec<Weak<BeforeImages>>,
     /// The total size of all keys and values.
     live_bytes: u64,
+    cache: RowCache,
 }
 
 fn io_error(operation: &'static str) -> impl Fn(io::Error) -> StoreError {
@@ -145,7 +148,7 @@ impl Sled {
         for folder in [Some(dir), dir.parent()].into_iter().flatten().filter(|folder| !folder.as_os_str().is_empty()) {
             compact::sync_dir(folder)?;
         }
-        let guarded = RwLock::new(LockedState { views: Vec::new(), live_bytes });
+        let guarded = RwLock::new(LockedState { views: Vec::new(), live_bytes, cache: RowCache::default() });
         Ok(Self(Arc::new(Inner { db, log, dir: dir.to_owned(), guarded, frozen_bytes })))
     }
 }
@@ -162,8 +165,7 @@ impl Inner {
 
 impl Rows for Sled {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let _guard = self.0.read();
-        rows::get(&self.0.db, table, key)
+        self.0.read().cache.get_or_read(table, key, || rows::get(&self.0.db, table, key))
     }
 
     fn page(&self, table: Table, from: &[u8], limit: usize) -> Result<Vec<Row>, StoreError> {
@@ -181,6 +183,7 @@ impl Store for Sled {
         }
         let (mut changes, mut live_bytes) = (sled::Batch::default(), guarded.live_bytes);
         for ((table, key), value) in &batch.0 {
+            guarded.cache.forget(*table, key);
             let old_len = rows::change(&self.0.db, &mut changes, *table, key, value.as_ref())?;
             let row_bytes = |value_len: usize| (key.len() + value_len) as u64;
             live_bytes = live_bytes.saturating_add(value.as_ref().map_or(0, |value| row_bytes(value.len())));
