@@ -39,7 +39,7 @@ use crate::{
     member::{MembershipOptions, maintenance},
     passphrase,
     passphrase::PassphraseError,
-    process::{open_files, systemd, telemetry, telemetry::LogLevel},
+    process::{log_output, open_files, systemd, telemetry, telemetry::LogLevel},
 };
 
 /// How long to wait for a previous node process to release the data folder. Such a process may still be shutting down
@@ -174,11 +174,13 @@ pub fn run(
     }
     open_files::raise_limit();
     keep_freed_buffers();
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(NodeError::Runtime)?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().on_thread_park(log_output::flush).build();
+    let runtime = runtime.map_err(NodeError::Runtime)?;
     let outcome = runtime.block_on(run_process(run_options, sockets, level, &ready));
     // Do not let leftover tasks keep the process alive. There can be some if a second stop signal, such as another
     // Ctrl-C, cut the orderly shutdown short.
     runtime.shutdown_timeout(Duration::from_secs(1));
+    log_output::flush();
     match outcome? {
         NextAction::Exit => Ok(()),
         NextAction::Reexec(sockets) => Err(NodeError::Restart(restart::reexec(&sockets))),
@@ -189,9 +191,10 @@ pub fn run(
 /// the page faults of the next buffers slow down a fill.
 ///
 /// After glibc has freed one block of this size, it keeps up to twice as much free memory per arena (see
-/// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code.
+/// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code. The result exceeds the
+/// 16 MiB that another node may send ahead of one blob's reader.
 fn keep_freed_buffers() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(4 << 20)));
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(10 << 20)));
 }
 
 /// Disables core dumps, which would contain secrets in plaintext. A size limit is not enough, because the kernel

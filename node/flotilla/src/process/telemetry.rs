@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 
 use tracing_subscriber::{EnvFilter, Registry, fmt, layer::SubscriberExt, reload, util::SubscriberInitExt};
 
+use super::{log_fields::PlainFields, log_output::LogOutput};
 use crate::config::{ConfigError, LogConfig, LogFormat};
 
 /// Default filters for libraries that log their internals at `info`. openraft is switched off, because it logs several
@@ -61,13 +62,15 @@ pub fn start(config: &LogConfig) -> Result<LogLevel, String> {
     let (layer, handle) = reload::Layer::new(filter(given.as_deref().unwrap_or(&config.level))?);
     let registry = tracing_subscriber::registry().with(layer);
     let _already = match config.format {
-        LogFormat::Text => {
-            let colours = std::io::stderr().is_terminal();
-            registry.with(fmt::layer().with_ansi(colours).with_writer(std::io::stderr)).try_init()
+        LogFormat::Text if std::io::stderr().is_terminal() => {
+            registry.with(fmt::layer().with_ansi(true).with_writer(LogOutput::new())).try_init()
         }
+        LogFormat::Text => registry
+            .with(fmt::layer().with_ansi(false).fmt_fields(PlainFields).with_writer(LogOutput::new()))
+            .try_init(),
         LogFormat::Json => {
             let layer = fmt::layer().json().flatten_event(true).with_current_span(false).with_span_list(false);
-            registry.with(layer.with_writer(std::io::stderr)).try_init()
+            registry.with(layer.with_writer(LogOutput::new())).try_init()
         }
     };
     Ok(LogLevel { handle, is_overridden: given.is_some() })
