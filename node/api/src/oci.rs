@@ -19,7 +19,7 @@ use flotilla_registry::{
     mapping::Namespace,
 };
 use flotilla_service::{Caller, Lookup, Permit, ServiceError, SignedIn};
-use http::{HeaderValue, Request, Response, StatusCode, header, request};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode, header, request};
 use hyper::body::Incoming;
 
 use self::{
@@ -35,12 +35,14 @@ use crate::{
     http::{Body, ListenerKind, Ns, RequestContext, request_body::discard},
 };
 
+const API_VERSION: HeaderName = HeaderName::from_static("docker-distribution-api-version");
+
 pub(crate) async fn serve(app: &AppState, context: &RequestContext, request: Request<Incoming>) -> Response<Body> {
     context.log.update(|fields| fields.api = "oci");
     let mut principal = None;
     let result = route(app, context, request, &mut principal).await;
     let mut response = result.unwrap_or_else(|error| error.into_response(context, principal.as_ref()));
-    response.headers_mut().insert("docker-distribution-api-version", HeaderValue::from_static("registry/2.0"));
+    response.headers_mut().insert(API_VERSION, const { HeaderValue::from_static("registry/2.0") });
     if app.services.pull.is_isolated() {
         response.headers_mut().insert("x-flotilla-isolated", HeaderValue::from_static("true"));
     }
@@ -119,7 +121,7 @@ async fn route(
             let page = PageParams::read(&head.uri)?;
             let allowed = app.services.access.allow(&caller, LIST_REPOSITORIES, &Resource::Registry).await;
             let permit = allowed.map_err(|error| authorization_error(app, context, &caller, &endpoint, error))?;
-            lists::catalog(app, permit, &caller, &page).await
+            Box::pin(lists::catalog(app, permit, &caller, &page)).await
         }
         Endpoint::Tags { name }
         | Endpoint::Manifest { name, .. }
@@ -223,10 +225,12 @@ async fn serve_content(
             Ok(manifests::get(app, context, permit, target, reference, head, lookup).await?)
         }
         Endpoint::Blob { digest, .. } => {
-            let response = blobs::get(app, context, permit, target, digest, &head.headers).await?;
+            let response = Box::pin(blobs::get(app, context, permit, target, digest, &head.headers)).await?;
             Ok(blobs::with_location(response, &head.uri))
         }
-        Endpoint::BlobHead { digest, .. } => Ok(blobs::head(app, permit, target, digest, &head.headers, lookup).await?),
+        Endpoint::BlobHead { digest, .. } => {
+            Ok(Box::pin(blobs::head(app, permit, target, digest, &head.headers, lookup)).await?)
+        }
         Endpoint::Referrers { digest, .. } => {
             Ok(Box::pin(lists::referrers(app, permit, target, digest, &head.uri)).await?)
         }

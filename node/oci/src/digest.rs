@@ -79,13 +79,14 @@ impl Digest {
 
     /// Returns the hash in hexadecimal without the algorithm prefix, as used in file names.
     pub fn hex(&self) -> String {
-        let mut text = String::with_capacity(128);
-        for byte in self.hash() {
-            for nibble in [byte >> 4, byte & 15] {
-                text.push(char::from(b"0123456789abcdef"[usize::from(nibble)]));
-            }
+        self.write_hex(&mut [0; 128]).to_owned()
+    }
+
+    fn write_hex<'a>(&self, buffer: &'a mut [u8; 128]) -> &'a str {
+        for (digits, byte) in buffer.as_chunks_mut().0.iter_mut().zip(self.hash()) {
+            *digits = [byte >> 4, byte & 15].map(|nibble| b"0123456789abcdef"[usize::from(nibble)]);
         }
-        text
+        str::from_utf8(&buffer[..2 * self.hash().len()]).unwrap_or_default()
     }
 }
 
@@ -116,10 +117,11 @@ impl FromStr for Digest {
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let algorithm = match self.algorithm() {
-            Algorithm::Sha256 => "sha256",
-            Algorithm::Sha512 => "sha512",
+            Algorithm::Sha256 => "sha256:",
+            Algorithm::Sha512 => "sha512:",
         };
-        write!(f, "{algorithm}:{}", self.hex())
+        f.write_str(algorithm)?;
+        f.write_str(self.write_hex(&mut [0; 128]))
     }
 }
 

@@ -29,23 +29,31 @@ pub enum Reference {
 #[error("not a valid {0}")]
 pub struct InvalidReference(pub &'static str);
 
-/// Returns whether `part` is a valid component of a repository name, that is, the text between two slashes.
-fn is_component(part: &str) -> bool {
+/// Returns whether `bytes` are a valid component of a repository name, that is, the text between two slashes.
+fn is_component(bytes: &[u8]) -> bool {
     let alphanumeric = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
-    let bytes = part.as_bytes();
     let (Some(&first), Some(&last)) = (bytes.first(), bytes.last()) else { return false };
     if !alphanumeric(first) || !alphanumeric(last) {
         return false;
     }
-    part.split(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit())
-        .all(|separator| matches!(separator, "" | "." | "_" | "__") || separator.bytes().all(|c| c == b'-'))
+    bytes
+        .split(|c| alphanumeric(*c))
+        .all(|separator| matches!(separator, b"" | b"." | b"_" | b"__") || separator.iter().all(|c| *c == b'-'))
+}
+
+impl Name {
+    /// Returns the names before each slash, longest first: `a/b` and `a` for `a/b/c`.
+    pub fn parents(&self) -> impl Iterator<Item = Self> {
+        let slashes = self.0.bytes().enumerate().rev().filter(|(_, c)| *c == b'/');
+        slashes.map(|(at, _)| Self(self.0[..at].into()))
+    }
 }
 
 impl FromStr for Name {
     type Err = InvalidReference;
 
     fn from_str(text: &str) -> Result<Self, InvalidReference> {
-        let fits = text.len() <= NAME_MAX && text.split('/').all(is_component);
+        let fits = text.len() <= NAME_MAX && text.as_bytes().split(|c| *c == b'/').all(is_component);
         if fits { Ok(Self(text.into())) } else { Err(InvalidReference("repository name")) }
     }
 }

@@ -210,14 +210,11 @@ impl CacheRules {
         // Look up each parent path, longest first, instead of scanning the rules: names are short, but there may be
         // 10,000 rules.
         let text = repository.as_str();
-        let mut end = text.rfind('/');
-        while let Some(at) = end {
-            if let Ok(prefix) = text[..at].parse::<Name>()
-                && let Some(rule) = self.rules.get(&Prefix::Below(prefix))
-            {
-                return Some((rule, &text[at + 1..]));
+        for parent in repository.parents() {
+            let rest = &text[parent.as_str().len() + 1..];
+            if let Some(rule) = self.rules.get(&Prefix::Below(parent)) {
+                return Some((rule, rest));
             }
-            end = text[..at].rfind('/');
         }
         self.rules.get(&Prefix::Root).map(|rule| (rule, text))
     }

@@ -164,7 +164,7 @@ impl HostPolicy {
         // Any address is accepted: behind NAT, the node cannot know the one that clients use. An unknown name is not,
         // because its owner could point it elsewhere.
         let authority = match host.filter(|host| self.is_acceptable_host(host)) {
-            Some(host) => host.to_string(),
+            Some(host) => host.as_str().to_owned(),
             None => local.to_string(),
         };
         PublicUrl { scheme, authority }
@@ -198,8 +198,8 @@ impl HostPolicy {
     /// The check prevents DNS rebinding attacks. These need a domain name, so any IP address is safe.
     fn is_acceptable_host(&self, host: &Authority) -> bool {
         let name = bare_name(host);
-        let below_localhost = name.rsplit_once('.').is_some_and(|(_, last)| last.eq_ignore_ascii_case("localhost"));
-        address(host).is_some() || name.eq_ignore_ascii_case("localhost") || below_localhost || self.is_listed(host)
+        let is_localhost = || name.rsplit('.').next().is_some_and(|last| last.eq_ignore_ascii_case("localhost"));
+        parse_address(name).is_some() || self.is_listed(host) || is_localhost()
     }
 
     fn is_listed(&self, host: &Authority) -> bool {
@@ -219,11 +219,15 @@ fn contains_host(listed: &[Authority], host: &Authority) -> bool {
 }
 
 fn bare_name(host: &Authority) -> &str {
-    host.host().strip_suffix('.').unwrap_or(host.host())
+    let name = host.host();
+    name.strip_suffix('.').unwrap_or(name)
 }
 
 fn address(host: &Authority) -> Option<IpAddr> {
-    let name = bare_name(host);
+    parse_address(bare_name(host))
+}
+
+fn parse_address(name: &str) -> Option<IpAddr> {
     name.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')).unwrap_or(name).parse().ok()
 }
 
@@ -255,11 +259,11 @@ pub(super) fn parse_public_url(text: &str) -> Result<PublicUrl, InvalidHost> {
 fn parse_authority(text: &str) -> Option<Authority> {
     let authority: Authority = text.parse().ok()?;
     // The parser also accepts `user@host` and `host:`, which must be rejected.
-    let is_exact = authority.port_u16().map_or_else(
-        || authority.host().len() == text.len(),
-        |port| text.strip_prefix(authority.host()).is_some_and(|rest| rest == format!(":{port}")),
-    );
-    (is_exact && !authority.host().is_empty()).then_some(authority)
+    let host = authority.host();
+    let is_port = |port: &str| port.parse::<u16>().is_ok() && (port == "0" || !port.starts_with(['0', '+']));
+    let is_exact =
+        text.strip_prefix(host).is_some_and(|rest| rest.is_empty() || rest.strip_prefix(':').is_some_and(is_port));
+    (is_exact && !host.is_empty() && !text.contains('@')).then_some(authority)
 }
 
 #[cfg(test)]

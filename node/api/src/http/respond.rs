@@ -16,14 +16,16 @@ use super::{
 
 /// Security headers for every response. The node serves third-party content under its own name, so browsers must not
 /// sniff its type, execute it, frame it or send a referrer. Only the console's pages have policies of their own.
-const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
-    (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    (header::CONTENT_SECURITY_POLICY, "default-src 'none'; sandbox"),
-    (header::X_FRAME_OPTIONS, "DENY"),
-    (header::REFERRER_POLICY, "no-referrer"),
+const SECURITY_HEADERS: [(HeaderName, HeaderValue); 4] = [
+    (header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff")),
+    (header::CONTENT_SECURITY_POLICY, HeaderValue::from_static("default-src 'none'; sandbox")),
+    (header::X_FRAME_OPTIONS, HeaderValue::from_static("DENY")),
+    (header::REFERRER_POLICY, HeaderValue::from_static("no-referrer")),
 ];
 /// HSTS for one year. Subdomains are not included, because they may belong to other services.
-const HSTS: &str = "max-age=31536000";
+const HSTS: HeaderValue = HeaderValue::from_static("max-age=31536000");
+const AWS_REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// Adds a Host header if it is missing. HTTP/2 carries the host in the request target, but signature checks and
 /// handlers read the header.
@@ -116,15 +118,15 @@ pub(super) fn finish(
     if !bodiless && !headers.contains_key(header::CONTENT_LENGTH) {
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(len));
     }
-    if let Ok(value) = HeaderValue::from_str(&id.to_string()) {
-        headers.insert("x-amzn-requestid", value.clone());
-        headers.insert("x-request-id", value);
+    if let Ok(value) = HeaderValue::from_bytes(&id.text()) {
+        headers.insert(AWS_REQUEST_ID, value.clone());
+        headers.insert(REQUEST_ID, value);
     }
     for (name, value) in SECURITY_HEADERS {
-        headers.entry(name).or_insert(HeaderValue::from_static(value));
+        headers.entry(name).or_insert(value);
     }
     if tls {
-        headers.insert(header::STRICT_TRANSPORT_SECURITY, HeaderValue::from_static(HSTS));
+        headers.insert(header::STRICT_TRANSPORT_SECURITY, HSTS);
     }
     response.map(|body| ObservedBody::new(body, len, multiplexed, observation))
 }

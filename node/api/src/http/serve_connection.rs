@@ -5,7 +5,10 @@ use std::{
     io,
     net::{IpAddr, SocketAddr},
     pin::pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -123,7 +126,10 @@ pub(super) async fn serve<A: RequestHandler>(
 ) {
     let activity = Activity::new();
     let io = TokioIo::new(TrackedStream::new(stream, activity.clone()));
+    // Request ids need only be unique, and drawing a random one for each request is costly.
+    let (first_id, requests) = (shared.host.entropy.u128(), AtomicU64::new(0));
     let service = service_fn(|mut request: Request<Incoming>| {
+        let id = RequestId(first_id.wrapping_add(requests.fetch_add(1, Ordering::Relaxed).into()));
         let multiplexed = request.version() == Version::HTTP_2;
         let (shared, in_flight) = (shared.clone(), activity.begin_request(multiplexed));
         async move {
@@ -131,7 +137,6 @@ pub(super) async fn serve<A: RequestHandler>(
             restore_host(&mut request);
             let sender = forwarded::client_info(request.headers(), peer.client, |address| settings.trusts(address));
             let (head, body) = request.into_parts();
-            let id = RequestId(shared.host.entropy.u128());
             let observation = Observation::new(shared.observer.clone(), in_flight, id, sender.client, &head);
             let request = Request::from_parts(head, body);
             let response = respond(&shared, &settings, peer, sender, &observation, request).await;

@@ -1,21 +1,30 @@
 //! Headers and helpers shared by manifest and blob responses.
 
+use std::fmt::Write as _;
+
+use bytes::Bytes;
 use flotilla_oci::Digest;
 use flotilla_service::Freshness;
-use http::{HeaderMap, HeaderValue, Response, StatusCode, header, response};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header, response};
 
 use crate::http::Body;
 
+const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
+const CACHE_STATUS: HeaderName = HeaderName::from_static("x-flotilla-cache");
+/// Room for the headers of a manifest or blob, with those that every response gets.
+const USUAL_HEADERS: usize = 16;
+/// The length of a quoted SHA-512 digest.
+const MAX_ETAG_BYTES: usize = 137;
+
 /// An entity tag: the digest in quotes. It is a strong tag, because the content of a digest never changes.
-pub(super) struct ETag {
-    digest: String,
-    tag: String,
-}
+pub(super) struct ETag(Bytes);
 
 impl ETag {
     pub(super) fn new(digest: &Digest) -> Self {
-        let digest = digest.to_string();
-        Self { tag: format!("\"{digest}\""), digest }
+        let mut tag = String::with_capacity(MAX_ETAG_BYTES);
+        // Writing to a string does not fail.
+        let _ = write!(tag, "\"{digest}\"");
+        Self(tag.into())
     }
 
     /// Returns whether any `If-None-Match` value matches. Weak tags match too.
@@ -25,13 +34,13 @@ impl ETag {
             .filter_map(|value| value.to_str().ok())
             .flat_map(|text| text.split(','))
             .map(str::trim)
-            .any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag) == self.tag)
+            .any(|tag| tag == "*" || tag.strip_prefix("W/").unwrap_or(tag) == self.0)
     }
 
     /// Returns whether the request's `Range` header should be honoured. That is so if `If-Range` is absent or equals
     /// this ETag. A date in `If-Range` never matches, because the registry sends no `Last-Modified` header.
     pub(super) fn allows_range(&self, headers: &HeaderMap) -> bool {
-        headers.get(header::IF_RANGE).is_none_or(|value| value.as_bytes() == self.tag.as_bytes())
+        headers.get(header::IF_RANGE).is_none_or(|value| value.as_bytes() == self.0)
     }
 }
 
@@ -46,10 +55,17 @@ pub(super) fn cache_status(freshness: Freshness) -> HeaderValue {
 }
 
 pub(super) fn content(etag: &ETag, freshness: Freshness) -> response::Builder {
-    Response::builder()
-        .header("Docker-Content-Digest", &etag.digest)
-        .header(header::ETAG, &etag.tag)
-        .header("X-Flotilla-Cache", cache_status(freshness))
+    let mut headers = HeaderMap::with_capacity(USUAL_HEADERS);
+    for (name, text) in [(CONTENT_DIGEST, etag.0.slice(1..etag.0.len() - 1)), (header::ETAG, etag.0.clone())] {
+        // A digest is always a legal header value.
+        headers.extend(HeaderValue::from_maybe_shared(text).map(|value| (name, value)));
+    }
+    headers.insert(CACHE_STATUS, cache_status(freshness));
+    let mut response = Response::builder();
+    if let Some(empty) = response.headers_mut() {
+        *empty = headers;
+    }
+    response
 }
 
 /// Builds the response, or a 500 if a header is invalid. That should not happen: every value is generated here or was

@@ -176,7 +176,8 @@ impl ManifestResolver {
                     return self.stored_manifest(&view, &target.repository, &record.digest, Freshness::Hit);
                 }
                 drop(view);
-                self.serve_revalidated(caller, target, origin, tag, record).await
+                // The rare paths are boxed, so that they do not enlarge the future of every pull.
+                Box::pin(self.serve_revalidated(caller, target, origin, tag, record)).await
             }
             (None, Some(_)) => {
                 let reference = Reference::Tag(tag.clone());
@@ -187,11 +188,11 @@ impl ManifestResolver {
                 if let Some(negative) = self.cached_failure(target, reference) {
                     return Err(negative);
                 }
-                self.check_tag(caller, target, tag, false).await.map(|checked| checked.served)
+                Box::pin(self.check_tag(caller, target, tag, false)).await.map(|checked| checked.served)
             }
             (None, None) => {
                 drop(view);
-                self.context.barrier().await?;
+                Box::pin(self.context.barrier()).await?;
                 let view = self.context.view.load();
                 let stored = view.tables().tag(&target.repository, tag)?.ok_or(Failure::Absent)?;
                 self.stored_manifest(&view, &target.repository, &stored.digest, Freshness::Hit)
@@ -334,7 +335,7 @@ impl ManifestResolver {
             return Ok(stored);
         }
         if target.origin.is_none() {
-            self.context.barrier().await?;
+            Box::pin(self.context.barrier()).await?;
             return self.find_stored_manifest(&target.repository, digest)?.ok_or(Failure::Absent);
         }
         if let Some(provisional) = self.provisional.serve_provisional(target, &Reference::Digest(*digest)) {
@@ -364,7 +365,7 @@ impl ManifestResolver {
                 lead.publish(outcome);
             });
         };
-        self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead).await
+        Box::pin(self.run_shared(&self.digests, caller, &key, || self.pay_for_miss(caller, target), lead)).await
     }
 
     /// Fetches a manifest by digest from the upstream, and records it as an image of the repository. Later pulls need
