@@ -20,7 +20,12 @@ impl Nginx {
 
     /// Serves the files below `root`.
     pub fn start(tool: &Tool, root: &Path) -> Self {
-        Self::configured(tool, "", &serve_files(root))
+        Self::start_with(tool, root, "")
+    }
+
+    /// Like [`Nginx::start`], with further `directives` such as `limit_rate 1m;`.
+    pub fn start_with(tool: &Tool, root: &Path, directives: &str) -> Self {
+        Self::configured(tool, "", &(directives.to_owned() + &serve_files(root)))
     }
 
     /// Serves the files below `root` over TLS 1.3, with a certificate and key in PEM files.

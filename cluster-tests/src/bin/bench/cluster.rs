@@ -22,6 +22,7 @@ const UNLIMITED: &str = "[limits.anonymous]\nmisses_per_minute = \"unlimited\"";
 
 pub const CASES: &[(&str, Case)] = &[
     ("blobs", reads::blobs),
+    ("ethernet", reads::ethernet),
     ("manifests", reads::manifests),
     ("repositories", writes::repositories),
     ("leader", losses::leader),

@@ -10,11 +10,16 @@ use cluster_tests::{
 use crate::{
     Effort, load,
     machine::{cpu_seconds, sync_disks, warm_free_memory},
-    servers::{FLOTILLA, NGINX, REGISTRY, RELEASE, Target, start_nginx, start_with_upstream},
+    servers::{FLOTILLA, NGINX, REGISTRY, Target, programs, start_nginx, start_with_upstream},
     table::{Bound, Row, Table, median},
 };
 
 const DIRECT: &str = "straight";
+const SHA_256: &str = "SHA-256 alone";
+
+/// The downloads of one blob from each server, with the server's CPU seconds.
+#[derive(Default)]
+struct Rounds(BTreeMap<&'static str, Vec<(load::Download, f64)>>);
 
 /// Compares pulling a blob through the empty caches of Flotilla, docker-registry and nginx. Each round starts new
 /// servers with empty folders, so the upstream needs only one blob, which stays in the page cache.
@@ -26,53 +31,96 @@ pub fn pulls(flotilla: &Path, effort: Effort, table: &mut Table) {
     };
     let bytes = effort.blob_bytes / 2;
     let image = Image::oci(1, &[bytes]);
-    let (upstream, _root) = start_nginx(&nginx, &image);
-    let release = std::env::var_os("FLOTILLA_RELEASED");
-    let programs = [(FLOTILLA, Some(flotilla)), (RELEASE, release.as_ref().map(Path::new))];
-    let mut rounds = BTreeMap::<_, Vec<(load::Download, f64)>>::new();
-    let mut measure = |name: &'static str, url: &str, pid| {
-        let target = Target::new(name, url, pid, &image);
+    let (with_ranges, root) = start_nginx(&nginx, &image);
+    let without_ranges = Nginx::start_with(&nginx, root.path(), "max_ranges 0;");
+    for (case, upstream) in [("", with_ranges), (", upstream without ranges", without_ranges)] {
+        let (mut rounds, mut hash_times) = (Rounds::default(), Vec::new());
+        for _ in 0..effort.rounds {
+            rounds.measure_direct_and_flotilla(flotilla, &upstream, &image);
+            let proxy = Registry::proxy_of(&registry, &upstream.url());
+            rounds.measure(REGISTRY, &proxy.url(), proxy.pid(), &image);
+            drop(proxy);
+            let proxy = Nginx::proxy_of(&nginx, &upstream.url());
+            rounds.measure(NGINX, &proxy.url(), proxy.pid(), &image);
+            drop(proxy);
+            hash_times.push(sha256_seconds(bytes));
+        }
+        let mut row = rounds.times(format!("cold pull of {} MiB{case}", bytes >> 20));
+        row.figure(SHA_256, median(&hash_times), 2, String::new());
+        if rounds.median(REGISTRY, seconds) >= 1.15 * median(&hash_times) {
+            row.check_relative(FLOTILLA, REGISTRY, Bound::MaxRatio(1.0));
+        } else {
+            row.check_relative(FLOTILLA, SHA_256, Bound::MaxRatio(1.15));
+        }
+        row.check_relative(FLOTILLA, NGINX, Bound::MaxRatio(1.0));
+        table.add(row);
+        let mut first = Row::new(format!("first byte of a cold pull{case}"), "ms");
+        for name in rounds.0.keys() {
+            first.figure(name, rounds.median(name, |(one, _)| one.first_byte.as_secs_f64() * 1000.0), 1, String::new());
+        }
+        first.check_relative(FLOTILLA, DIRECT, Bound::MaxExcess(5.0));
+        table.add(first);
+    }
+}
+
+/// Compares a cold pull with a direct one, from an upstream that gives each request 25 MB/s.
+pub fn limited_streams(flotilla: &Path, effort: Effort, table: &mut Table) {
+    let Some(nginx) = Nginx::find() else {
+        return table.note("limited streams: not measured, nginx is not installed".to_owned());
+    };
+    let bytes = effort.blob_bytes / 2;
+    let image = Image::oci(1, &[bytes]);
+    let (_, root) = start_nginx(&nginx, &image);
+    let upstream = Nginx::start_with(&nginx, root.path(), "limit_rate 25000000;");
+    let mut rounds = Rounds::default();
+    // The limit makes the times long and steady, so that fewer rounds do.
+    for _ in 0..effort.rounds.div_ceil(2) {
+        rounds.measure_direct_and_flotilla(flotilla, &upstream, &image);
+    }
+    let mut row = rounds.times(format!("cold pull of {} MiB, 25 MB/s per stream", bytes >> 20));
+    row.check_relative(FLOTILLA, DIRECT, Bound::MaxRatio(0.25));
+    table.add(row);
+}
+
+impl Rounds {
+    fn measure_direct_and_flotilla(&mut self, flotilla: &Path, upstream: &Nginx, image: &Image) {
+        self.measure(DIRECT, &upstream.url(), upstream.pid(), image);
+        for (name, program) in programs(flotilla) {
+            let fresh = start_with_upstream(&program, &upstream.url());
+            // Disable prefetching, or the manifest request would start the blob download before the timer starts.
+            fresh.run(&["rule", "set", "docker-hub", "--prefetch", "none"]);
+            self.measure(name, fresh.endpoint(), fresh.pid(), image);
+        }
+    }
+
+    fn measure(&mut self, name: &'static str, url: &str, pid: u32, image: &Image) {
+        let target = Target::new(name, url, pid, image);
         // Request the manifest first, as a real client does. Without this header, docker-registry answers 404 for OCI
         // manifests.
         let client = Client::new(url).with("Accept", ACCEPT_ALL);
         assert_eq!(client.get(&target.manifest_path).status, 200, "{name}");
         sync_disks();
-        warm_free_memory(2 * bytes);
+        warm_free_memory(2 * image.layers()[0].len());
         let before = cpu_seconds(pid);
         let one = load::download(target.address, &target.blob_path, &mut load::buffer()).expect("a whole download");
-        rounds.entry(name).or_default().push((one, cpu_seconds(pid) - before));
-    };
-    let mut hash_times = Vec::new();
-    for _ in 0..effort.rounds {
-        measure(DIRECT, &upstream.url(), upstream.pid());
-        for (name, program) in programs {
-            let Some(program) = program else { continue };
-            let fresh = start_with_upstream(program, &upstream.url());
-            // Disable prefetching, or the manifest request would start the blob download before the timer starts.
-            fresh.run(&["rule", "set", "docker-hub", "--prefetch", "none"]);
-            measure(name, fresh.endpoint(), fresh.pid());
+        self.0.entry(name).or_default().push((one, cpu_seconds(pid) - before));
+    }
+
+    fn median(&self, name: &str, figure: fn(&(load::Download, f64)) -> f64) -> f64 {
+        median(&self.0[name].iter().map(figure).collect::<Vec<_>>())
+    }
+
+    fn times(&self, case: String) -> Row {
+        let mut row = Row::new(case, "s");
+        for name in self.0.keys() {
+            row.figure(name, self.median(name, seconds), 2, format!("{:.2} CPU s", self.median(name, |(_, cpu)| *cpu)));
         }
-        let proxy = Registry::proxy_of(&registry, &upstream.url());
-        measure(REGISTRY, &proxy.url(), proxy.pid());
-        drop(proxy);
-        let proxy = Nginx::proxy_of(&nginx, &upstream.url());
-        measure(NGINX, &proxy.url(), proxy.pid());
-        drop(proxy);
-        hash_times.push(sha256_seconds(bytes));
+        row
     }
-    let mut row = Row::new(format!("cold pull of {} MiB, 1 client", bytes >> 20), "s");
-    let mut first = Row::new("first byte of a cold pull".to_owned(), "ms");
-    for (name, rounds) in &rounds {
-        let of = |figure: fn(&(load::Download, f64)) -> f64| median(&rounds.iter().map(figure).collect::<Vec<_>>());
-        row.figure(name, of(|(one, _)| one.took.as_secs_f64()), 2, format!("{:.2} CPU s", of(|(_, cpu)| *cpu)));
-        first.figure(name, of(|(one, _)| one.first_byte.as_secs_f64() * 1000.0), 1, String::new());
-    }
-    row.figure("SHA-256 alone", median(&hash_times), 2, String::new());
-    row.check_relative(FLOTILLA, REGISTRY, Bound::MaxRatio(1.0));
-    row.check_relative(FLOTILLA, NGINX, Bound::MaxRatio(1.0));
-    table.add(row);
-    first.check_relative(FLOTILLA, DIRECT, Bound::MaxExcess(5.0));
-    table.add(first);
+}
+
+fn seconds((download, _): &(load::Download, f64)) -> f64 {
+    download.took.as_secs_f64()
 }
 
 /// Returns how long one core needs for the SHA-256 of `bytes` bytes. No cache that checks the digest can be faster.

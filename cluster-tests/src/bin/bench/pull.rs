@@ -9,6 +9,7 @@ pub const CASES: &[(&str, Case)] = &[
     ("curl", warm::curl),
     ("tls", warm::tls),
     ("cold", cold::pulls),
+    ("limited", cold::limited_streams),
     ("layers", layers::cold_image),
 ];
 

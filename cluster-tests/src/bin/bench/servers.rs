@@ -2,7 +2,7 @@ use std::{
     fs,
     io::{BufWriter, Write},
     net::SocketAddr,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use cluster_tests::{
@@ -87,6 +87,12 @@ impl Servers {
         targets.extend(self.nginx.as_ref().map(|(one, _)| at(NGINX, &one.url(), one.pid())));
         targets
     }
+}
+
+/// Returns the binaries to measure by name: `flotilla`, and the one that `FLOTILLA_RELEASED` names, if that is set.
+pub fn programs(flotilla: &Path) -> impl Iterator<Item = (&'static str, PathBuf)> {
+    let release = std::env::var_os("FLOTILLA_RELEASED").map(|program| (RELEASE, program.into()));
+    [(FLOTILLA, flotilla.to_owned())].into_iter().chain(release)
 }
 
 /// Starts a new server that uses `upstream` as Docker Hub.

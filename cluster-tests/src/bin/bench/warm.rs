@@ -1,4 +1,9 @@
-use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use cluster_tests::{
     Image,
@@ -9,7 +14,9 @@ use tempfile::TempDir;
 use crate::{
     Effort, load,
     machine::{cpu_seconds, sync_disks},
-    servers::{FLOTILLA, NGINX, REGISTRY, RELEASE, Servers, Target, start_nginx, start_with_tls, start_with_upstream},
+    servers::{
+        FLOTILLA, NGINX, REGISTRY, RELEASE, Servers, Target, programs, start_nginx, start_with_tls, start_with_upstream,
+    },
     table::{Bound, Row, Table, median},
 };
 
@@ -90,13 +97,16 @@ pub fn tls(program: &Path, effort: Effort, table: &mut Table) {
     let image = Image::oci(1, &[effort.blob_bytes]);
     let (upstream, root) = start_nginx(&tool, &image);
     let nginx = Nginx::start_tls(&tool, root.path(), &certificate, &key);
-    let flotilla = start_with_tls(program, &upstream.url(), folder.path(), &certificate, &key);
-    let targets = [
-        Target::new(FLOTILLA, flotilla.endpoint(), flotilla.pid(), &image),
-        Target::new(NGINX, &nginx.url(), nginx.pid(), &image),
-    ];
+    let start = |(name, program): (&'static str, PathBuf)| {
+        let data = TempDir::new().expect("a temporary folder");
+        (name, start_with_tls(&program, &upstream.url(), data.path(), &certificate, &key), data)
+    };
+    let nodes: Vec<_> = programs(program).map(start).collect();
+    let mut targets: Vec<_> =
+        nodes.iter().map(|(name, node, _)| Target::new(name, node.endpoint(), node.pid(), &image)).collect();
+    targets.push(Target::new(NGINX, &nginx.url(), nginx.pid(), &image));
     let mut row = curl_blobs(&curl, "https", &targets, &image, effort);
-    row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(1.2));
+    row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(1.3));
     table.add(row);
 
     let mut rates = BTreeMap::<_, Vec<f64>>::new();
@@ -110,7 +120,8 @@ pub fn tls(program: &Path, effort: Effort, table: &mut Table) {
     for (name, rates) in &rates {
         row.figure(name, median(rates), 0, String::new());
     }
-    row.compare(FLOTILLA, NGINX);
+    row.check_relative(FLOTILLA, NGINX, Bound::MinRatio(0.9));
+    row.compare(FLOTILLA, RELEASE);
     table.add(row);
 }
 

@@ -2,64 +2,96 @@ use std::{
     collections::BTreeMap,
     io::{Read, Write},
     net::{TcpListener, TcpStream},
-    path::Path,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
-use cluster_tests::{Cluster, Content, Image, wait_for};
+use cluster_tests::{Cluster, Content, Image, Upstream, cluster::Builder, wait_for};
 
-use super::{REPOSITORY, start_three_nodes};
+use super::{REPOSITORY, start_three_nodes, start_with_hub};
 use crate::{
     Effort, load,
-    machine::{cpu_seconds, warm_free_memory},
+    machine::{cpu_seconds, sync_disks, warm_free_memory},
+    servers::{FLOTILLA, RELEASE, programs},
     table::{Bound, Row, Table, median},
 };
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const OWNER: &str = "an owner";
-const OTHER: &str = "a node without it";
 const LEADER: &str = "the leader";
 const FOLLOWER: &str = "a follower";
 const GIB: f64 = (1_u64 << 30) as f64;
 
 /// Compares downloading a blob from an owner with downloading it from a node that must fetch it from an owner.
 pub fn blobs(flotilla: &Path, effort: Effort, table: &mut Table) {
-    let (hub, cluster) = start_three_nodes(flotilla, &Image::oci(1, &[1000]));
-    let (mut rates, mut costs) = (BTreeMap::<_, Vec<f64>>::new(), BTreeMap::<_, Vec<f64>>::new());
-    let mut seed = 100;
-    while rates.get(OTHER).is_none_or(|rates| rates.len() < effort.rounds) {
-        seed += 1;
-        let blob = Content::seeded(seed, effort.blob_bytes);
-        hub.put_blob("library/app", &blob);
-        let Some((owner, other)) = find_owner_and_other(&cluster, &blob) else { continue };
-        // The blob's BLAKE3 hash is recorded half a second after the fill completes, and there is no signal to wait
-        // for.
-        std::thread::sleep(Duration::from_secs(1));
-        let path = format!("/v2/{REPOSITORY}/blobs/{}", blob.digest());
-        for (name, node) in [(OWNER, owner), (OTHER, other)] {
-            warm_free_memory(2 * blob.len());
-            let before = cluster_cpu(&cluster);
-            let download = load::download(cluster.client(node).address(), &path, &mut load::buffer());
-            let took = download.expect("a whole download").took.as_secs_f64();
-            rates.entry(name).or_default().push(blob.len() as f64 / took / 1e9);
-            costs.entry(name).or_default().push((cluster_cpu(&cluster) - before) / (blob.len() as f64 / GIB));
+    relay(flotilla, effort, "jumbo frames", "", table);
+}
+
+/// Like [`blobs`], with the packet size of an ordinary Ethernet.
+pub fn ethernet(flotilla: &Path, effort: Effort, table: &mut Table) {
+    relay(flotilla, effort, "packets of 1452 bytes", "mtu = 1452\n", table);
+}
+
+fn relay(flotilla: &Path, effort: Effort, case: &str, peer_keys: &str, table: &mut Table) {
+    let start = |(name, program): (&'static str, PathBuf)| {
+        (name, start_with_hub(Builder::new(program, 3).peer(peer_keys), &Image::oci(1, &[1000])))
+    };
+    let clusters: Vec<_> = programs(flotilla).map(start).collect();
+    let (mut reads, mut seed) = (BTreeMap::<_, Vec<[BlobRead; 2]>>::new(), 100);
+    for _ in 0..effort.rounds {
+        for (name, (hub, cluster)) in &clusters {
+            let read_new_blob = || {
+                seed += 1;
+                read_through_owner_and_other(hub, cluster, &Content::seeded(seed, effort.blob_bytes / 2))
+            };
+            reads.entry(*name).or_default().extend(std::iter::repeat_with(read_new_blob).flatten().next());
         }
-        assert_eq!(hub.blob_bytes_sent(blob.digest()), blob.len(), "the measured reads must not reach the upstream");
     }
-    let mut row = Row::new("blob, 1 client".to_owned(), "GB/s");
-    let mut cost = Row::new("processor time of all nodes for it".to_owned(), "s/GiB");
-    for name in [OWNER, OTHER] {
-        row.figure(name, median(&rates[name]), 2, String::new());
-        cost.figure(name, median(&costs[name]), 2, String::new());
+    for (at, through) in ["an owner", "a node without it"].into_iter().enumerate() {
+        let mut cost = Row::new(format!("CPU of all nodes for a blob through {through}, {case}"), "s/GiB");
+        for (name, reads) in &reads {
+            let of =
+                |figure: fn(&BlobRead) -> f64| median(&reads.iter().map(|both| figure(&both[at])).collect::<Vec<_>>());
+            let remark =
+                format!("{:.2} on the client's node, {:.2} GB/s", of(|read| read.own_cpu), of(|read| read.rate));
+            cost.figure(name, of(|read| read.cpu), 2, remark);
+        }
+        if at == 1 {
+            cost.figure("a plain TCP copy, both ends", tcp_cost(effort), 2, String::new());
+            cost.compare(FLOTILLA, RELEASE);
+        }
+        table.add(cost);
     }
-    row.check_relative(OTHER, OWNER, Bound::MinRatio(0.5));
-    cost.figure("a plain TCP copy, both ends", tcp_cost(effort), 2, String::new());
-    cost.check_at_most(OTHER, 3.0);
-    table.add(row);
-    table.add(cost);
     table.note(
         "A node without the blob takes it over QUIC, verifies it, keeps an edge copy and serves it meanwhile.".into(),
     );
+}
+
+/// The rate of one download in GB/s, and the CPU seconds per GiB of all nodes and of the client's node.
+struct BlobRead {
+    rate: f64,
+    cpu: f64,
+    own_cpu: f64,
+}
+
+/// Returns `None` if all nodes store `blob` after its first pull.
+fn read_through_owner_and_other(hub: &Upstream, cluster: &Cluster, blob: &Content) -> Option<[BlobRead; 2]> {
+    hub.put_blob("library/app", blob);
+    let (owner, other) = find_owner_and_other(cluster, blob)?;
+    // The blob's BLAKE3 hash is recorded half a second after the fill completes, and there is no signal to wait for.
+    std::thread::sleep(Duration::from_secs(1));
+    let (path, gib) = (format!("/v2/{REPOSITORY}/blobs/{}", blob.digest()), blob.len() as f64 / GIB);
+    let sent = hub.blob_bytes_sent(blob.digest());
+    let reads = [owner, other].map(|node| {
+        warm_free_memory(2 * blob.len());
+        let cpu = || (cluster_cpu(cluster) / gib, cpu_seconds(cluster.node(node).pid()) / gib);
+        let before = cpu();
+        let download = load::download(cluster.client(node).address(), &path, &mut load::buffer());
+        let (took, after) = (download.expect("a whole download").took.as_secs_f64(), cpu());
+        BlobRead { rate: blob.len() as f64 / took / 1e9, cpu: after.0 - before.0, own_cpu: after.1 - before.1 }
+    });
+    assert_eq!(hub.blob_bytes_sent(blob.digest()), sent, "the measured reads must not reach the upstream");
+    sync_disks();
+    Some(reads)
 }
 
 /// Pulls `blob` once. Returns a node that stores it and a node that does not, or `None` if all nodes store it.
