@@ -67,11 +67,11 @@ pub struct NewBackup {
     pub lacks_majority: bool,
 }
 
-/// The result of reading part of a blob for a backup.
+/// The result of opening or reading a blob for a backup.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum BackupBlob {
-    /// One part of the blob. `len` is the length of the entire blob. Only the last part is shorter than the part size.
-    Stored { len: ByteLen, part: Vec<u8> },
+pub enum BackupBlob<T> {
+    /// `len` is the length of the entire blob, whichever part of it `content` has.
+    Stored { len: ByteLen, content: T },
     /// No reachable node has the blob.
     Absent,
     /// The blob exists, but none of its copies could be read.
@@ -154,19 +154,38 @@ impl Backups {
         Ok(read.map_err(|source| StoreError::Io { operation: "read the state of a backup", source })?)
     }
 
-    /// Reads one part of a blob, starting at `first_byte`, from any node that has it. This never contacts an upstream.
-    /// Reading a local blob does not count as a use, so it does not delay the blob's eviction.
+    /// Reads one part of a blob, starting at `first_byte`. Only the last part is shorter than the part size.
+    ///
+    /// # Errors
+    /// As [`Backups::open_blob`].
+    pub async fn read_blob(
+        &self,
+        permit: Permit<'_>,
+        digest: &Digest,
+        first_byte: u64,
+        encrypts: bool,
+    ) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
+        let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
+        match self.open_blob(permit, digest, encrypts).await? {
+            BackupBlob::Stored { content, .. } => read_blob_part(content, range).await,
+            BackupBlob::Absent => Ok(BackupBlob::Absent),
+            BackupBlob::Unreadable => Ok(BackupBlob::Unreadable),
+            BackupBlob::Gone => Ok(BackupBlob::Gone),
+        }
+    }
+
+    /// Opens a blob from any node that has it. This never contacts an upstream. Reading a local blob does not count as
+    /// a use, so it does not delay the blob's eviction.
     ///
     /// # Errors
     /// `Transfer` if the blob cannot be read at the moment. `Invalid` if it must be stored encrypted, and the caller
     /// does not say that it `encrypts`.
-    pub async fn read_blob(
+    pub async fn open_blob(
         &self,
         _: Permit<'_>,
         digest: &Digest,
-        first_byte: u64,
         encrypts: bool,
-    ) -> Result<BackupBlob, ServiceError> {
+    ) -> Result<BackupBlob<Reader>, ServiceError> {
         match self.view.load().protection(digest)? {
             Protection::Erased => return Ok(BackupBlob::Gone),
             Protection::Keys(_) if !encrypts => {
@@ -175,9 +194,9 @@ impl Backups {
             }
             _ => {}
         }
-        let range = ByteRange { start: first_byte, end: first_byte.saturating_add(PART_BYTES) };
+        let stored = |reader: Reader| Ok(BackupBlob::Stored { len: reader.len(), content: reader });
         match self.transfer.open_local(digest).await {
-            Ok(Some(reader)) => return read_blob_part(reader, range).await,
+            Ok(Some(reader)) => return stored(reader),
             Ok(None) => {}
             Err(error) => return unreadable(digest, error),
         }
@@ -186,7 +205,7 @@ impl Backups {
         };
         let wanted = BlobRequest { digest: *digest, len: record.size, origin: None, priority: Priority::Authenticated };
         match self.transfer.open(&wanted).await {
-            Ok(Blob::Local(reader)) => read_blob_part(reader, range).await,
+            Ok(Blob::Local(reader)) => stored(reader),
             Ok(Blob::PassThrough { .. }) => {
                 let text = "this node has no room to copy blobs from other nodes; run the backup through another node";
                 Err(ServiceError::NotNow(text.into()))
@@ -239,7 +258,7 @@ fn read_part(file: &dyn File, first_byte: u64) -> io::Result<Vec<u8>> {
     Ok(part)
 }
 
-async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, ServiceError> {
+async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob<Vec<u8>>, ServiceError> {
     let (mut reader, mut part) = (reader.range(range), Vec::new());
     while let Some(bytes) = reader.chunk().await {
         match bytes {
@@ -247,12 +266,12 @@ async fn read_blob_part(reader: Reader, range: ByteRange) -> Result<BackupBlob, 
             Err(error) => return unreadable(reader.digest(), error),
         }
     }
-    Ok(BackupBlob::Stored { len: reader.len(), part })
+    Ok(BackupBlob::Stored { len: reader.len(), content: part })
 }
 
 /// Converts a read error to `BackupBlob::Unreadable`, so that the backup continues with the other blobs. Returns the
 /// error instead if this node is busy, stopping or out of disk space, because the other blobs would fail too.
-fn unreadable(digest: &Digest, error: TransferError) -> Result<BackupBlob, ServiceError> {
+fn unreadable<T>(digest: &Digest, error: TransferError) -> Result<BackupBlob<T>, ServiceError> {
     if matches!(error, TransferError::Busy | TransferError::Stopping) || error.is_disk_full() {
         return Err(ServiceError::Transfer(error));
     }

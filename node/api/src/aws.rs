@@ -35,7 +35,7 @@ use hyper::body::Incoming;
 
 pub(crate) use self::{dispatch::Row, error::AwsError, table::TABLE};
 use self::{
-    handle::{Call, Failure, Handle, OpenTo, calls, repository, repository_resource},
+    handle::{Call, Failure, Handle, OpenTo, Reply, calls, repository, repository_resource},
     payload::Payload,
     protocol::Protocol,
     signer::Signer,
@@ -76,7 +76,7 @@ pub(crate) async fn call(
     let row = Row::find(app.operations, service, name);
     let row = row.ok_or_else(|| AwsError::new(ErrorCode::UNKNOWN_OPERATION, format!("{name} is not served here")))?;
     context.log.update(|fields| fields.operation = Some(row.action.0));
-    row.run(app, context, caller, Payload::Json(Bytes::copy_from_slice(input))).await
+    Ok(row.run(app, context, caller, Payload::Json(Bytes::copy_from_slice(input))).await?.output)
 }
 
 /// Returns the permission that an operation needs.
@@ -95,7 +95,7 @@ async fn dispatch(
     context: &RequestContext,
     protocol: Protocol,
     request: Request<Incoming>,
-) -> Result<Vec<u8>, AwsError> {
+) -> Result<Reply, AwsError> {
     let (head, body) = request.into_parts();
     if head.headers.contains_key(header::AUTHORIZATION) && app.refuses_credentials(context) {
         discard(body).await;
@@ -147,7 +147,7 @@ async fn serve_unsigned(
     context: &RequestContext,
     head: &request::Parts,
     body: Incoming,
-) -> Result<Vec<u8>, AwsError> {
+) -> Result<Reply, AwsError> {
     let body = collect(body, UNSIGNED_LIMIT_BYTES, &app.form_budget).await.map_err(|error| body_error(&error))?;
     let read =
         Protocol::Query.read(app.operations, head, &body).ok().filter(|(row, _)| row.open_to == OpenTo::Unsigned);
@@ -170,7 +170,7 @@ async fn serve_socket(
     protocol: Protocol,
     head: &request::Parts,
     body: Incoming,
-) -> Result<Vec<u8>, AwsError> {
+) -> Result<Reply, AwsError> {
     let limit_bytes = protocol.body_limit_bytes(app.operations, &head.headers);
     let budget = if limit_bytes > handle::BODY_LIMIT_BYTES { &app.part_budget } else { &app.call_budget };
     let body = collect(body, limit_bytes, budget).await.map_err(|error| body_error(&error))?;

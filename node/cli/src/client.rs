@@ -9,12 +9,14 @@ use std::{
 use bytes::Bytes;
 use flotilla_aws::{
     ErrorBody, Operation, Service,
+    flotilla::STREAM_MEDIA_TYPE,
     json::{self, MalformedBody},
     sigv4::{self, Credentials},
 };
 use flotilla_base::{Secret, Timestamp};
 use http::{Method, Request, Response, StatusCode, header};
-use http_body_util::Full;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
 use serde::de::DeserializeOwned;
 
 use crate::client::transport::{Endpoint, Transport, TransportError};
@@ -30,6 +32,30 @@ pub struct Client {
     transport: Transport,
     credentials: Credentials,
     region: String,
+}
+
+/// The reply to a call whose input lets the node stream a blob.
+pub enum Answer<T> {
+    Output(T),
+    Stream(ReplyStream),
+}
+
+/// The bytes that a node sends in place of a call's output.
+pub struct ReplyStream {
+    transport: Transport,
+    body: Incoming,
+}
+
+impl ReplyStream {
+    /// Returns the next bytes, or `None` at the end.
+    ///
+    /// # Errors
+    /// Fails if the connection breaks, or if nothing arrives for as long as a call may take.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, TransportError> {
+        let Self { transport, body } = self;
+        let frame = async { body.frame().await.transpose().map_err(|error| transport.interrupted(error.into())) };
+        Ok(transport.within(CALL_TIMEOUT, frame).await?.and_then(|frame| frame.into_data().ok()))
+    }
 }
 
 /// Why an API call failed.
@@ -122,6 +148,22 @@ impl Client {
         self.decode(&reply)
     }
 
+    /// Like [`Client::call`], for an input that lets the node stream a blob.
+    ///
+    /// # Errors
+    /// As [`Client::call`].
+    pub async fn call_or_stream<O: Operation>(&self, input: &O::Input) -> Result<Answer<O::Output>, CallError> {
+        let transport = &self.transport;
+        let request = self.sign(O::SERVICE, O::target(), json::encode(input).into())?;
+        let reply = transport.within(CALL_TIMEOUT, transport.send(request)).await?;
+        let is_stream = reply.headers().get(header::CONTENT_TYPE).is_some_and(|found| found == STREAM_MEDIA_TYPE);
+        if reply.status() == StatusCode::OK && is_stream {
+            return Ok(Answer::Stream(ReplyStream { transport: transport.clone(), body: reply.into_body() }));
+        }
+        let reply = transport.within(CALL_TIMEOUT, transport.collect(reply)).await?;
+        self.decode(&self.body_of(reply)?).map(Answer::Output)
+    }
+
     pub(crate) fn decode<T: DeserializeOwned>(&self, reply: &[u8]) -> Result<T, CallError> {
         json::decode(reply).map_err(|source| CallError::Reply { endpoint: self.endpoint().clone(), source })
     }
@@ -129,6 +171,10 @@ impl Client {
     /// Signs and sends a call, and returns the body of a successful reply. Not generic, so that it is compiled once
     /// instead of once for each operation.
     pub(crate) async fn post(&self, service: Service, target: String, body: Bytes) -> Result<Bytes, CallError> {
+        self.body_of(self.transport.exchange(self.sign(service, target, body)?, CALL_TIMEOUT).await?)
+    }
+
+    fn sign(&self, service: Service, target: String, body: Bytes) -> Result<Request<Full<Bytes>>, CallError> {
         let request = Request::builder()
             .method(Method::POST)
             .uri(self.endpoint().uri())
@@ -140,7 +186,11 @@ impl Client {
             .expect("an endpoint's authority and a target are valid header values");
         let (mut head, ()) = request.into_parts();
         sigv4::sign(&mut head, &body, &self.credentials, &self.region, service.signing_name(), now())?;
-        let reply = self.transport.exchange(Request::from_parts(head, Full::new(body)), CALL_TIMEOUT).await?;
+        Ok(Request::from_parts(head, Full::new(body)))
+    }
+
+    /// Returns the body of a successful reply, or the error that the reply reports.
+    fn body_of(&self, reply: Response<Bytes>) -> Result<Bytes, CallError> {
         if reply.status() == StatusCode::OK {
             return Ok(reply.into_body());
         }

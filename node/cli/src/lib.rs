@@ -45,7 +45,7 @@ pub use access::{
 pub use admin::{AdminOptions, default_data_folder};
 pub use apply::{ApplyOptions, TemplateError};
 pub use client::{
-    CallError, Client,
+    Answer, CallError, Client, ReplyStream,
     transport::{Endpoint, InvalidEndpoint, TransportError},
 };
 pub use cluster::{

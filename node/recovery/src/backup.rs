@@ -7,6 +7,7 @@ mod arguments;
 mod contents;
 mod copy;
 mod create;
+mod download;
 mod drill;
 mod encrypted;
 mod error;

@@ -9,6 +9,7 @@
 //! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
+//! - `backup`: the backup of a large layer, relative to `dd` on the same disk.
 //! - `console`: the web console's pages with many repositories and findings, relative to a nearly empty node.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
@@ -22,6 +23,7 @@
 #![expect(clippy::print_stdout, reason = "prints the results")]
 
 mod access;
+mod backup;
 mod cluster;
 mod cold;
 mod console;
@@ -50,7 +52,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 11] = [
+const ALL: [(&str, &[(&str, Case)]); 12] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
@@ -61,6 +63,7 @@ const ALL: [(&str, &[(&str, Case)]); 11] = [
     ("crowd", crowd::CASES),
     ("scanning", scanning::CASES),
     ("encryption", encryption::CASES),
+    ("backup", backup::CASES),
     ("console", &[("pages", console::pages)]),
 ];
 

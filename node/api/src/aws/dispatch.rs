@@ -10,14 +10,15 @@ use flotilla_registry::{
 };
 use flotilla_runtime::BoxFuture;
 use flotilla_service::{Caller, Permit, ServiceError};
+use parking_lot::Mutex;
 
-use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, cloudwatch, events, kms, secrets};
+use super::{AwsError, Call, Failure, Handle, OpenTo, Payload, Reply, cloudwatch, events, kms, secrets};
 use crate::{
     AppState,
     http::{ListenerKind, RequestContext},
 };
 
-type Reply<'a> = BoxFuture<'a, Result<Vec<u8>, AwsError>>;
+type Replying<'a> = BoxFuture<'a, Result<Reply, AwsError>>;
 
 /// One entry of the operation table: the operation's wire name, required permission and handler.
 pub(crate) struct Row {
@@ -26,7 +27,7 @@ pub(crate) struct Row {
     pub(super) action: Action,
     pub(super) open_to: OpenTo,
     pub(super) body_limit_bytes: usize,
-    run: for<'a> fn(Invocation<'a>, Payload) -> Reply<'a>,
+    run: for<'a> fn(Invocation<'a>, Payload) -> Replying<'a>,
 }
 
 /// One call of an operation, before it is authorized.
@@ -50,14 +51,14 @@ pub(super) const fn row<O: Handle>() -> Row {
 }
 
 impl Row {
-    /// Runs the operation and returns its encoded output.
+    /// Runs the operation and returns its reply.
     pub(super) fn run<'a>(
         &'a self,
         app: &'a AppState,
         context: &'a RequestContext,
         caller: &'a Caller,
         payload: Payload,
-    ) -> Reply<'a> {
+    ) -> Replying<'a> {
         let reply = (self.run)(Invocation { row: self, app, context, caller }, payload);
         let rename_error = match self.service {
             Service::CloudWatch => cloudwatch::rename_error,
@@ -79,7 +80,7 @@ impl Row {
     }
 }
 
-async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<Vec<u8>, AwsError> {
+async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<Reply, AwsError> {
     let Invocation { row, app, context, .. } = invocation;
     let is_form = matches!(payload, Payload::Query(_));
     // The `const` conditions keep the compiler from generating Query code for services that speak only JSON.
@@ -94,12 +95,14 @@ async fn run<O: Handle>(invocation: Invocation<'_>, payload: Payload) -> Result<
     complete?;
     let tags = &O::tags(&input);
     let permit = invocation.authorize(O::resource(&input)?, tags).await?;
-    let output =
-        O::handle(Call { app, context, permit, tags }, input).await.map_err(|failure| invocation.error(failure))?;
+    let stream = Mutex::new(None);
+    let call = Call { app, context, permit, tags, stream: &stream };
+    let output = O::handle(call, input).await.map_err(|failure| invocation.error(failure))?;
     if const { query::is_spoken_by(O::SERVICE) } && is_form {
-        return Ok(query::reply::<O>(&output, &context.request_id.to_string()).into_bytes());
+        let output = query::reply::<O>(&output, &context.request_id.to_string()).into_bytes();
+        return Ok(Reply { output, stream: None });
     }
-    Ok(json::encode(&output))
+    Ok(Reply { output: json::encode(&output), stream: stream.into_inner() })
 }
 
 impl<'a> Invocation<'a> {

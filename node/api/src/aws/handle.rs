@@ -8,6 +8,8 @@ use flotilla_registry::{
     policy::Tags,
 };
 use flotilla_service::{Permit, ServiceError, Services};
+use flotilla_transfer::Reader;
+use parking_lot::Mutex;
 
 use super::AwsError;
 use crate::{AppState, http::RequestContext};
@@ -55,6 +57,21 @@ pub(super) struct Call<'a> {
     pub(super) permit: Permit<'a>,
     /// The request's tags, as policy conditions see them.
     pub(super) tags: &'a Tags,
+    /// A handler may put a blob here, which is then sent in place of its output.
+    pub(super) stream: &'a Mutex<Option<StreamedBlob>>,
+}
+
+pub(super) struct StreamedBlob {
+    pub(super) reader: Box<Reader>,
+    /// The number of bytes that `reader` will return.
+    pub(super) len: u64,
+}
+
+/// The result of a successful call.
+pub(super) struct Reply {
+    /// The encoded output.
+    pub(super) output: Vec<u8>,
+    pub(super) stream: Option<StreamedBlob>,
 }
 
 /// A handler's error. `dispatch::run` converts it into an AWS error response.

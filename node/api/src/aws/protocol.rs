@@ -1,11 +1,11 @@
 //! The two wire formats of AWS operations: JSON, and Query (form-encoded requests with XML replies).
 
 use bytes::Bytes;
-use flotilla_aws::{ErrorCode, Service, query};
+use flotilla_aws::{ErrorCode, Service, flotilla::STREAM_MEDIA_TYPE, query};
 use flotilla_base::RequestId;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header, request};
 
-use super::{AwsError, Payload, Row, handle::BODY_LIMIT_BYTES};
+use super::{AwsError, Payload, Reply, Row, handle::BODY_LIMIT_BYTES};
 use crate::http::Body;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/x-amz-json-1.1");
@@ -87,8 +87,12 @@ impl Protocol {
         row.map_or(BODY_LIMIT_BYTES, |row| row.body_limit_bytes)
     }
 
-    pub(super) fn success(self, reply: Vec<u8>) -> Response<Body> {
-        self.respond(StatusCode::OK, reply)
+    pub(super) fn success(self, reply: Reply) -> Response<Body> {
+        let Some(blob) = reply.stream else { return self.respond(StatusCode::OK, reply.output) };
+        let mut response = Response::new(Body::Blob(blob.reader));
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(STREAM_MEDIA_TYPE));
+        response.headers_mut().insert(header::CONTENT_LENGTH, HeaderValue::from(blob.len));
+        response
     }
 
     pub(super) fn failure(self, error: &AwsError, request: RequestId) -> Response<Body> {

@@ -3,7 +3,7 @@
 use flotilla_aws::{
     flotilla::{
         BackupBlobStatus, CreateBackup, CreateBackupInput, CreateRobot, CreateRobotInput, ListAuditRecords,
-        ListAuditRecordsInput, ReadBackup, ReadBackupBlob, ReadBackupBlobInput, ReadBackupInput,
+        ListAuditRecordsInput, ReadBackup, ReadBackupBlob, ReadBackupBlobInput, ReadBackupInput, STREAM_MEDIA_TYPE,
     },
     secretsmanager::Sensitive,
 };
@@ -76,7 +76,7 @@ async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
     assert!(keys.can_decrypt(ACCESS_KEY_PURPOSE, &root.secret));
 
     let read = async |digest: String, first_byte| {
-        let input = ReadBackupBlobInput { layer_digest: digest, first_byte, encrypts: false };
+        let input = ReadBackupBlobInput { layer_digest: digest, first_byte, ..ReadBackupBlobInput::default() };
         world.call::<ReadBackupBlob>(&input).await.unwrap()
     };
     let first = read(sha256(&layer), 0).await;
@@ -85,6 +85,26 @@ async fn a_backup_exports_a_state_snapshot_blobs_and_encrypted_keys() {
     assert!(second.part.0.len() < first.part.0.len());
     assert!([first.part.0, second.part.0].concat() == layer);
     assert_eq!(read(sha256(b"nobody's"), 0).await.status, BackupBlobStatus::Gone);
+}
+
+#[tokio::test]
+async fn the_rest_of_a_blob_is_streamed_to_a_caller_that_accepts_it() {
+    let world = World::for_pushes().await;
+    let layer: Vec<u8> = (0..5 << 19).map(|at: u32| (at % 251) as u8).collect();
+    world.push_blob("own/app", &layer).await;
+    let input = |blob: &[u8], first_byte| ReadBackupBlobInput {
+        layer_digest: sha256(blob),
+        first_byte,
+        encrypts: true,
+        streams: true,
+    };
+    for first_byte in [0, 1001, layer.len() as u64, u64::MAX] {
+        let body = flotilla_aws::json::encode(&input(&layer, first_byte));
+        let reply = world.signed::<ReadBackupBlob>(&body, SECRET, "flotilla", &[]).await;
+        assert_eq!((reply.status, reply.header("content-type")), (200, STREAM_MEDIA_TYPE));
+        assert!(reply.body == layer.get(first_byte as usize..).unwrap_or_default(), "from {first_byte}");
+    }
+    assert_eq!(world.call::<ReadBackupBlob>(&input(b"other", 0)).await.unwrap().status, BackupBlobStatus::Gone);
 }
 
 #[tokio::test]
@@ -110,7 +130,7 @@ async fn backups_are_denied_to_robots_and_audited() {
     let made = world.call::<CreateBackup>(&CreateBackupInput::default()).await.unwrap();
     assert_eq!(made.keys, None);
     let read = |backup_id: &str| ReadBackupInput { backup_id: backup_id.to_owned(), first_byte: 0 };
-    let blob = ReadBackupBlobInput { layer_digest: sha256(b"x"), first_byte: 0, encrypts: false };
+    let blob = ReadBackupBlobInput { layer_digest: sha256(b"x"), streams: true, ..ReadBackupBlobInput::default() };
     for refused in [
         world.call_as::<CreateBackup>(key, &CreateBackupInput::default()).await.unwrap_err(),
         world.call_as::<ReadBackup>(key, &read(&made.backup_id)).await.unwrap_err(),

@@ -1,5 +1,5 @@
 //! Operations that create and read a backup. A backup is read in parts with ordinary API calls, so each part is
-//! authorized separately and can be retried.
+//! authorized separately and can be retried. A blob can also be streamed, which spares the cost of JSON.
 
 use std::fmt;
 
@@ -16,6 +16,9 @@ use crate::{
 /// Minimum passphrase length. An attacker who has the backup can try passphrases offline without limit.
 const MIN_PASSPHRASE_LEN: usize = 12;
 const MAX_PASSPHRASE_LEN: usize = 1024;
+
+/// The media type of a reply that holds the bytes of a blob in place of the operation's output.
+pub const STREAM_MEDIA_TYPE: &str = "application/octet-stream";
 
 operation!(
     /// Takes a snapshot of the entire state for a backup. Download it with `ReadBackup` within a few minutes, or it
@@ -100,6 +103,10 @@ shapes! {
         /// Whether the caller encrypts the blobs of encrypted repositories before it stores them. Those are refused
         /// otherwise.
         encrypts: bool,
+        /// Whether the caller accepts the whole rest of the blob as a reply of [`STREAM_MEDIA_TYPE`]. The reply is
+        /// still JSON if the blob cannot be opened, or if the node runs an earlier release.
+        #[serde(skip_serializing_if = "std::ops::Not::not")]
+        streams: bool,
     }
 
     ReadBackupBlobOutput {

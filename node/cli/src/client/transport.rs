@@ -7,7 +7,6 @@ use std::{
     io,
     os::fd::AsRawFd,
     path::{Path, PathBuf},
-    pin::pin,
     str::FromStr,
     sync::Arc,
     time::Duration,
@@ -180,30 +179,9 @@ impl Transport {
         request: Request<Full<Bytes>>,
         timeout: Duration,
     ) -> Result<Response<Bytes>, TransportError> {
-        let endpoint = || self.endpoint.clone();
-        let exchange = async {
-            let http = match &self.channel {
-                Channel::Network(http) => http,
-                Channel::Socket(path) => return by_socket(path, request).await,
-            };
-            let (head, body) = self.send(http, request).await?.into_parts();
-            let body = Limited::new(body, MAX_REPLY_BYTES).collect().await.map_err(|source| {
-                if source.is::<LengthLimitError>() {
-                    TransportError::TooLarge { endpoint: endpoint() }
-                } else {
-                    TransportError::Exchange { endpoint: endpoint(), source }
-                }
-            })?;
-            Ok(Response::from_parts(head, body.to_bytes()))
-        };
-        match tokio::time::timeout(timeout, exchange).await {
-            Ok(reply) => reply,
-            Err(_) => Err(TransportError::TimedOut { endpoint: endpoint(), after: timeout }),
-        }
+        self.within(timeout, async { self.collect(self.send(request).await?).await }).await
     }
-}
 
-impl Transport {
     /// Sends a request and returns the response with a streaming body. `timeout` covers only the wait for the response
     /// headers.
     ///
@@ -216,10 +194,7 @@ impl Transport {
         timeout: Duration,
     ) -> Result<Response<Incoming>, TransportError> {
         match &self.channel {
-            Channel::Network(http) => match tokio::time::timeout(timeout, self.send(http, request)).await {
-                Ok(reply) => reply,
-                Err(_) => Err(TransportError::TimedOut { endpoint: self.endpoint.clone(), after: timeout }),
-            },
+            Channel::Network(_) => self.within(timeout, self.send(request)).await,
             Channel::Socket(path) => {
                 let source = "images cannot be transferred through the admin socket: give an endpoint and keys".into();
                 Err(TransportError::Socket { path: path.to_path_buf(), source })
@@ -227,7 +202,42 @@ impl Transport {
         }
     }
 
-    async fn send(&self, http: &Http, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, TransportError> {
+    /// Fails with [`TransportError::TimedOut`] unless `work` ends within `timeout`.
+    pub(super) async fn within<T>(
+        &self,
+        timeout: Duration,
+        work: impl Future<Output = Result<T, TransportError>>,
+    ) -> Result<T, TransportError> {
+        let timed_out = |_| TransportError::TimedOut { endpoint: self.endpoint.clone(), after: timeout };
+        tokio::time::timeout(timeout, work).await.map_err(timed_out)?
+    }
+
+    /// Reads the whole body of a response, without a time limit.
+    pub(super) async fn collect(&self, response: Response<Incoming>) -> Result<Response<Bytes>, TransportError> {
+        let (head, body) = response.into_parts();
+        match Limited::new(body, MAX_REPLY_BYTES).collect().await {
+            Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
+            Err(error) if error.is::<LengthLimitError>() => {
+                Err(TransportError::TooLarge { endpoint: self.endpoint.clone() })
+            }
+            Err(error) => Err(self.interrupted(error)),
+        }
+    }
+
+    /// Returns the error for a connection that failed before the end of a response.
+    pub(super) fn interrupted(&self, source: Box<dyn Error + Send + Sync>) -> TransportError {
+        match &self.channel {
+            Channel::Network(_) => TransportError::Exchange { endpoint: self.endpoint.clone(), source },
+            Channel::Socket(path) => TransportError::Socket { path: path.to_path_buf(), source },
+        }
+    }
+
+    /// Sends a request and waits for the response headers, without a time limit.
+    pub(super) async fn send(&self, request: Request<Full<Bytes>>) -> Result<Response<Incoming>, TransportError> {
+        let http = match &self.channel {
+            Channel::Network(http) => http,
+            Channel::Socket(path) => return by_socket(path, request).await.map_err(|error| self.interrupted(error)),
+        };
         let endpoint = || self.endpoint.clone();
         http.request(request).await.map_err(|source| {
             if is_tls_error(&source) {
@@ -241,24 +251,14 @@ impl Transport {
     }
 }
 
-async fn by_socket(path: &Path, request: Request<Full<Bytes>>) -> Result<Response<Bytes>, TransportError> {
-    let failed = |source: Box<dyn Error + Send + Sync>| TransportError::Socket { path: path.to_owned(), source };
-    let stream = connect(path).await.map_err(|error| failed(error.into()))?;
-    let (mut sender, connection) =
-        http1::handshake(TokioIo::new(stream)).await.map_err(|error| failed(error.into()))?;
-    let exchange = async {
-        let response = sender.send_request(request).await?;
-        let (head, body) = response.into_parts();
-        Ok::<_, hyper::Error>(Response::from_parts(head, body.collect().await?.to_bytes()))
-    };
-    let mut exchange = pin!(exchange);
-    let reply = tokio::select! {
-        reply = &mut exchange => reply,
-        // The connection closed first. Still await `exchange`, which returns the response if one arrived, or else the
-        // error.
-        _ = connection => exchange.await,
-    };
-    reply.map_err(|error| failed(error.into()))
+async fn by_socket(
+    path: &Path,
+    request: Request<Full<Bytes>>,
+) -> Result<Response<Incoming>, Box<dyn Error + Send + Sync>> {
+    let (mut sender, connection) = http1::handshake(TokioIo::new(connect(path).await?)).await?;
+    // The task ends when the response has been read or dropped. Its errors reach the reader of the response.
+    tokio::spawn(connection);
+    Ok(sender.send_request(request).await?)
 }
 
 /// Connects to a Unix socket. If the path is too long for a socket address, opens its folder and connects through

@@ -3,31 +3,26 @@
 //! 2. Download the blobs that the snapshot refers to, unless the backup folder already has them.
 //! 3. Add the backup to `backup.json`.
 //!
-//! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads come in parts, and
-//! only one part is in memory at a time.
+//! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads are written in parts,
+//! so memory use does not grow with their size.
 
 use std::path::Path;
 
 use flotilla_aws::{
-    flotilla::{
-        BackupBlobStatus, CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupBlob,
-        ReadBackupBlobInput, ReadBackupInput,
-    },
+    flotilla::{CreateBackup, CreateBackupInput, CreateBackupOutput, ReadBackup, ReadBackupInput},
     secretsmanager::Sensitive,
 };
 use flotilla_base::{ByteLen, Secret, Timestamp};
 use flotilla_cli::{CliError, Client, Progress, ProgressUpdate, facts};
-use flotilla_oci::Digest;
 use flotilla_runtime::Host;
 use flotilla_state::BackupRow;
-use flotilla_storage::Checksum;
 use serde::Serialize;
 
 use super::{
     BackupError, Report,
     arguments::BlobChoice,
     contents::BackupState,
-    encrypted::StoredForm,
+    download::{FetchOutcome, fetch},
     folder::{BackupEntry, BackupFolder, BackupWriter},
     retention,
 };
@@ -95,15 +90,6 @@ impl Report for BackupReport {
             }
         }
     }
-}
-
-/// The result of downloading one blob.
-enum FetchOutcome {
-    Copied(u64),
-    Absent,
-    /// The cluster has the blob, but could not deliver it intact.
-    Unreadable,
-    Gone,
 }
 
 pub(super) async fn create(
@@ -246,42 +232,4 @@ fn to_copy(folder: &BackupFolder, state: &BackupState<'_>, entry: &BackupEntry) 
         }
     }
     Ok((blobs, bytes))
-}
-
-/// Downloads and verifies one blob. Calls `on_progress` with the number of bytes received so far.
-async fn fetch(
-    node: &Client,
-    writer: &BackupWriter,
-    digest: &Digest,
-    form: &StoredForm,
-    mut on_progress: impl FnMut(u64),
-) -> Result<FetchOutcome, BackupError> {
-    let mut file = writer.new_blob(form)?;
-    let mut sum = Checksum::of(digest);
-    loop {
-        let input = ReadBackupBlobInput { layer_digest: digest.to_string(), first_byte: file.len(), encrypts: true };
-        let answer = call_with_retry::<ReadBackupBlob>(node, &input).await?;
-        match answer.status {
-            BackupBlobStatus::Held => {}
-            BackupBlobStatus::Absent if answer.unreadable => return Ok(FetchOutcome::Unreadable),
-            BackupBlobStatus::Absent => return Ok(FetchOutcome::Absent),
-            BackupBlobStatus::Gone => return Ok(FetchOutcome::Gone),
-        }
-        sum.update(&answer.part.0);
-        file.write(&answer.part.0)?;
-        on_progress(file.len());
-        if file.len() >= answer.size_in_bytes {
-            break;
-        }
-        if answer.part.0.is_empty() {
-            return Err(BackupError::Truncated);
-        }
-    }
-    // Verify the digest here too, because a node that runs an earlier release may send damaged bytes.
-    if !sum.matches(digest) {
-        return Ok(FetchOutcome::Unreadable);
-    }
-    let len = file.len();
-    file.finish(&writer.folder.blob(digest, form))?;
-    Ok(FetchOutcome::Copied(len))
 }

@@ -5,7 +5,7 @@
 //! verified without a key. Its name has a *tag* that stands for its keys, because backups in one folder may need the
 //! same blob under different keys.
 
-use std::{collections::HashMap, fs, io, os::unix::fs::FileExt};
+use std::{collections::HashMap, fs, io, os::unix::fs::FileExt, sync::Arc};
 
 use flotilla_oci::Digest;
 use flotilla_registry::{
@@ -16,6 +16,7 @@ use flotilla_registry::{
 use flotilla_runtime::File;
 use flotilla_state::{BlobRecord, KeyShare, Protection};
 use flotilla_storage::EncryptedFile;
+use parking_lot::Mutex;
 
 const HASH_BYTES: u64 = 32;
 const READ_BYTES: u64 = 1 << 20;
@@ -72,37 +73,72 @@ pub(super) fn blob_len(file_len: u64) -> u64 {
     EncryptedFile::plain_len(file_len.saturating_sub(HASH_BYTES))
 }
 
-/// Hashes the first `len` bytes that `read` gives, and passes each part with its offset to `each`.
-fn hash(
-    len: u64,
-    read: impl Fn(u64, &mut [u8]) -> io::Result<()>,
-    mut each: impl FnMut(u64, &[u8]) -> io::Result<()>,
-) -> io::Result<blake3::Hash> {
-    let (mut hasher, mut buffer) = (blake3::Hasher::new(), vec![0; READ_BYTES.min(len) as usize]);
-    for offset in (0..len).step_by(READ_BYTES as usize) {
-        let part = &mut buffer[..(len - offset).min(READ_BYTES) as usize];
-        read(offset, part)?;
-        each(offset, part)?;
-        hasher.update(part);
-    }
-    Ok(hasher.finalize())
+/// An append-only file that hashes its bytes as they are written, so that they need not be read again.
+pub(super) struct HashedFile {
+    file: Arc<dyn File>,
+    hasher: Mutex<blake3::Hasher>,
 }
 
-/// Appends the hash to a finished file.
-pub(super) fn append_hash(stored: &dyn File) -> io::Result<()> {
-    let read = |offset, part: &mut [u8]| match stored.read_at(offset, part)? {
-        read if read == part.len() => Ok(()),
-        _ => Err(io::ErrorKind::UnexpectedEof.into()),
-    };
-    let len = stored.len()?;
-    stored.write_at(len, hash(len, read, |_, _| Ok(()))?.as_bytes())
+impl HashedFile {
+    /// Wraps the empty `file`.
+    pub(super) fn new(file: Arc<dyn File>) -> Self {
+        Self { file, hasher: Mutex::default() }
+    }
+
+    /// Appends the hash to the finished file.
+    pub(super) fn append_hash(&self) -> io::Result<()> {
+        let hasher = self.hasher.lock();
+        self.file.write_at(hasher.count(), hasher.finalize().as_bytes())
+    }
+}
+
+impl File for HashedFile {
+    fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
+        self.file.read_at(offset, into)
+    }
+
+    fn read_cached(&self, offset: u64, into: &mut [u8]) -> io::Result<Option<usize>> {
+        self.file.read_cached(offset, into)
+    }
+
+    fn uncache(&self, offset: u64, len: u64) {
+        self.file.uncache(offset, len);
+    }
+
+    fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        let mut hasher = self.hasher.lock();
+        if offset != hasher.count() {
+            return Err(io::Error::other("a hashed file can only be appended to"));
+        }
+        self.file.write_at(offset, bytes)?;
+        hasher.update(bytes);
+        Ok(())
+    }
+
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        Err(io::Error::other("a hashed file cannot be cut"))
+    }
+
+    fn len(&self) -> io::Result<u64> {
+        self.file.len()
+    }
+
+    fn sync(&self) -> io::Result<()> {
+        self.file.sync()
+    }
 }
 
 /// Returns whether a file matches its hash. Copies it without the hash to `copy`, if that is given.
 pub(super) fn verify(file: &fs::File, copy: Option<&dyn File>) -> io::Result<bool> {
     let Some(len) = file.metadata()?.len().checked_sub(HASH_BYTES) else { return Ok(false) };
-    let write = |offset, part: &[u8]| copy.map_or(Ok(()), |copy| copy.write_at(offset, part));
-    let (found, mut expected) = (hash(len, |offset, part| file.read_exact_at(part, offset), write)?, [0; 32]);
+    let (mut hasher, mut buffer) = (blake3::Hasher::new(), vec![0; READ_BYTES.min(len) as usize]);
+    for offset in (0..len).step_by(READ_BYTES as usize) {
+        let part = &mut buffer[..(len - offset).min(READ_BYTES) as usize];
+        file.read_exact_at(part, offset)?;
+        copy.map_or(Ok(()), |copy| copy.write_at(offset, part))?;
+        hasher.update(part);
+    }
+    let mut expected = [0; HASH_BYTES as usize];
     file.read_exact_at(&mut expected, len)?;
-    Ok(found == expected)
+    Ok(hasher.finalize() == expected)
 }

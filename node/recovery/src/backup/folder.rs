@@ -23,14 +23,14 @@ use std::{
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::{Algorithm, Digest};
-use flotilla_runtime::{Disk, Entropy, Host, write_file, write_private_file};
+use flotilla_runtime::{Disk, Entropy, File as _, Host, write_file, write_private_file};
 use flotilla_storage::EncryptedFile;
 use serde::{Deserialize, Serialize};
 
 use super::{
     BackupError,
     arguments::BlobChoice,
-    encrypted::{self, StoredForm},
+    encrypted::{self, HashedFile, StoredForm},
     order::{self, EntryName},
 };
 
@@ -41,6 +41,8 @@ const FIRST_FORMAT: u32 = 1;
 /// The format that also has numbered subfolders. It is written only while there is one, because releases up to 0.2.0
 /// refuse it.
 const FORMAT: u32 = 2;
+/// Number of bytes after which a new file starts another write-back.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 pub(super) struct BackupFolder {
     path: PathBuf,
@@ -93,7 +95,7 @@ pub(super) struct NewFile {
     path: PathBuf,
     file: Arc<dyn flotilla_runtime::File>,
     /// The file below `file`, if that encrypts its content.
-    ciphertext: Option<Arc<dyn flotilla_runtime::File>>,
+    ciphertext: Option<Arc<HashedFile>>,
     len: u64,
 }
 
@@ -267,9 +269,10 @@ impl BackupWriter {
     pub(super) fn new_blob(&self, form: &StoredForm) -> Result<NewFile, BackupError> {
         let mut new = self.new_file()?;
         if form.is_encrypted() {
-            let encrypted = EncryptedFile::create(new.file.clone(), &form.recipients, Entropy::System);
-            let encrypted = Arc::new(encrypted.map_err(BackupError::io("write", &new.path))?);
-            new.ciphertext = Some(std::mem::replace(&mut new.file, encrypted));
+            let ciphertext = Arc::new(HashedFile::new(new.file.clone()));
+            let encrypted = EncryptedFile::create(ciphertext.clone(), &form.recipients, Entropy::System);
+            new.file = Arc::new(encrypted.map_err(BackupError::io("write", &new.path))?);
+            new.ciphertext = Some(ciphertext);
         }
         Ok(new)
     }
@@ -378,7 +381,13 @@ impl NewFile {
     /// Fails on a disk error.
     pub(super) fn write(&mut self, bytes: &[u8]) -> Result<(), BackupError> {
         self.file.write_at(self.len, bytes).map_err(BackupError::io("write", &self.path))?;
+        let before = self.len;
         self.len += bytes.len() as u64;
+        if self.len / WRITE_BACK_BYTES > before / WRITE_BACK_BYTES {
+            // This starts writing the new pages without waiting for them, and frees those that are written. The disk
+            // thus works during the download, and a backup does not push a node's blobs out of the page cache.
+            self.file.uncache(0, self.len);
+        }
         Ok(())
     }
 
@@ -390,7 +399,7 @@ impl NewFile {
         let folder = path.parent().unwrap_or(path);
         // Sync before renaming, because a file under its final name is assumed to be complete.
         let done = self.file.sync().and_then(|()| match &self.ciphertext {
-            Some(stored) => encrypted::append_hash(&**stored).and_then(|()| stored.sync()),
+            Some(stored) => stored.append_hash().and_then(|()| stored.sync()),
             None => Ok(()),
         });
         let done = done.and_then(|()| self.disk.create_dir(folder));

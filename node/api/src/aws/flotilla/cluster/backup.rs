@@ -8,11 +8,11 @@ use flotilla_aws::{
     },
     validate::InvalidParameter,
 };
-use flotilla_base::Secret;
+use flotilla_base::{ByteRange, Secret};
 use flotilla_oci::Digest;
 use flotilla_registry::access::{Action, Resource};
 
-use crate::aws::{Call, Failure, Handle};
+use crate::aws::{Call, Failure, Handle, handle::StreamedBlob};
 
 impl Handle for CreateBackup {
     const ACTION: Action = Action("flotilla:CreateBackup");
@@ -60,15 +60,27 @@ impl Handle for ReadBackupBlob {
     async fn handle(call: Call<'_>, input: ReadBackupBlobInput) -> Result<ReadBackupBlobOutput, Failure> {
         let digest = input.layer_digest.parse::<Digest>();
         let digest = digest.map_err(|error| InvalidParameter::new("layerDigest", error.to_string()))?;
-        let without = |status| ReadBackupBlobOutput { status, ..ReadBackupBlobOutput::default() };
-        Ok(match call.admin().backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await? {
-            BackupBlob::Stored { len, part } => {
-                let status = BackupBlobStatus::Held;
-                ReadBackupBlobOutput { status, unreadable: false, size_in_bytes: len.0, part: Base64(part) }
-            }
-            BackupBlob::Absent => without(BackupBlobStatus::Absent),
-            BackupBlob::Unreadable => ReadBackupBlobOutput { unreadable: true, ..without(BackupBlobStatus::Absent) },
-            BackupBlob::Gone => without(BackupBlobStatus::Gone),
-        })
+        let backups = &call.admin().backups;
+        if !input.streams {
+            let part = backups.read_blob(call.permit, &digest, input.first_byte, input.encrypts).await?;
+            return Ok(blob_output(part, Base64));
+        }
+        Ok(blob_output(backups.open_blob(call.permit, &digest, input.encrypts).await?, |reader| {
+            let rest = ByteRange { start: input.first_byte.min(reader.len().0), end: reader.len().0 };
+            *call.stream.lock() = Some(StreamedBlob { reader: Box::new(reader.range(rest)), len: rest.len() });
+            Base64::default()
+        }))
+    }
+}
+
+fn blob_output<T>(blob: BackupBlob<T>, part: impl FnOnce(T) -> Base64) -> ReadBackupBlobOutput {
+    let without = |status| ReadBackupBlobOutput { status, ..ReadBackupBlobOutput::default() };
+    match blob {
+        BackupBlob::Stored { len, content } => {
+            ReadBackupBlobOutput { size_in_bytes: len.0, part: part(content), ..without(BackupBlobStatus::Held) }
+        }
+        BackupBlob::Absent => without(BackupBlobStatus::Absent),
+        BackupBlob::Unreadable => ReadBackupBlobOutput { unreadable: true, ..without(BackupBlobStatus::Absent) },
+        BackupBlob::Gone => without(BackupBlobStatus::Gone),
     }
 }
