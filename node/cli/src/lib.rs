@@ -70,7 +70,7 @@ pub use mirror::{CheckOptions, MirrorCommand, MirrorOptions};
 pub use options::ClientOptions;
 pub use output::{
     age, facts,
-    progress::{Progress, ProgressUpdate},
+    progress::{ByteProgress, Progress, ProgressUpdate},
     table,
 };
 pub use registry::{

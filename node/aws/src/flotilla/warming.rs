@@ -56,6 +56,10 @@ shapes! {
         /// Whether to copy the image to every node. Otherwise each blob goes only to the answering node and the nodes
         /// that the hash ring assigns it to.
         all_nodes: bool,
+        +
+        /// Asks for an answer after this time, for a caller that shows progress. The node keeps it between one second
+        /// and its default of five.
+        wait_seconds: u64,
     }
 
     WarmImageOutput {
@@ -68,6 +72,9 @@ shapes! {
         /// Whether the fetch is delayed by the caller's rate limits or by a busy node.
         held_up: bool,
         + image_digest: String,
+        +
+        /// The bytes that the answering node received during this call. Present only if the input has `waitSeconds`.
+        fetched_bytes: u64,
     }
 
     WarmedNode {

@@ -28,7 +28,7 @@ use crate::{
     files::output_file::OutputFile,
     output::{
         plain,
-        progress::{Progress, ProgressUpdate},
+        progress::{ByteProgress, Progress, ProgressUpdate},
     },
     session::{Report, Session},
     settings::Environment,
@@ -213,14 +213,17 @@ impl<'a> Export<'a> {
     /// Copies all blobs into the archive and returns their total size.
     async fn copy_blobs(&mut self, progress: &mut Progress) -> Result<u64, CliError> {
         let all = self.blobs.values().fold(0u64, |sum, (len, _)| sum.saturating_add(*len));
-        let mut done = 0u64;
+        let mut shown = ByteProgress { total: all, ..ByteProgress::default() };
         for (number, (digest, (len, repository))) in self.blobs.iter().enumerate() {
-            let text = format!("blob {} of {}, {} in all", number + 1, self.blobs.len(), ByteLen(all));
+            shown.label = format!("blob {} of {}", number + 1, self.blobs.len());
+            progress.show_bytes(&shown);
+            let text = format!("{}, {} in all", shown.label, ByteLen(all));
             let mut step = ProgressUpdate { text, fraction: None, seconds_left: None };
             let copied = self.archive.blob(self.registry, repository, digest, *len, |bytes| {
-                done = done.saturating_add(bytes);
-                step.fraction = Some((done, all));
-                progress.show(&step);
+                shown.done = shown.done.saturating_add(bytes);
+                step.fraction = Some((shown.done, all));
+                progress.show_bytes(&shown);
+                progress.print(&step);
             });
             copied.await?;
         }

@@ -22,7 +22,7 @@ use crate::{
     error::CliError,
     output::{
         plain,
-        progress::{Progress, ProgressUpdate},
+        progress::{ByteProgress, Progress, ProgressUpdate},
     },
     rewrite,
     session::{Report, Session},
@@ -162,7 +162,8 @@ struct Import<'a> {
     blobs: BTreeMap<Digest, String>,
     imported: Imported,
     progress: Progress,
-    all_bytes: u64,
+    /// The bytes of the blobs that are finished. Unlike `done_bytes`, it counts a blob once for all repositories.
+    finished: ByteProgress,
     done_bytes: u64,
 }
 
@@ -175,7 +176,7 @@ impl<'a> Import<'a> {
             blobs: BTreeMap::new(),
             imported: Imported::default(),
             progress: Progress::new(),
-            all_bytes: layout.len_bytes(),
+            finished: ByteProgress { total: layout.len_bytes(), ..ByteProgress::default() },
             done_bytes: 0,
         }
     }
@@ -276,16 +277,23 @@ impl<'a> Import<'a> {
         }
         let part = self.layout.blob(digest)?;
         let len = part.as_ref().map_or(0, LayoutFile::len);
+        let new_len = if known.is_some() { 0 } else { len };
+        self.finished.label = format!("blob {}", self.blobs.len() + 1);
+        self.progress.show_bytes(&self.finished);
         match self.registry.start_upload(repository, digest, known.map(String::as_str)).await? {
-            None => self.imported.blobs_held += 1,
+            None => {
+                self.imported.blobs_held += 1;
+                self.finished.skipped = self.finished.skipped.saturating_add(new_len);
+            }
             Some(upload) => {
                 let part = part.ok_or_else(|| self.layout.error(format!("does not have blob {digest}")))?;
                 self.send(upload, digest, &part).await?;
                 self.imported.blobs_sent += 1;
             }
         }
-        self.show(self.done_bytes.saturating_add(len));
         self.done_bytes = self.done_bytes.saturating_add(len);
+        self.finished.done = self.finished.done.saturating_add(new_len);
+        self.show(0);
         self.blobs.insert(digest.clone(), repository.to_owned());
         Ok(())
     }
@@ -302,14 +310,21 @@ impl<'a> Import<'a> {
                 return Err(CopyError::Interrupted { what: format!("the upload of blob {digest}") }.into());
             }
             at = next;
-            self.show(self.done_bytes.saturating_add(at));
+            self.show(at);
         }
         self.registry.finish(&upload, digest, at, part.read(at, CHUNK_BYTES)?).await
     }
 
-    fn show(&mut self, done: u64) {
-        let text = format!("{} in all", ByteLen(self.all_bytes));
-        self.progress.show(&ProgressUpdate { text, fraction: Some((done, self.all_bytes)), seconds_left: None });
+    /// Shows the finished blobs, and the bytes `sent` of the current one.
+    fn show(&mut self, sent: u64) {
+        let ByteProgress { done, total, .. } = self.finished;
+        self.progress.show_bytes(&ByteProgress { done: done.saturating_add(sent), ..self.finished.clone() });
+        let fraction = Some((self.done_bytes.saturating_add(sent), total));
+        self.progress.print(&ProgressUpdate {
+            text: format!("{} in all", ByteLen(total)),
+            fraction,
+            seconds_left: None,
+        });
     }
 }
 

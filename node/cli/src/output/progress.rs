@@ -1,16 +1,19 @@
 //! Shows the progress of long operations on standard error. On a terminal one line is redrawn; otherwise each change
 //! prints a new line.
 
+mod rate;
+mod terminal;
+
 use std::io::{self, IsTerminal, Write};
 
+use self::terminal::Terminal;
 use crate::output::{duration, plain};
-
-const BAR_WIDTH: u64 = 30;
 
 /// A progress display on standard error.
 pub struct Progress {
-    is_terminal: bool,
-    shown: String,
+    /// `None` if standard error is not a terminal.
+    terminal: Option<Terminal>,
+    printed: String,
 }
 
 /// The current state of an operation, as shown by [`Progress`].
@@ -22,6 +25,18 @@ pub struct ProgressUpdate {
     pub seconds_left: Option<u64>,
 }
 
+/// The current state of a copy, from which a terminal shows bytes, rate and time left.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ByteProgress {
+    /// What is being copied. It is the first part that a narrow terminal leaves out.
+    pub label: String,
+    pub done: u64,
+    /// The part of `done` that needed no copying, and so does not count towards the rate.
+    pub skipped: u64,
+    pub total: u64,
+    pub is_total_estimated: bool,
+}
+
 impl Default for Progress {
     fn default() -> Self {
         Self::new()
@@ -30,38 +45,53 @@ impl Default for Progress {
 
 impl Progress {
     pub fn new() -> Self {
-        Self { is_terminal: io::stderr().is_terminal(), shown: String::new() }
+        Self { terminal: io::stderr().is_terminal().then(Terminal::start), printed: String::new() }
+    }
+
+    pub fn is_terminal(&self) -> bool {
+        self.terminal.is_some()
     }
 
     pub fn show(&mut self, step: &ProgressUpdate) {
-        let line = line(step, self.is_terminal);
-        if line == self.shown {
-            return;
+        match &self.terminal {
+            Some(terminal) => terminal.show(step),
+            None => self.print(step),
         }
-        let drawn = if self.is_terminal { format!("\r\u{1b}[K{line}") } else { format!("{line}\n") };
-        // A failure to show progress must not fail the operation.
-        let _ = io::stderr().write_all(drawn.as_bytes()).and_then(|()| io::stderr().flush());
-        self.shown = line;
+    }
+
+    /// Shows `bytes` on a terminal, and nothing elsewhere. Pair it with [`Progress::print`].
+    pub fn show_bytes(&mut self, bytes: &ByteProgress) {
+        if let Some(terminal) = &self.terminal {
+            terminal.show_bytes(bytes);
+        }
+    }
+
+    /// Prints `step` as a new line if it has changed, unless standard error is a terminal.
+    pub fn print(&mut self, step: &ProgressUpdate) {
+        let line = line(step);
+        if self.terminal.is_none() && line != self.printed {
+            write(&format!("{line}\n"));
+            self.printed = line;
+        }
     }
 
     /// Clears the progress line from the terminal.
     pub fn end(self) {
-        if self.is_terminal && !self.shown.is_empty() {
-            let _ = io::stderr().write_all(b"\r\x1b[K");
-        }
+        drop(self.terminal);
     }
 }
 
-fn line(step: &ProgressUpdate, with_bar: bool) -> String {
-    let mut line = String::new();
-    if let Some((done, all)) = step.fraction {
-        let per_cent = if all == 0 { 100 } else { u128::from(done.min(all)) * 100 / u128::from(all) } as u64;
-        if with_bar {
-            let full = (per_cent * BAR_WIDTH / 100) as usize;
-            line += &format!("[{}{}] ", "#".repeat(full), "-".repeat(BAR_WIDTH as usize - full));
-        }
-        line += &format!("{per_cent} %, ");
-    }
+fn write(text: &str) {
+    // A failure to show progress must not fail the operation.
+    let _ = io::stderr().write_all(text.as_bytes());
+}
+
+fn per_cent(done: u64, all: u64) -> usize {
+    if all == 0 { 100 } else { (u128::from(done.min(all)) * 100 / u128::from(all)) as usize }
+}
+
+fn line(step: &ProgressUpdate) -> String {
+    let mut line = step.fraction.map(|(done, all)| format!("{} %, ", per_cent(done, all))).unwrap_or_default();
     line += &plain(&step.text);
     if let Some(seconds) = step.seconds_left {
         line += &format!(", {} left", duration(seconds));
@@ -76,15 +106,11 @@ mod tests {
     #[test]
     fn a_progress_line_shows_only_the_known_parts() {
         let step = ProgressUpdate { text: "moving".into(), fraction: Some((1, 3)), seconds_left: Some(90) };
-        assert_eq!(line(&step, false), "33 %, moving, 1m left");
-        assert_eq!(line(&step, true), format!("[{}{}] 33 %, moving, 1m left", "#".repeat(9), "-".repeat(21)));
-        assert_eq!(
-            line(&ProgressUpdate { text: "waiting\n".into(), ..ProgressUpdate::default() }, true),
-            "waiting\u{fffd}"
-        );
+        assert_eq!(line(&step), "33 %, moving, 1m left");
+        assert_eq!(line(&ProgressUpdate { text: "waiting\n".into(), ..ProgressUpdate::default() }), "waiting\u{fffd}");
         for part in [(0, 0), (5, 3), (u64::MAX, u64::MAX)] {
             assert!(
-                line(&ProgressUpdate { fraction: Some(part), ..ProgressUpdate::default() }, true).contains("100 %"),
+                line(&ProgressUpdate { fraction: Some(part), ..ProgressUpdate::default() }).contains("100 %"),
                 "{part:?}"
             );
         }

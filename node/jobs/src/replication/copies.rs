@@ -111,14 +111,14 @@ impl Replication {
         len: ByteLen,
         surveyed: SurveyResult,
     ) -> Result<(), CopyFailure> {
-        let SurveyResult { mut holders, mut is_complete } = surveyed;
+        let SurveyResult { mut holders, mut is_complete, .. } = surveyed;
         if matches!(self.transfer.holds(&digest).await, Ok(true)) {
             holders.insert(0, self.node);
         }
         if holders.is_empty()
             && let Some(everybody) = self.transfer.survey_all_nodes(&[digest]).await.pop()
         {
-            SurveyResult { holders, is_complete } = everybody;
+            SurveyResult { holders, is_complete, .. } = everybody;
         }
         if holders.is_empty() {
             return Err(if is_complete { CopyFailure::Missing } else { CopyFailure::Unreachable });

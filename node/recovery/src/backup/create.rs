@@ -13,7 +13,7 @@ use flotilla_aws::{
     secretsmanager::Sensitive,
 };
 use flotilla_base::{ByteLen, Secret, Timestamp};
-use flotilla_cli::{CliError, Client, Progress, ProgressUpdate, facts};
+use flotilla_cli::{ByteProgress, CliError, Client, Progress, ProgressUpdate, facts};
 use flotilla_runtime::Host;
 use flotilla_state::BackupRow;
 use serde::Serialize;
@@ -124,6 +124,8 @@ async fn state(
     progress: &mut Progress,
 ) -> Result<BackupEntry, BackupError> {
     let text = format!("the state, {}", ByteLen(new.size_in_bytes));
+    let shown = ByteProgress { label: "the state".into(), total: new.size_in_bytes, ..ByteProgress::default() };
+    progress.show_bytes(&shown);
     let (mut file, mut hasher) = (writer.new_file()?, blake3::Hasher::new());
     while file.len() < new.size_in_bytes {
         let input = ReadBackupInput { backup_id: new.backup_id.clone(), first_byte: file.len() };
@@ -134,7 +136,8 @@ async fn state(
         file.write(&part)?;
         hasher.update(&part);
         let fraction = Some((file.len(), new.size_in_bytes));
-        progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+        progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+        progress.show_bytes(&ByteProgress { done: file.len(), ..shown.clone() });
     }
     let mut entry = BackupEntry {
         log_index: new.log_index,
@@ -165,6 +168,7 @@ async fn blobs(
     // This reads the entire state, which also verifies the download.
     let (wanted, total_bytes) = to_copy(folder, &state, entry)?;
     let text = format!("{wanted} blobs, {}", ByteLen(total_bytes));
+    let (mut shown, mut number) = (ByteProgress { total: total_bytes, ..ByteProgress::default() }, 0);
     let mut report = BackupReport {
         log_index: entry.log_index,
         state_in_bytes: entry.state_in_bytes,
@@ -191,11 +195,20 @@ async fn blobs(
                 continue;
             }
             let before = report.blobs_in_bytes;
+            number += 1;
+            (shown.label, shown.done) = (format!("blob {number} of {wanted}"), before);
+            progress.show_bytes(&shown);
             let fetched = fetch(node, writer, &digest, &form, |bytes| {
-                let fraction = Some((before.saturating_add(bytes), total_bytes));
-                progress.show(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
+                shown.done = before.saturating_add(bytes);
+                progress.show_bytes(&shown);
+                let fraction = Some((shown.done, total_bytes));
+                progress.print(&ProgressUpdate { text: text.clone(), fraction, seconds_left: None });
             });
-            match fetched.await? {
+            let outcome = fetched.await?;
+            if !matches!(outcome, FetchOutcome::Copied(_)) {
+                shown.total = shown.total.saturating_sub(record.size.unwrap_or_default().0);
+            }
+            match outcome {
                 FetchOutcome::Copied(len) => {
                     report.blobs += 1;
                     report.blobs_in_bytes = before.saturating_add(len);

@@ -130,12 +130,17 @@ impl File for HashedFile {
 
 /// Returns whether a file matches its hash. Copies it without the hash to `copy`, if that is given.
 pub(super) fn verify(file: &fs::File, copy: Option<&dyn File>) -> io::Result<bool> {
+    verify_parts(file, |offset, part| copy.map_or(Ok(()), |copy| copy.write_at(offset, part)))
+}
+
+/// Returns whether a file matches its hash. Passes each part before the hash to `each`, with its offset.
+pub(super) fn verify_parts(file: &fs::File, mut each: impl FnMut(u64, &[u8]) -> io::Result<()>) -> io::Result<bool> {
     let Some(len) = file.metadata()?.len().checked_sub(HASH_BYTES) else { return Ok(false) };
     let (mut hasher, mut buffer) = (blake3::Hasher::new(), vec![0; READ_BYTES.min(len) as usize]);
     for offset in (0..len).step_by(READ_BYTES as usize) {
         let part = &mut buffer[..(len - offset).min(READ_BYTES) as usize];
         file.read_exact_at(part, offset)?;
-        copy.map_or(Ok(()), |copy| copy.write_at(offset, part))?;
+        each(offset, part)?;
         hasher.update(part);
     }
     let mut expected = [0; HASH_BYTES as usize];

@@ -3,7 +3,7 @@
 use std::{fs::File, io::Read, path::Path};
 
 use flotilla_base::{ByteLen, Timestamp};
-use flotilla_cli::{Progress, ProgressUpdate, age, table};
+use flotilla_cli::{ByteProgress, Progress, ProgressUpdate, age, table};
 use flotilla_oci::Digest;
 use flotilla_runtime::Host;
 use flotilla_storage::Checksum;
@@ -119,12 +119,24 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
         });
     }
     let folders: Vec<_> = folder.blob_folders().collect();
+    let mut shown = ByteProgress { label: "blobs".into(), ..ByteProgress::default() };
+    if progress.is_terminal() {
+        for (algorithm, path) in &folders {
+            let lens = digests(algorithm, path)?.into_iter().filter_map(|(.., file)| Some(file.metadata().ok()?.len()));
+            shown.total = lens.fold(shown.total, u64::saturating_add);
+        }
+    }
     for (number, (algorithm, path)) in folders.iter().enumerate() {
         // Digests are spread evenly over the folders, so the folder number measures progress.
         let fraction = Some((number as u64, folders.len() as u64));
-        progress.show(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
+        progress.print(&ProgressUpdate { text: "blobs".into(), fraction, seconds_left: None });
         for (digest, tag, file) in digests(algorithm, path)? {
-            let (is_intact, len) = if tag.is_empty() { hash(&digest, &file)? } else { hash_encrypted(&file)? };
+            let on_read = |len: usize| {
+                shown.done = shown.done.saturating_add(len as u64);
+                progress.show_bytes(&shown);
+            };
+            let (is_intact, len) =
+                if tag.is_empty() { hash(&digest, &file, on_read)? } else { hash_encrypted(&file, on_read)? };
             verified.blobs += 1;
             verified.blobs_in_bytes = verified.blobs_in_bytes.saturating_add(len);
             if !is_intact {
@@ -136,14 +148,18 @@ pub(super) fn verify(dir: &Path, progress: &mut Progress) -> Result<VerifyReport
 }
 
 /// Returns whether an encrypted file matches the hash at its end, and the length of its blob.
-fn hash_encrypted(path: &Path) -> Result<(bool, u64), BackupError> {
+fn hash_encrypted(path: &Path, mut on_read: impl FnMut(usize)) -> Result<(bool, u64), BackupError> {
     let file = File::open(path).map_err(BackupError::io("open", path))?;
-    let checked = encrypted::verify(&file, None).and_then(|is_intact| Ok((is_intact, file.metadata()?.len())));
+    let checked = encrypted::verify_parts(&file, |_, part| {
+        on_read(part.len());
+        Ok(())
+    });
+    let checked = checked.and_then(|is_intact| Ok((is_intact, file.metadata()?.len())));
     checked.map(|(is_intact, len)| (is_intact, encrypted::blob_len(len))).map_err(BackupError::io("read", path))
 }
 
 /// Returns whether the file matches `digest`, and the file's length.
-fn hash(digest: &Digest, path: &Path) -> Result<(bool, u64), BackupError> {
+fn hash(digest: &Digest, path: &Path, mut on_read: impl FnMut(usize)) -> Result<(bool, u64), BackupError> {
     let mut file = File::open(path).map_err(BackupError::io("open", path))?;
     let (mut sum, mut len) = (Checksum::of(digest), 0);
     let mut buffer = vec![0; READ_BYTES];
@@ -152,6 +168,7 @@ fn hash(digest: &Digest, path: &Path) -> Result<(bool, u64), BackupError> {
             0 => return Ok((sum.matches(digest), len)),
             read => {
                 sum.update(&buffer[..read]);
+                on_read(read);
                 len += read as u64;
             }
         }

@@ -225,7 +225,7 @@ impl BackgroundWarmer {
                 running.spawn(async move {
                     let on = Resource::Repository(request.repository.clone());
                     let warmed = match access.allow(&caller, WARM, &on).await {
-                        Ok(permit) => warm.warm(permit, &request).await,
+                        Ok(permit) => warm.warm(permit, &request, None).await,
                         Err(denied) => Err(denied),
                     };
                     (at, warmed)

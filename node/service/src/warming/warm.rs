@@ -26,8 +26,9 @@ use tokio::{
 
 use crate::{Access, Caller, Parts, Permit, Pull, RequestedContent, ServedManifest, ServiceError, access::PULL};
 
-/// How long one call works before it reports its progress.
+/// How long one call works before it reports its progress, unless the caller asks for less.
 const TIME_PER_CALL: Duration = Duration::from_secs(5);
+const MIN_TIME_PER_CALL: Duration = Duration::from_secs(1);
 /// Maximum number of blobs of one image that are fetched at once. This matches docker, which fetches three layers and
 /// the config at once.
 const MAX_CONCURRENT_FILLS: usize = 4;
@@ -68,6 +69,8 @@ pub struct WarmProgress {
     /// Number of blobs that each target node needs. Blobs of manifests that were not fetched yet are not counted.
     pub blobs: u64,
     pub bytes: u64,
+    /// Number of bytes that this node received during the call.
+    pub fetched_bytes: u64,
     /// The progress on each target node, starting with the node that received the request.
     pub nodes: Vec<NodeWarmProgress>,
     /// Whether all target nodes have all blobs.
@@ -127,17 +130,22 @@ impl Warmer {
         Ok((permit, Target { alias: None, ..target }))
     }
 
-    /// Fetches an image into the cache ahead of use. Works for only a few seconds and then returns the progress, so
-    /// call it again until it is done. Cancel safe.
+    /// Fetches an image into the cache ahead of use. Works for only a few seconds, or for `wait` if that is shorter,
+    /// and then returns the progress, so call it again until it is done. Cancel safe.
     ///
     /// # Errors
     /// Fails like a pull of the image: see [`Access::allow_pull`], [`Pull::manifest`] and [`Pull::blob`]. `Invalid` if
     /// the image lacks a requested platform.
-    pub async fn warm(&self, permit: Permit<'_>, request: &WarmRequest) -> Result<WarmProgress, ServiceError> {
+    pub async fn warm(
+        &self,
+        permit: Permit<'_>,
+        request: &WarmRequest,
+        wait: Option<Duration>,
+    ) -> Result<WarmProgress, ServiceError> {
         let (permit, target) = self.authorize(permit.caller, request).await?;
         let WarmRequest { reference, platforms, everywhere, .. } = request;
         let target = &target;
-        let deadline = Instant::now() + TIME_PER_CALL;
+        let deadline = Instant::now() + wait.unwrap_or(TIME_PER_CALL).clamp(MIN_TIME_PER_CALL, TIME_PER_CALL);
         let mut warmed = WarmProgress::default();
         let Some(image) = none_if_delayed(self.pull.manifest_within(permit, target, reference, Duration::ZERO).await)?
         else {
@@ -153,9 +161,12 @@ impl Warmer {
         };
         warmed.blobs = contents.len() as u64;
         warmed.bytes = contents.values().fold(0, |sum, len| sum.saturating_add(len.0));
+        let stored =
+            || contents.keys().fold(0, |sum: u64, digest| sum.saturating_add(self.blobs.available_len(digest).0));
+        let stored_before = stored();
         let local = self.fetch(permit, target, &contents, deadline).await?;
-        let stored_bytes =
-            contents.keys().fold(0, |sum: u64, digest| sum.saturating_add(self.blobs.available_len(digest).0));
+        let stored_bytes = stored();
+        warmed.fetched_bytes = stored_bytes.saturating_sub(stored_before);
         warmed.nodes.push(NodeWarmProgress { name: self.name(self.node), stored_bytes, failure: local.failure });
         warmed.is_delayed = is_delayed || local.is_delayed;
         warmed.is_done = is_collected && local.is_complete;
@@ -249,7 +260,11 @@ impl Warmer {
                 if surveyed.holders.contains(&node.id()) {
                     warmed.stored_bytes = warmed.stored_bytes.saturating_add(len.0);
                 } else if warmed.failure.is_none() {
-                    missing.push((node.id(), *digest, *len));
+                    // An unfinished copy counts as progress, but its last byte counts only once it is on disk.
+                    let prefix = surveyed.prefixes.iter().find(|(holder, _)| *holder == node.id());
+                    let prefix = prefix.map_or(0, |(_, prefix)| len.0.saturating_sub(1).min(*prefix));
+                    warmed.stored_bytes = warmed.stored_bytes.saturating_add(prefix);
+                    missing.push((node.id(), *digest, *len, len.0 - prefix));
                 }
             }
             nodes.insert(node.id(), warmed);
@@ -258,19 +273,19 @@ impl Warmer {
         let (mut running, mut missing) = (JoinSet::new(), missing.into_iter());
         loop {
             while running.len() < MAX_CONCURRENT_COPIES
-                && let Some((node, digest, len)) = missing.next()
+                && let Some((node, digest, len, rest)) = missing.next()
             {
                 let (transfer, local) = (self.transfer.clone(), self.node);
-                running.spawn(async move { (node, len, transfer.store_on(node, &digest, len, &[local]).await) });
+                running.spawn(async move { (node, rest, transfer.store_on(node, &digest, len, &[local]).await) });
             }
             let Ok(Some(kept)) = timeout_at(deadline, running.join_next()).await else {
                 return nodes.into_values().collect();
             };
-            let Ok((node, len, kept)) = kept else { continue };
+            let Ok((node, rest, kept)) = kept else { continue };
             let Some(warmed) = nodes.get_mut(&node) else { continue };
             let failure = match kept {
                 StoreOutcome::Stored => {
-                    warmed.stored_bytes = warmed.stored_bytes.saturating_add(len.0);
+                    warmed.stored_bytes = warmed.stored_bytes.saturating_add(rest);
                     continue;
                 }
                 StoreOutcome::Full => "it has no room",

@@ -23,6 +23,8 @@ pub struct SurveyResult {
     /// The nodes that have the complete blob, best first: this region before others, then those without disk
     /// trouble, then by round-trip time.
     pub holders: Vec<NodeId>,
+    /// The nodes that have only the start of the blob, each with its length.
+    pub prefixes: Vec<(NodeId, u64)>,
     /// Whether every node in scope answered. Only then does an empty `holders` prove that none of them has the blob.
     pub is_complete: bool,
 }
@@ -53,7 +55,8 @@ impl ClusterHandle {
     async fn survey_batch(&self, digests: &[Digest], scope: SurveyScope) -> Vec<SurveyResult> {
         let (nodes, health) = (self.nodes(), self.health.load());
         let all_nodes: Vec<NodeId> = nodes.present().map(|node| node.id()).collect();
-        let mut surveyed = vec![SurveyResult { holders: Vec::new(), is_complete: true }; digests.len()];
+        let mut surveyed =
+            vec![SurveyResult { holders: Vec::new(), prefixes: Vec::new(), is_complete: true }; digests.len()];
         let mut requests: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (at, digest) in digests.iter().enumerate() {
             let mut nodes_to_query =
@@ -81,7 +84,8 @@ impl ClusterHandle {
                 let Some(result) = surveyed.get_mut(at) else { continue };
                 match answer.as_ref().and_then(|held| held.get(nth)) {
                     Some(Holding::Complete { .. }) => result.holders.push(node),
-                    Some(Holding::None | Holding::Partial { .. }) => {}
+                    Some(Holding::Partial { prefix, .. }) => result.prefixes.push((node, *prefix)),
+                    Some(Holding::None) => {}
                     None => result.is_complete = false,
                 }
             }

@@ -15,7 +15,7 @@ use crate::{
     error::CliError,
     files::input,
     output::{
-        progress::{Progress, ProgressUpdate},
+        progress::{ByteProgress, Progress, ProgressUpdate},
         short_digest, table,
     },
     session::{Report, Session},
@@ -29,6 +29,8 @@ const IMAGES_AT_ONCE: usize = 3;
 const LIST_LIMIT: ByteLen = ByteLen::mib(1);
 /// The progress units that one complete image contributes to the bar.
 const UNITS_PER_IMAGE: u64 = 1_000;
+/// The time after which the node is asked to report while a terminal shows the progress.
+const TERMINAL_WAIT_SECONDS: u64 = 1;
 
 #[derive(Args, Clone, Debug)]
 #[command(after_long_help = "Examples:\n  \
@@ -81,29 +83,66 @@ struct WarmedImages {
 /// A single progress bar for all images.
 struct Bar {
     progress: Progress,
-    /// For each image, its progress out of [`UNITS_PER_IMAGE`] and the bytes stored so far.
-    images: Vec<(u64, u64)>,
+    images: Vec<ImageProgress>,
+}
+
+#[derive(Clone, Default)]
+struct ImageProgress {
+    /// The progress out of [`UNITS_PER_IMAGE`].
+    units: u64,
+    stored_bytes: u64,
+    /// The bytes that were stored before this command.
+    skipped_bytes: u64,
+    /// The bytes that all nodes together need, once that is known.
+    total_bytes: Option<u64>,
 }
 
 impl Bar {
-    fn show(&mut self, at: usize, output: &WarmImageOutput) {
+    /// Shows the latest report on an image, in which the node says that it has just received `fetched_bytes`.
+    fn show(&mut self, at: usize, output: &WarmImageOutput, fetched_bytes: u64) {
         let stored = stored_bytes(output);
         let all = output.bytes.saturating_mul(output.nodes.len() as u64).max(1);
         let part = u128::from(stored.min(all)) * u128::from(UNITS_PER_IMAGE - 1) / u128::from(all);
-        let part = if output.done { UNITS_PER_IMAGE } else { u64::try_from(part).unwrap_or(0) };
-        if let Some(image) = self.images.get_mut(at) {
-            *image = (part, stored);
+        let image = &mut self.images[at];
+        if image.total_bytes.is_none() {
+            image.skipped_bytes = stored.saturating_sub(fetched_bytes);
         }
-        let done = self.images.iter().filter(|(part, _)| *part == UNITS_PER_IMAGE).count();
-        let stored = self.images.iter().fold(0, |sum: u64, (_, stored)| sum.saturating_add(*stored));
-        self.progress.show(&ProgressUpdate {
-            text: format!("{done} of {} images, {}", self.images.len(), ByteLen(stored)),
-            fraction: Some((
-                self.images.iter().map(|(part, _)| part).sum(),
-                UNITS_PER_IMAGE * self.images.len() as u64,
-            )),
+        image.units = if output.done { UNITS_PER_IMAGE } else { u64::try_from(part).unwrap_or(0) };
+        image.stored_bytes = stored;
+        image.total_bytes = image.total_bytes.max((output.done || output.bytes > 0).then_some(all));
+        let bytes = self.bytes();
+        if bytes.total > 0 {
+            self.progress.show_bytes(&bytes);
+        }
+        self.progress.print(&ProgressUpdate {
+            text: format!("{}, {}", bytes.label, ByteLen(bytes.done)),
+            fraction: Some((self.sum(|image| image.units), UNITS_PER_IMAGE * self.images.len() as u64)),
             seconds_left: None,
         });
+    }
+
+    /// Takes the missing bytes of a failed image out of the total.
+    fn give_up(&mut self, at: usize) {
+        self.images[at].total_bytes = Some(self.images[at].stored_bytes);
+    }
+
+    fn bytes(&self) -> ByteProgress {
+        let count = self.images.len() as u64;
+        let known = self.sum(|image| image.total_bytes.is_some().into());
+        let known_bytes = self.sum(|image| image.total_bytes.unwrap_or(0));
+        // An image's size is known only once its turn has come. Until then, assume the average of the others.
+        let unknown_bytes = (known_bytes / known.max(1)).saturating_mul(count - known);
+        ByteProgress {
+            label: format!("{} of {count} images", self.sum(|image| (image.units == UNITS_PER_IMAGE).into())),
+            done: self.sum(|image| image.stored_bytes),
+            skipped: self.sum(|image| image.skipped_bytes),
+            total: known_bytes.saturating_add(unknown_bytes),
+            is_total_estimated: known < count,
+        }
+    }
+
+    fn sum(&self, of: fn(&ImageProgress) -> u64) -> u64 {
+        self.images.iter().map(of).fold(0, u64::saturating_add)
     }
 }
 
@@ -124,7 +163,7 @@ pub(super) async fn run(options: &WarmOptions, session: &Session) -> Result<Repo
         let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
         return jobs::start(&StartWarmingInput { images, platforms, all_nodes }, session).await;
     }
-    let bar = Mutex::new(Bar { progress: Progress::new(), images: vec![(0, 0); images.len()] });
+    let bar = Mutex::new(Bar { progress: Progress::new(), images: vec![ImageProgress::default(); images.len()] });
     let warmed = stream::iter(images.into_iter().enumerate())
         .map(|(at, image)| warm(at, image, options, timeout, session, &bar))
         .buffered(IMAGES_AT_ONCE)
@@ -150,16 +189,24 @@ async fn warm(
     session: &Session,
     bar: &Mutex<Bar>,
 ) -> WarmResult {
-    let input = WarmImageInput { image, platforms: options.platforms.clone(), all_nodes: options.all_nodes };
+    let short_wait = bar.lock().progress.is_terminal().then_some(TERMINAL_WAIT_SECONDS);
+    let (platforms, all_nodes) = (options.platforms.clone(), options.all_nodes);
+    let mut input = WarmImageInput { image, platforms, all_nodes, wait_seconds: short_wait };
     let (mut last, mut last_progress) = (WarmImageOutput::default(), Instant::now());
     let failure = loop {
+        let called_at = Instant::now();
         let stuck = match session.call::<WarmImage>(&input).await {
-            Ok(output) => {
-                if stored_bytes(&output) > stored_bytes(&last) || output.bytes > last.bytes {
+            Ok(mut output) => {
+                let has_progressed = stored_bytes(&output) > stored_bytes(&last) || output.bytes > last.bytes;
+                if has_progressed {
                     last_progress = Instant::now();
                 }
+                // Some work, such as a proof, starts again with each call. Give it the full time if nothing moved.
+                input.wait_seconds = short_wait.filter(|_| has_progressed);
+                // Take the member out, so that `--json` prints the same on a terminal as elsewhere.
+                let fetched_bytes = output.fetched_bytes.take().unwrap_or(0);
                 last = output;
-                bar.lock().show(at, &last);
+                bar.lock().show(at, &last, fetched_bytes);
                 if last.done {
                     break None;
                 }
@@ -171,8 +218,13 @@ async fn warm(
         if last_progress.elapsed() >= timeout {
             break Some(stuck);
         }
-        tokio::time::sleep(Duration::from_millis(options.every_ms)).await;
+        // The node starts no fill between calls, so a pause after each short call would slow the warming down.
+        let pause_from = if input.wait_seconds.is_some() { called_at } else { Instant::now() };
+        tokio::time::sleep_until(pause_from + Duration::from_millis(options.every_ms)).await;
     };
+    if failure.is_some() {
+        bar.lock().give_up(at);
+    }
     WarmResult { image: input.image, output: last, failure }
 }
 
@@ -257,6 +309,22 @@ mod tests {
         assert!(shown["images"][0]["failure"].as_str().unwrap().contains("it is not there"));
         assert_eq!(report.outcome.unwrap_err().to_string(), "1 of 2 images could not be fetched completely");
         assert_eq!(execute_line(&node, &["cache", "warm"]).await.unwrap_err().code(), 2);
+    }
+
+    #[test]
+    fn the_total_is_estimated_until_every_size_is_known() {
+        let mut bar = Bar { progress: Progress::new(), images: vec![ImageProgress::default(); 3] };
+        let output = |stored, done| serde_json::from_str(&reply(stored, done)).unwrap();
+        let counts = |bar: &Bar| {
+            let bytes = bar.bytes();
+            (bytes.done, bytes.skipped, bytes.total, bytes.is_total_estimated)
+        };
+        bar.show(0, &output(2048, true), 0);
+        bar.show(1, &output(500, false), 400);
+        bar.show(1, &output(900, false), 300);
+        assert_eq!(counts(&bar), (2948, 2148, 3 * 2048, true));
+        bar.give_up(2);
+        assert_eq!(counts(&bar), (2948, 2148, 2 * 2048, false));
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Cache warming: fetching images before any client pulls them.
 
+use std::time::Duration;
+
 use flotilla_aws::{
     flotilla::{
         CancelWarming, CancelWarmingInput, CancelWarmingOutput, DescribeWarmings, DescribeWarmingsInput,
@@ -39,7 +41,8 @@ impl Handle for WarmImage {
         let platforms = platforms(&input.platforms)?;
         allow_warming(call, &repository).await?;
         let options = WarmRequest { repository, reference, platforms, everywhere: input.all_nodes };
-        let warmed = call.services().warm.warm(call.permit, &options).await?;
+        let wait = input.wait_seconds.map(Duration::from_secs);
+        let warmed = call.services().warm.warm(call.permit, &options, wait).await?;
         let node_shape = |node: service::NodeWarmProgress| WarmedNode {
             node_name: node.name,
             held_bytes: node.stored_bytes,
@@ -52,6 +55,7 @@ impl Handle for WarmImage {
             done: warmed.is_done,
             held_up: warmed.is_delayed,
             image_digest: warmed.digest.map(|digest| digest.to_string()),
+            fetched_bytes: wait.map(|_| warmed.fetched_bytes),
         })
     }
 }
