@@ -40,6 +40,21 @@ pub struct Rank {
     pub node: NodeId,
 }
 
+impl Rank {
+    /// Returns the rank of a *guest*: a region head in the rollout of another region's lease holder. It follows all
+    /// nodes of that region, so the blob never crosses back. Guests are ordered by their ids, whichever node is the
+    /// source.
+    ///
+    /// A release that knows no guests takes this for the last background copy, which is the same place.
+    pub fn of_guest(node: NodeId) -> Self {
+        Self { is_background: true, group: u64::MAX, ticket: 0, node }
+    }
+
+    pub fn is_guest(self) -> bool {
+        self == Self::of_guest(self.node)
+    }
+}
+
 /// Returns the number of children that a node may have for a blob of `len` bytes, in a region of `nodes` nodes.
 ///
 /// A chain needs one fill's time, plus one [`RELAY_UNIT_BYTES`] per node. That delay matters only for a small blob,

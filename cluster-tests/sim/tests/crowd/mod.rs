@@ -18,6 +18,8 @@ const LEN: usize = 8 << 20;
 /// Bytes per second. One link needs 16 s for a blob.
 const RATE: u64 = 512 << 10;
 const NODES: u64 = 14;
+const TWO_REGIONS: Layout = Layout { regions: &[REGION, "far"], nodes: 20 };
+const THREE_REGIONS: Layout = Layout { regions: &[REGION, "far", "farther"], nodes: 24 };
 
 /// The figures of one rollout, as multiples of what one download needs.
 #[derive(Debug)]
@@ -193,13 +195,76 @@ async fn a_slow_owner_is_replaced_by_the_other_owner() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_blob_crosses_the_link_between_regions_once() {
-    let layout = Layout { regions: &[REGION, "far"], nodes: 12 };
-    let crowd = Crowd::start(layout, RATE, LEN).await;
-    let nodes: Vec<NodeId> = (1..=layout.nodes).map(NodeId).collect();
-    let figures = roll_out(&crowd, &nodes, &crowd.add_blob(LEN, "hub"), Duration::ZERO).await;
-    figures.assert_within(2.3);
-    assert!(figures.crossing(|node| layout.region_of(node)) <= 1.0, "{figures:.2?}");
+async fn a_blob_passes_through_all_regions_in_one_download_and_enters_each_once() {
+    for (layout, rule) in [(TWO_REGIONS, "hub"), (TWO_REGIONS, UNTRUSTED_RULE), (THREE_REGIONS, "hub")] {
+        let crowd = Crowd::start(layout, RATE, LEN).await;
+        let blob = crowd.add_blob(LEN, rule);
+        // The owners have no clients, so their copies are background work.
+        let owners: Vec<NodeId> = layout.regions.iter().flat_map(|region| crowd.owners(region, &blob)).collect();
+        let nodes: Vec<NodeId> = (1..=layout.nodes).map(NodeId).filter(|node| !owners.contains(node)).collect();
+        let figures = roll_out(&crowd, &nodes, &blob, Duration::from_millis(10)).await;
+        figures.assert_within(1.2);
+        let links = (layout.regions.len() - 1) as f64;
+        assert!(figures.crossing(|node| layout.region_of(node)) <= links * 1.02, "{rule}: {figures:.2?}");
+    }
+}
+
+/// A rollout in two regions. The head of [`REGION`] holds the lease.
+struct TwoRegions {
+    crowd: Crowd,
+    blob: [BlobRequest; 1],
+    /// The nodes of [`REGION`] that do not own the blob.
+    near: Vec<NodeId>,
+    far_pulls: Vec<oneshot::Receiver<Duration>>,
+}
+
+impl TwoRegions {
+    /// Starts pulls on the first `early` nodes of `near`, and on all nodes of the other region.
+    async fn start(early: usize) -> Self {
+        let crowd = Crowd::start(TWO_REGIONS, RATE, LEN).await;
+        let blob = [crowd.add_blob(LEN, "hub")];
+        let (near, far): (Vec<_>, Vec<_>) = non_owners(&crowd, &blob[0], TWO_REGIONS.nodes)
+            .into_iter()
+            .partition(|node| TWO_REGIONS.region_of(*node) == REGION);
+        pull_on(&crowd, &near[..early], &blob, Duration::ZERO);
+        sleep(Duration::from_millis(100)).await;
+        let far_pulls = pull_on(&crowd, &far, &blob, Duration::ZERO);
+        Self { crowd, blob, near, far_pulls }
+    }
+
+    async fn assert_far_region_within(self, time: f64) {
+        let figures = finish(&self.crowd, self.far_pulls, LEN, RATE).await;
+        let crossing = figures.crossing(|node| TWO_REGIONS.region_of(node));
+        assert!(figures.time <= time && figures.upstream <= 1.05 && crossing <= 1.15, "{crossing:.2}, {figures:.2?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_slow_node_does_not_hold_up_the_next_region() {
+    for is_owner in [false, true] {
+        let rollout = TwoRegions::start(4).await;
+        let slow = if is_owner { rollout.crowd.owners(REGION, &rollout.blob[0])[1] } else { rollout.near[1] };
+        rollout.crowd.bandwidth.set_rate(slow, RATE / 10);
+        rollout.assert_far_region_within(1.6).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_region_outlives_its_parent_and_the_lease_holder() {
+    for (owner, time) in [(1, 1.3), (0, 2.1)] {
+        let rollout = TwoRegions::start(4).await;
+        sleep(Duration::from_secs(6)).await;
+        rollout.crowd.kill(rollout.crowd.owners(REGION, &rollout.blob[0])[owner]);
+        rollout.assert_far_region_within(time).await;
+    }
+}
+
+/// Each late node starts at the first byte, so a head that always moved behind it would hardly advance.
+#[tokio::test(start_paused = true)]
+async fn nodes_that_keep_arriving_do_not_starve_the_next_region() {
+    let rollout = TwoRegions::start(1).await;
+    pull_on(&rollout.crowd, &rollout.near[1..], &rollout.blob, Duration::from_secs(4));
+    rollout.assert_far_region_within(1.9).await;
 }
 
 /// Prints the curve in `docs/performance.md`. `CROWD` is a list of cases, each written as `NODESxMIB`.

@@ -106,7 +106,6 @@ fn faults(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Tabl
 }
 
 fn regions(flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {
-    // The fetching node sends two streams, so each link carries only half its rate.
     let crowd = Crowd { bits_per_second: 2 * scale.small.bits_per_second, ..scale.small };
     let Some(mut fleet) = Fleet::start(flotilla, scale, crowd, TWO_REGIONS, table) else { return };
     scenario::measure(&mut fleet, scale.small.askers, &[Scenario::Regions], table);

@@ -37,6 +37,18 @@ fn a_background_copy_comes_after_every_client() {
 }
 
 #[test]
+fn guests_come_last_and_are_parents_only_of_other_guests() {
+    let mut rollout = Rollout::new(SOURCE, "a");
+    let [first, second] = [3, 6].map(|node| Rank::of_guest(NodeId(node)));
+    rollout.insert(second, "a");
+    rollout.insert(first, "a");
+    let replica = rollout.join(NodeId(9), "a", true, 0);
+    assert_eq!(rollout.parents(replica, 1, false, |_| true), [SOURCE]);
+    assert_eq!(rollout.predecessors(second, |_| true), [first.node, replica.node, SOURCE]);
+    assert!(first.is_guest() && !replica.is_guest());
+}
+
+#[test]
 fn an_idle_source_serves_unless_the_zone_has_a_nearer_parent() {
     let mut rollout = Rollout::new(SOURCE, "a");
     for (node, expected) in [(3, 100), (6, 100), (1, 100), (4, 1)] {

@@ -92,8 +92,13 @@ impl ClusterHandle {
     /// blob twice, which halves the rate of the whole rollout.
     pub(crate) async fn working_head(&self, digest: &Digest) -> Option<NodeId> {
         let head = self.region_head(digest, &[])?;
-        let holder = self.holders_among(&[head], digest).await.pop()?;
-        matches!(holder.held, Holding::Complete { .. } | Holding::Partial { has_lease: true, .. }).then_some(head)
+        self.has_blob_or_lease(head, digest).await.then_some(head)
+    }
+
+    /// Asks `node` whether it has the blob, or is fetching it from the upstream. Cancel safe.
+    pub(crate) async fn has_blob_or_lease(&self, node: NodeId, digest: &Digest) -> bool {
+        let held = self.holders_among(&[node], digest).await.pop().map(|holder| holder.held);
+        matches!(held, Some(Holding::Complete { .. } | Holding::Partial { has_lease: true, .. }))
     }
 
     fn is_durable(&self, digest: &Digest) -> bool {

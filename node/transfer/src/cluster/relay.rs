@@ -9,8 +9,11 @@
 //! 4. A node that skips a slow or silent parent normally takes its place. That parent joins again, at the end of the
 //!    rollout.
 //!
+//! The head of another region joins the lease holder's rollout as a *guest*, with [`Rank::of_guest`]. It takes no
+//! node's place: if it skips a node, the two share their parent.
+//!
 //! Invariant: a node forwards a growing blob only to nodes with a higher rank than its own. A node without a rank waits
-//! for no parent, and so may forward to any node.
+//! for no parent of its region, and so may forward to any node. A guest has no rank in its own region.
 
 pub(crate) mod children;
 mod serve;

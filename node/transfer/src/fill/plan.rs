@@ -6,7 +6,8 @@
 //!
 //! Invariant: a node waits only for a node that is closer to an upstream, so waiting cannot form a cycle:
 //! - A requester waits for a requester with a lower rank (see `cluster::relay`), or for its region head.
-//! - The head waits for the lease holder.
+//! - The head waits for the lease holder. As a guest, it waits for the holder's region or for a guest with a lower
+//!   rank, but only while that holder keeps the lease (see `task::guest`).
 //! - The lease holder waits only for its upstream.
 
 mod failures;
@@ -21,7 +22,7 @@ use std::{sync::Arc, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_peer::Health;
-use flotilla_placement::Owners;
+use flotilla_placement::{Owners, Rank};
 use flotilla_registry::cache_rule::Origin;
 
 use self::{fetcher::Fetcher, parents::Parents, proof::Proof, requester::Requester};
@@ -72,6 +73,8 @@ pub(crate) struct Facts {
     pub heads: Vec<NodeId>,
     /// A node of this region that was recently seen with the complete blob.
     pub hint: Option<NodeId>,
+    /// This node's rank as a guest, if it has just found the lease held in another region.
+    pub guest_rank: Option<Rank>,
     pub health: Arc<Health>,
     pub is_large_cluster: bool,
     /// Whether other nodes can be asked for a proof fill's bytes, which needs level 6.
@@ -170,6 +173,7 @@ struct History {
     /// Whether a node has reported that its own fill, which it may have forwarded here, failed the digest.
     has_heard_of_mismatch: bool,
     has_made_way: bool,
+    has_claimed: bool,
     notes: Vec<Note>,
 }
 
@@ -206,9 +210,13 @@ impl Plan {
                 requester.on_head_checked(head, history, facts).or_else(|| Some(self.start_fetching(facts)))
             }
             (Event::Claimed(claim, copies), Role::Fetcher(fetcher)) => {
-                Some(fetcher.on_claim(claim, copies, history, facts))
+                let action = fetcher.on_claim(claim, copies, history, facts);
+                Some(history.join_as_guest(claim, action, facts))
             }
-            (Event::Claimed(claim, _), Role::Proof(proof)) => Some(proof.on_claim(claim, history, facts)),
+            (Event::Claimed(claim, _), Role::Proof(proof)) => {
+                let action = proof.on_claim(claim, history, facts);
+                Some(history.join_as_guest(claim, action, facts))
+            }
             (Event::Found(copies), Role::Fetcher(fetcher)) => Some(fetcher.on_found(copies, history, facts)),
             _ => None,
         };
@@ -218,6 +226,13 @@ impl Plan {
 
     /// Chooses the next step in the current role, or moves on to the next role.
     fn choose(&mut self, facts: &Facts) -> Action {
+        if self.history.parents.is_guest() {
+            let mode = if self.is_proof() { WantMode::FromOrigin } else { WantMode::Copy };
+            match self.history.ask_parent(mode, facts) {
+                Some(action) => return action,
+                None => self.history.parents.leave(),
+            }
+        }
         let history = &mut self.history;
         let action = match &mut self.role {
             Role::Fetcher(fetcher) => Some(fetcher.choose(history, facts)),
@@ -251,8 +266,8 @@ impl Plan {
     }
 
     /// Records the place in the rollout that `source` has given this node.
-    pub(crate) fn record_place(&mut self, source: NodeId, place: Place) {
-        self.history.parents.set_place(source, place);
+    pub(crate) fn record_place(&mut self, source: NodeId, place: Place, age: Duration) {
+        self.history.parents.set_place(source, place, age);
         self.history.avoided.retain(|node| *node != source);
     }
 
@@ -287,9 +302,10 @@ impl Plan {
         matches!(self.role, Role::Fetcher(_))
     }
 
-    /// Returns whether the fill may make way, which it does only once. Other nodes wait for a proof fill.
+    /// Returns whether the fill may make way, which it does only once. Other nodes wait for a proof fill, and
+    /// for a guest.
     pub(crate) fn may_defer(&self) -> bool {
-        !self.history.has_made_way && !self.is_proof()
+        !self.history.has_made_way && !self.is_proof() && !self.history.parents.is_guest()
     }
 
     /// Returns whether a later fill may continue the partial file.
@@ -320,6 +336,23 @@ impl History {
     /// Asks `source`, which either sends the blob or names a parent.
     fn join_rollout(&mut self, source: NodeId, mode: WantMode, facts: &Facts) -> Action {
         Action::Read(Read::peer(source, mode, self.parents.join(facts.is_background)))
+    }
+
+    /// Turns a read from a lease holder in another region into a request for a place in its rollout, so that the holder
+    /// does not send the blob twice. Returns any other `action` unchanged.
+    ///
+    /// A node that has bytes or has claimed before may already supply the other region, so it does not wait for it.
+    fn join_as_guest(&mut self, claim: Claim, action: Action, facts: &Facts) -> Action {
+        let is_new = !std::mem::replace(&mut self.has_claimed, true) && facts.offset == 0;
+        match (claim, facts.guest_rank, action) {
+            (Claim::HeldBy(holder), Some(rank), Action::Read(read))
+                if is_new && read.source == Source::Peer(holder) =>
+            {
+                self.parents = Parents::of_guest(rank, holder);
+                self.join_rollout(holder, read.mode, facts)
+            }
+            (.., action) => action,
+        }
     }
 
     /// Returns the node that has just finished under the lease, if it is worth asking.

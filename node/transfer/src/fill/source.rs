@@ -67,6 +67,8 @@ pub(crate) enum Interruption {
     SlowParent {
         faster: NodeId,
     },
+    /// A guest may no longer wait for its parent.
+    Stalled,
     TakenOver,
     LeaseExpired,
     /// The request must be sent again, with another offset or priority.

@@ -2,6 +2,7 @@
 
 mod claim;
 mod decide;
+mod guest;
 mod read_source;
 mod resumed_file;
 mod sources;

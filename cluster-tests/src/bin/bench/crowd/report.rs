@@ -100,10 +100,7 @@ fn add_time(fleet: &Fleet, plan: &Plan, outcome: &Outcome, row: &mut Row) -> Opt
         _ => 1.5,
     };
     row.figure("time", slowest / link, 2, format!("{slowest:.1} s; median {:.2}", median(&seconds) / link));
-    // The fetching node sends one stream per region, so that time has no target.
-    if plan.scenario != Scenario::Regions {
-        row.check(slowest / link <= max, &format!("time ≤ {max}"));
-    }
+    row.check(slowest / link <= max, &format!("time ≤ {max}"));
     Some(slowest / link)
 }
 

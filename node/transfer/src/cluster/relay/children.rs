@@ -92,6 +92,17 @@ impl Children {
         change(&mut rollout, u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX))
     }
 
+    /// Returns the last usable node before `rank`, if this node is the source of the rollout `key`.
+    pub(super) fn predecessor(
+        &self,
+        key: &RolloutKey,
+        rank: Rank,
+        is_usable: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let (rollout, _) = self.rollouts.get(key)?;
+        rollout.lock().predecessors(rank, is_usable).first().copied()
+    }
+
     /// Makes the node `rank` a child. Dismisses the children that it has skipped, or if there is no room, a child with
     /// a higher rank.
     ///
@@ -106,7 +117,9 @@ impl Children {
         let children = table.entry(candidate.key.clone()).or_default();
         children.retain(|child| child.rank.node != rank.node);
         // A background copy never takes a client's place. No new rank would put that client behind it.
-        let may_replace = |child: &Child| child.rank > rank && child.rank.is_background == rank.is_background;
+        let may_replace = |child: &Child| {
+            child.rank > rank && child.rank.is_background == rank.is_background && !child.rank.is_guest()
+        };
         if children.iter().any(|child| may_replace(child) && child.skipped.contains(&rank.node)) {
             return Err(End::Requeue);
         }
@@ -114,16 +127,20 @@ impl Children {
         // just skipped its own parent, because it was only as slow as that parent.
         let stays = |child: &Child| {
             let has_just_skipped = !child.skipped.is_empty() && child.since.elapsed() < RECOVERY_TIME;
-            has_just_skipped || !candidate.skipped.contains(&child.rank.node)
+            (has_just_skipped && !rank.is_guest()) || !candidate.skipped.contains(&child.rank.node)
         };
-        let mut staying: Vec<Rank> = children.iter().filter(|child| stays(child)).map(|child| child.rank).collect();
+        let is_later_guest = |child: &Child| child.rank.is_guest() && child.rank > rank;
+        let mut staying: Vec<Rank> =
+            children.iter().filter(|child| stays(child) && !is_later_guest(child)).map(|child| child.rank).collect();
         staying.sort_unstable();
         if staying.len() >= candidate.fan_out && staying.pop_if(|last| *last > rank).is_none() {
             // The ticket spreads redirected nodes evenly over the children.
             let next = staying.get((rank.ticket % candidate.fan_out as u64) as usize);
             return Err(next.map_or(End::NotHere, |child| End::Redirect(child.node)));
         }
-        children.retain(|child| staying.contains(&child.rank) || (rank.is_background && !child.rank.is_background));
+        let is_safe =
+            |child: Rank| if rank.is_guest() { child < rank } else { rank.is_background && !child.is_background };
+        children.retain(|child| staying.contains(&child.rank) || is_safe(child.rank));
         let (dismiss, dismissed) = oneshot::channel();
         children.push(Child { rank, skipped: candidate.skipped.to_vec(), since: Instant::now(), dismiss });
         Ok(Slot { table: self.clone(), key: candidate.key.clone(), dismissed })

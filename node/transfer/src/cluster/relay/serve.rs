@@ -11,7 +11,7 @@ use flotilla_upstream::Priority;
 
 use super::{
     MAX_SKIPPED, PROBE_LEAD_FACTOR, Place, Relay, RelayOptions, Step,
-    children::{Candidate, RolloutKey},
+    children::{Candidate, RolloutKey, Slot},
 };
 use crate::{
     Transfer,
@@ -22,8 +22,12 @@ use crate::{
         response::{OpenedBlob, respond},
         serve::{check_source, malformed, open, proof_origin},
     },
-    fill::{Fill, Follower},
+    fill::{Fill, Follower, urgency::Urgency},
 };
+
+/// A guest gets a smaller blob straight from the source. Finding a parent takes round trips between the regions, which
+/// would cost more than the second copy.
+const MIN_LEN_FOR_GUESTS: ByteLen = ByteLen::mib(4);
 
 impl Serve<Relay> for Transfer {
     async fn serve(
@@ -73,7 +77,9 @@ async fn open_for_relay(
     let fan_out = cluster.fan_out(opened.head.len);
     let candidate = Candidate { key: &key, skipped: &options.skipped, fan_out, fill: fill.as_deref() };
     match options.step {
+        Step::Join { rank: Some(rank), .. } if rank.is_guest() && opened.head.len < MIN_LEN_FOR_GUESTS => {}
         Step::Join { rank, is_background } => cluster.place(&mut opened, from.node, rank, is_background, &candidate)?,
+        Step::Attach(rank) if rank.is_guest() => opened.slot = Some(cluster.admit_guest(rank, &candidate)?),
         Step::Attach(rank) => opened.slot = Some(cluster.children.admit(rank, &candidate)?),
         Step::Probe { lead } if opened.reader.readable().0 >= offset.saturating_add(lead) => {
             // Without a limit, the transport would read many megabytes into its buffer for a moment's test.
@@ -119,6 +125,25 @@ impl ClusterHandle {
         let nodes = self.nodes();
         let region = self.region(&nodes.map);
         fan_out(len.0, nodes.map.nodes().iter().filter(|node| node.region == region).count())
+    }
+
+    /// Makes the guest `rank` a child of this node.
+    fn admit_guest(&self, rank: Rank, candidate: &Candidate<'_>) -> Result<Slot, End> {
+        // This node may be waiting for a head of its own region.
+        if self.is_in_region(rank.node) {
+            return Err(End::NotHere);
+        }
+        let slot = self.children.admit(rank, candidate).map_err(|end| match end {
+            // A source knows the end of its chain, which saves the guest a round trip for each node.
+            End::Redirect(child) if candidate.skipped.is_empty() => {
+                let last = self.children.predecessor(candidate.key, rank, |node| !self.is_suspect(node));
+                End::Redirect(last.filter(|last| *last != self.node).unwrap_or(child))
+            }
+            end => end,
+        })?;
+        // A whole region now waits for this fill, so it must not make way.
+        candidate.fill.inspect(|fill| fill.raise_urgency(Urgency::Cluster));
+        Ok(slot)
     }
 
     /// Places `node` in a rollout of which this node is the source, and records the result in `opened`.

@@ -22,7 +22,7 @@ impl Plan {
             | Interruption::LeaseExpired
             | Interruption::BecameUrgent => {}
             Interruption::SlowParent { faster } => history.parents.skip_to(faster),
-            Interruption::NotStorable => history.parents.leave(),
+            Interruption::NotStorable | Interruption::Stalled => history.parents.leave(),
             Interruption::Outdated => match (&mut self.role, read.source) {
                 (_, Source::Origin(_)) => {}
                 (Role::Replica(holders), Source::Peer(node)) => holders.insert(0, node),
@@ -40,7 +40,8 @@ impl Plan {
             Interruption::Refused(failure) => {
                 self.on_failure(&read, &failure, facts);
                 // The lease holder may not have started its fill yet.
-                return self.lacks_lease().then_some(Action::Wait(LEASE_RETRY_DELAY));
+                return (self.lacks_lease() && !self.history.parents.is_guest())
+                    .then_some(Action::Wait(LEASE_RETRY_DELAY));
             }
             Interruption::Failed(failure) => {
                 self.on_failure(&read, &failure, facts);

@@ -1,7 +1,7 @@
 //! Chooses this node's parent in a rollout, and replaces a parent that fails or is slow. See the `cluster::relay`
 //! module.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
 
 use flotilla_base::NodeId;
 use flotilla_placement::{MAX_PARENTS, Rank};
@@ -23,6 +23,9 @@ const MAX_ATTACHES: usize = 4_096;
 const REDIRECTS_BEFORE_ASKING: usize = 3;
 /// Number of times that an aborted request is repeated before its receiver counts as lost.
 const MAX_RESETS: usize = 2;
+/// For how long a guest moves behind nodes that arrive after it. Each of them starts at the first byte, so the guest
+/// waits until it has caught up. Later, the guest shares its parent instead.
+pub(super) const GUEST_YIELD_PERIOD: Duration = Duration::from_secs(2);
 
 /// This node's place in the rollout of one blob.
 #[derive(Default)]
@@ -30,6 +33,8 @@ pub(crate) struct Parents {
     rank: Option<Rank>,
     /// The node that gave this node its place. `None` once that node has failed to answer again.
     source: Option<NodeId>,
+    /// The fill's age when it got its first place.
+    placed_at: Option<Duration>,
     /// Number of redirects since the last byte arrived.
     redirects: usize,
     /// Number of requests in a row that were aborted.
@@ -44,13 +49,28 @@ pub(crate) struct Parents {
 }
 
 impl Parents {
+    /// Prepares to join the rollout of `holder`, which holds the lease in another region.
+    pub(super) fn of_guest(rank: Rank, holder: NodeId) -> Self {
+        Self { rank: Some(rank), source: Some(holder), ..Self::default() }
+    }
+
+    /// Returns the lease holder in whose rollout this node is a guest.
+    pub(crate) fn host(&self) -> Option<NodeId> {
+        self.source.filter(|_| self.is_guest())
+    }
+
+    pub(super) fn is_guest(&self) -> bool {
+        self.rank.is_some_and(Rank::is_guest)
+    }
+
     /// Returns the options for asking a source for a place, or `None` if the fill has left the rollout for good.
     pub(super) fn join(&mut self, is_background: bool) -> Option<RelayOptions> {
         self.joins += 1;
         (self.joins <= MAX_JOINS).then(|| self.options(Step::Join { rank: self.rank, is_background }))
     }
 
-    pub(super) fn set_place(&mut self, source: NodeId, place: Place) {
+    pub(super) fn set_place(&mut self, source: NodeId, place: Place, age: Duration) {
+        self.placed_at.get_or_insert(age);
         (self.source, self.rank) = (Some(source), Some(place.rank));
         self.skipped.retain(|node| *node != source);
         self.list = place.parents.into_iter().filter(|node| !self.skipped.contains(node)).take(MAX_PARENTS).collect();
@@ -78,7 +98,7 @@ impl Parents {
     }
 
     fn is_background(&self) -> bool {
-        self.rank.is_some_and(|rank| rank.is_background)
+        self.rank.is_some_and(|rank| rank.is_background && !rank.is_guest())
     }
 
     /// Returns whether `sender` may be a background fill itself, which can make way at any time.
@@ -108,7 +128,15 @@ impl Parents {
         facts: &Facts,
         notes: &mut Vec<Note>,
     ) -> bool {
+        let has_yielded = self.is_guest() && self.placed_at.is_some_and(|at| facts.age >= at + GUEST_YIELD_PERIOD);
         match error {
+            // A node that redirects to a skipped child would do so again.
+            PeerDownloadError::Redirect(child) if self.is_guest() && self.skipped.contains(child) => self.leave(),
+            PeerDownloadError::Redirect(child) if has_yielded && self.list.front() == Some(&node) => {
+                self.list.retain(|known| known != child);
+                self.list.push_front(*child);
+                self.skip_parent();
+            }
             PeerDownloadError::Redirect(parent) => {
                 // The faster node is not the parent's parent, so the test said nothing about the parent. The redirects
                 // will find the right node to test.
@@ -124,6 +152,8 @@ impl Parents {
                     self.list.clear();
                 }
             }
+            // Any other rank would make this node a parent in the other region.
+            PeerDownloadError::Requeue if self.is_guest() => self.leave(),
             PeerDownloadError::Requeue => (self.rank, self.list, self.skipped) = (None, VecDeque::new(), Vec::new()),
             // A parent resets the stream of a child that it dismisses. Asked again, it says where to turn.
             error if error.is_reset() && self.resets < MAX_RESETS => self.resets += 1,
@@ -138,6 +168,8 @@ impl Parents {
                 self.resets = 0;
                 if self.rank.is_some() && self.list.front() == Some(&node) {
                     self.skip_parent();
+                } else if self.is_guest() {
+                    self.leave();
                 } else {
                     self.source = None;
                 }

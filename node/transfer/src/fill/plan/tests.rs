@@ -81,7 +81,8 @@ impl Happening {
             }
             Placed(parents) => {
                 let redirect = SourceFailure::Peer(PeerDownloadError::Redirect(parents[0]));
-                plan.record_place(HEAD, Place { rank: rank(), parents });
+                let rank = if plan.parents().is_guest() { Rank::of_guest(ME) } else { rank() };
+                plan.record_place(HEAD, Place { rank, parents }, facts.age);
                 Event::Interrupted(read, Interruption::Failed(redirect))
             }
             Changed(change, happening) => {
@@ -96,7 +97,7 @@ fn origin() -> Origin {
     Origin { rule: "hub".parse().unwrap(), name: "app".parse().unwrap() }
 }
 
-fn rank() -> flotilla_placement::Rank {
+fn rank() -> Rank {
     Rollout::new(HEAD, "a").join(ME, "a", false, 0)
 }
 
@@ -312,6 +313,39 @@ fn a_fetcher_asks_the_upstream_last_and_only_under_the_lease() {
                 (WrongBytes, wrong_origin()),
             ],
         ),
+    ];
+    check(FillRole::Fetcher, false, rows);
+}
+
+#[test]
+fn a_head_is_a_guest_in_the_lease_holders_region_once() {
+    const LATE: NodeId = NodeId(4);
+    let guest = Rank::of_guest(ME);
+    let ask = |node, step, skipped: &[NodeId]| {
+        Action::Read(Read::peer(node, WantMode::Copy, Some(RelayOptions { step, skipped: skipped.to_vec() })))
+    };
+    let held = || Claimed(Claim::HeldBy(HEAD), vec![]).with(|facts| facts.guest_rank = Some(Rank::of_guest(ME)));
+    let answer = |error| Ends(Interruption::Refused(SourceFailure::Peer(error)));
+    let (redirect, attach) = (|| answer(PeerDownloadError::Redirect(LATE)), Step::Attach(guest));
+    let placed = |rest: Vec<_>| {
+        let join = ask(HEAD, Step::Join { rank: Some(guest), is_background: false }, &[]);
+        let start = [(Ready, claim()), (held(), join), (Placed(vec![OTHER, HEAD]), ask(OTHER, attach, &[]))];
+        start.into_iter().chain(rest).collect()
+    };
+    let late = || redirect().with(|facts| facts.age = parents::GUEST_YIELD_PERIOD);
+    let rows = vec![
+        ("a dead parent is skipped", placed(vec![(Cut, ask(HEAD, attach, &[OTHER]))])),
+        ("a guest moves behind an early node", placed(vec![(redirect(), ask(LATE, attach, &[]))])),
+        (
+            "a guest shares its parent with a late node, and insists once",
+            placed(vec![(late(), ask(OTHER, attach, &[LATE])), (redirect(), RETRY), (Ready, claim())]),
+        ),
+        (
+            "a stalled guest follows only the lease holder",
+            placed(vec![(Ends(Interruption::Stalled), claim()), (held(), copy(HEAD))]),
+        ),
+        ("a guest takes no other rank", placed(vec![(answer(PeerDownloadError::Requeue), RETRY), (Ready, claim())])),
+        ("a node with bytes is no guest", vec![(Ready.with(|facts| facts.offset = 1), claim()), (held(), copy(HEAD))]),
     ];
     check(FillRole::Fetcher, false, rows);
 }

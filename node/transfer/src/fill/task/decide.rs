@@ -2,6 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
+use flotilla_placement::Rank;
 use flotilla_registry::cache_rule::Origin;
 
 use super::{FillError, FillTask, sources::label};
@@ -9,7 +10,7 @@ use crate::{
     TransferError,
     cluster::want::PeerDownloadError,
     fill::{
-        plan::{Action, Event, Facts, GiveUp, Note, Origins},
+        plan::{Action, Claim, Event, Facts, GiveUp, Note, Origins},
         source::{Interruption, Read, Source, SourceFailure},
         urgency::Urgency,
     },
@@ -25,6 +26,7 @@ impl FillTask<'_> {
             self.record_origin_failures(read, reason);
         }
         let origins = fill.peek_origins(failures);
+        let is_held_afar = matches!(event, Event::Claimed(Claim::HeldBy(holder), _) if !cluster.is_in_region(holder));
         let facts = Facts {
             age: self.began.elapsed(),
             offset,
@@ -36,6 +38,8 @@ impl FillTask<'_> {
             origins,
             heads: cluster.candidates(&fill.digest).into_iter().take_while(|node| *node != cluster.node).collect(),
             hint: cluster.hint_in_region(&fill.digest),
+            // A throttled guest would slow down the regions behind it.
+            guest_rank: (is_held_afar && fill.rate().is_none()).then(|| Rank::of_guest(cluster.node)),
             health: cluster.health.load(),
             is_large_cluster: cluster.is_large(),
             can_share_proofs: cluster.view.load().meta.has_strict_proofs(),

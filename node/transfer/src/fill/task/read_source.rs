@@ -14,7 +14,7 @@ use tokio::time::{Instant, Interval};
 use super::{
     FillError, FillTask,
     ReadOutcome::{self, Incomplete},
-    Stopped,
+    Stopped, guest,
     sources::{body_failure, open, supplier, want_request},
     speed_test::SpeedTest,
 };
@@ -142,9 +142,11 @@ impl FillTask<'_> {
         if let (Source::Peer(node), SourceDownload::Peer(remote)) = (source, download)
             && let Some(place) = remote.place.take()
         {
-            self.fill.set_rank(Some(place.rank));
-            self.core.cluster.children.dismiss_up_to(&self.fill.digest, place.rank);
-            self.plan.record_place(*node, place);
+            if !place.rank.is_guest() {
+                self.fill.set_rank(Some(place.rank));
+                self.core.cluster.children.dismiss_up_to(&self.fill.digest, place.rank);
+            }
+            self.plan.record_place(*node, place, self.began.elapsed());
         }
         if let Source::Origin(origin) = source {
             self.fill.mark_confirmed(origin);
@@ -190,10 +192,14 @@ impl FillTask<'_> {
             }
             _ => (None, false),
         };
-        let mut faster_parent = Box::pin(async {
-            match speed_test {
-                Some(speed_test) => speed_test.find_faster(&core.cluster, fill).await,
-                None => std::future::pending().await,
+        let host = self.plan.parents().host();
+        let mut bad_parent = Box::pin(async {
+            let Some(speed_test) = speed_test else { return std::future::pending().await };
+            let position = speed_test.position.clone();
+            tokio::select! {
+                biased;
+                faster = speed_test.find_faster(&core.cluster, fill) => Interruption::SlowParent { faster },
+                () = guest::stalled(&core.cluster, &fill.digest, host, &position) => Interruption::Stalled,
             }
         });
         let has_background_parent = self.plan.parents().may_pause(source);
@@ -223,7 +229,7 @@ impl FillTask<'_> {
                 () = core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
                     break Interruption::Deferred;
                 }
-                faster = &mut faster_parent => break Interruption::SlowParent { faster },
+                reason = &mut bad_parent => break reason,
                 part = body.next_part() => part,
             };
             let part = match part.transpose() {

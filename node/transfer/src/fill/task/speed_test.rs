@@ -78,7 +78,7 @@ impl SpeedTest {
                 continue;
             }
             // A background copy must not take bandwidth from clients.
-            if fill.urgency() < Urgency::Client {
+            if fill.urgency() == Urgency::Nobody {
                 continue;
             }
             // Only the nearest node that is ahead is tested. Skipping further would overload a node whose child is

@@ -2,7 +2,7 @@
 //!
 //! A request to lead takes the receiver's fill over. A plain request for a copy waits only for a lease holder, and a
 //! parent admits only higher ranks. A cycle therefore needs a fill that waits in another way after a takeover or a
-//! claim.
+//! claim. A guest is the one exception, and `task::guest` ends its wait.
 
 use super::*;
 
