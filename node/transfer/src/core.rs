@@ -13,7 +13,7 @@ use crate::{
         ClusterHandle,
         protocol::{WantMode, WantRequest},
     },
-    fill::{Fill, Follower, OrphanedFills, urgency::ClientFills},
+    fill::{Fill, Follower, OrphanedFills, urgency::FillCount},
     metrics::{Metrics, PassThroughReason},
     origins::{
         failure_cache::FailureCache,
@@ -37,7 +37,9 @@ pub(crate) struct Core {
     pub cluster: ClusterHandle,
     pub records: Arc<dyn Records>,
     pub fills: SingleFlight<Digest, Arc<Fill>>,
-    pub client_fills: ClientFills,
+    pub all_fills: FillCount,
+    /// The fills for which a client waits.
+    pub client_fills: FillCount,
     pub failures: FailureCache,
     /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
     /// replicated state has recorded them.

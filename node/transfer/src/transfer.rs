@@ -24,7 +24,7 @@ use crate::{
         FillStage, Follower, OrphanedFills,
         join::{JoinedFill, MAX_FILLS_PER_UPSTREAM},
         proof_origin::FillOrigin,
-        urgency::{ClientFills, Urgency},
+        urgency::{FillCount, Urgency},
     },
     metrics::{Metrics, PassThroughReason},
     origins::{
@@ -161,7 +161,8 @@ impl Transfer {
             cluster,
             records,
             fills,
-            client_fills: ClientFills::default(),
+            all_fills: FillCount::default(),
+            client_fills: FillCount::default(),
             failures,
             delivered,
             verifier: Verifier::default(),

@@ -27,7 +27,7 @@ use crate::{
         Fill, FillLeaseStatus, FillStage, StopReason,
         plan::{Action, Event, FillRole, Plan},
         source::{Interruption, Read, Source},
-        urgency::{MAX_DEFERRAL, Urgency},
+        urgency::{MAX_DEFERRAL, MAX_OWNER_DELAY, MIN_DEFERRED_LEN, Urgency},
     },
     metrics::PassThroughReason,
     origins::limits::FillSlot,
@@ -52,6 +52,7 @@ pub(crate) async fn run(
     _quota: Option<FillSlot>,
 ) {
     let _in_flight = InFlight::count(&core.metrics.in_flight);
+    let _counted = core.all_fills.add();
     let count_for_clients = async {
         fill.wait_for_urgency(Urgency::Client).await;
         let _counted = core.client_fills.add();
@@ -269,10 +270,27 @@ impl<'a> FillTask<'a> {
     }
 
     /// Asks the blob's other owners in this region to copy it from this node, once.
+    ///
+    /// The copy of a small blob never pauses, and would compete with the rest of its image. So for a pull, it starts
+    /// only after this node's fills.
     fn notify_owners(&mut self, len: ByteLen) {
-        if !std::mem::replace(&mut self.owners_notified, true) {
-            self.core.cluster.notify_owners(&self.fill.digest, len);
+        let (core, digest) = (self.core, self.fill.digest);
+        if std::mem::replace(&mut self.owners_notified, true) || core.cluster.is_alone() {
+            return;
         }
+        if len >= MIN_DEFERRED_LEN || !self.fill.has_origins() {
+            return core.cluster.notify_owners(&digest, len);
+        }
+        let (cluster, fills, drain) = (core.cluster.clone(), core.all_fills.clone(), core.host.tasks.drain());
+        core.host.tasks.spawn("attach later", async move {
+            tokio::select! {
+                biased;
+                () = fills.wait_until_any(false) => {}
+                () = drain.begun() => {}
+                () = sleep(MAX_OWNER_DELAY) => {}
+            }
+            cluster.notify_owners(&digest, len);
+        });
     }
 
     /// Opens the partial file for writing. Returns `None` if the blob is already complete.

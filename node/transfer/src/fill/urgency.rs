@@ -8,8 +8,10 @@ use tokio::sync::watch;
 
 /// The longest time for which one fill makes way, so that it also finishes on a node that is always busy.
 pub(crate) const MAX_DEFERRAL: Duration = Duration::from_secs(30);
-/// Smaller blobs never make way. Copying them ahead of time saves the client more than their bytes cost.
+/// Fills of smaller blobs never pause. Copying them ahead of time saves the client more than their bytes cost.
 pub(crate) const MIN_DEFERRED_LEN: ByteLen = ByteLen::kib(256);
+/// The longest time for which a region head postpones the other owners' copies of a smaller blob.
+pub(crate) const MAX_OWNER_DELAY: Duration = Duration::from_secs(1);
 
 /// Says who waits for a fill, and so whether it makes way for others on the network, and how it ranks in a rollout.
 ///
@@ -35,27 +37,27 @@ impl Urgency {
     }
 }
 
-/// Counts this node's running fills for which a client waits. Clones share the count.
+/// Counts running fills of this node. Clones share the count.
 #[derive(Clone, Default)]
-pub(crate) struct ClientFills(watch::Sender<usize>);
+pub(crate) struct FillCount(watch::Sender<usize>);
 
-/// Counts one fill in [`ClientFills`] until it is dropped.
-pub(crate) struct ClientFill(ClientFills);
+/// Counts one fill in [`FillCount`] until it is dropped.
+pub(crate) struct CountedFill(FillCount);
 
-impl ClientFills {
-    pub(crate) fn add(&self) -> ClientFill {
+impl FillCount {
+    pub(crate) fn add(&self) -> CountedFill {
         self.0.send_modify(|count| *count += 1);
-        ClientFill(self.clone())
+        CountedFill(self.clone())
     }
 
-    /// Waits until there are such fills, or with `false` until there are none. Cancel safe.
+    /// Waits until there are fills, or with `false` until there are none. Cancel safe.
     pub(crate) async fn wait_until_any(&self, any: bool) {
         // This cannot fail, because `self` holds the sender.
         let _ = self.0.subscribe().wait_for(|count| (*count > 0) == any).await;
     }
 }
 
-impl Drop for ClientFill {
+impl Drop for CountedFill {
     fn drop(&mut self) {
         self.0.0.send_modify(|count| *count -= 1);
     }

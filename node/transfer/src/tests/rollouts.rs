@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use flotilla_base::{ByteLen, LogIndex, NodeId};
 use flotilla_oci::Digest;
-use flotilla_placement::Rank;
+use flotilla_placement::{Rank, Rollout};
 use flotilla_runtime::{Flight, Lead};
 use flotilla_storage::PartialWriter;
 use flotilla_upstream::Priority;
@@ -340,4 +340,103 @@ async fn in_a_large_cluster_a_source_that_is_slow_to_answer_is_asked_again() {
     };
     assert_eq!(tokio::join!(pull_blob(&requester.transfer, &wanted), heal).0, bytes);
     assert!(requester.has_metric("flotilla_fill_lost_peers_total 0"));
+}
+
+/// The smallest blob for which a guest gets a parent.
+const GUEST_LEN: usize = 4 << 20;
+
+async fn two_regions() -> Fleet {
+    Fleet::with_nodes(&[1, 2, 3, 4, 5, 6].map(|id| (NodeId(id), if id < 3 { "far" } else { "r" }))).await
+}
+
+/// The parent sends only keep-alives, as it would if it waited for the guest's region.
+#[tokio::test(start_paused = true)]
+async fn a_guest_leaves_a_stalled_parent_and_does_so_sooner_without_the_lease_holder() {
+    for (is_holder_killed, seconds) in [(false, 6), (true, 2)] {
+        let fleet = two_regions().await;
+        let bytes = blob_of(20, GUEST_LEN);
+        let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(GUEST_LEN));
+        fleet.fetch.trust("a");
+        fleet.fetch.script("a", [reply, Reply::body(&bytes)]);
+        let (near, guest) = (fleet.candidates(&wanted.digest), fleet.candidates_in("far", &wanted.digest)[0]);
+        let parent = fleet.node(near[1]);
+        let Flight::Lead(lead) = parent.transfer.core.fills.claim(wanted.digest) else { panic!("a second fill") };
+        let fill = Arc::new(Fill::new(wanted.digest, None, None));
+        lead.publish(fill.clone());
+        let _writer = parent.blobs.begin(&wanted.digest, ByteLen(GUEST_LEN as u64)).await.unwrap();
+        fill.set_stage(FillStage::Streaming);
+        let _reader = open_in_turn(&fleet, &near[..1], &wanted).await;
+        let rank = Rollout::new(near[0], "z").join(parent.id, "z", false, 0);
+        let (digest, priority, mode) = (wanted.digest, wanted.priority, WantMode::Follow);
+        let request =
+            WantRequest { digest, len: None, origins: Vec::new(), priority, from: 0, mode, seen: LogIndex(0) };
+        let options = RelayOptions { step: Step::Join { rank: Some(rank), is_background: false }, skipped: Vec::new() };
+        let _place = parent.transfer.core.cluster.relay(near[0], &request, options).await.unwrap();
+        let reader = expect_local(fleet.node(guest).transfer.open(&wanted).await.unwrap());
+        timeout(Duration::from_millis(500), fill.followed_by(1)).await.expect("the guest must follow the parent");
+        if is_holder_killed {
+            fleet.kill(near[0]);
+        }
+        timeout(Duration::from_secs(seconds), fill.followed_by(0)).await.expect("the guest must leave the parent");
+        if !is_holder_killed {
+            feed.send(Ok(bytes.clone())).await.unwrap();
+        }
+        assert_eq!(read_all(reader).await.unwrap(), bytes);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guest_gets_the_blob_from_a_region_without_rollouts() {
+    for old in 0..2 {
+        let fleet = two_regions().await;
+        let bytes = blob_of(21, GUEST_LEN);
+        let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(GUEST_LEN));
+        fleet.fetch.trust("a");
+        fleet.fetch.script("a", [reply]);
+        let (near, far) = (fleet.candidates(&wanted.digest), fleet.candidates_in("far", &wanted.digest));
+        fleet.forget_rollouts(near[old]);
+        let readers = open_in_turn(&fleet, &[near[1], far[1]], &wanted).await;
+        feed.send(Ok(bytes.clone())).await.unwrap();
+        assert!(read_each(readers).await.into_iter().all(|read| read.unwrap() == bytes));
+        assert_eq!(fleet.fetch.opened().len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn wrong_bytes_complete_no_response_in_a_guests_region() {
+    let fleet = two_regions().await;
+    let (bytes, wrong) = (blob_of(22, GUEST_LEN), blob_of(23, GUEST_LEN));
+    let (wanted, (reply, feed)) = (wanted(&bytes, "a"), Reply::fed(GUEST_LEN));
+    fleet.fetch.trust("a");
+    fleet.fetch.script("a", [reply, Reply::body(&wrong), Reply::body(&wrong)]);
+    let (near, far) = (fleet.candidates(&wanted.digest), fleet.candidates_in("far", &wanted.digest));
+    let readers = open_in_turn(&fleet, &[near[2], far[1]], &wanted).await;
+    feed.send(Ok(wrong)).await.unwrap();
+    assert!(read_each(readers).await.iter().all(Result::is_err));
+    for node in &fleet.nodes {
+        assert!(!node.transfer.wait_for_fill(&wanted.digest).await);
+        assert!(node.has_metric("flotilla_fill_wrong_peers_total 0"), "{}", node.id);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_owner_copies_a_small_blob_after_the_heads_other_fills_but_within_a_second() {
+    for is_other_finished in [true, false] {
+        let fleet = Fleet::new(3).await;
+        let (small, other) = (blob_of(24, 1_000), blob_of(25, LEN));
+        let (wanted_small, (reply, feed)) = (wanted(&small, "a"), Reply::fed(LEN));
+        let order = fleet.candidates(&wanted_small.digest);
+        let (head, owner) = (&fleet.node(order[0]).transfer, &fleet.node(order[1]).transfer);
+        fleet.fetch.script("a", [Reply::body(&small)]);
+        fleet.fetch.script("b", [reply]);
+        let _reader = head.open(&wanted(&other, "b")).await.unwrap();
+        assert_eq!(pull_blob(head, &wanted_small).await, small);
+        sleep(Duration::from_millis(500)).await;
+        assert!(!owner.holds(&wanted_small.digest).await.unwrap(), "the copy must wait for the other fill");
+        if is_other_finished {
+            feed.send(Ok(other)).await.unwrap();
+        }
+        sleep(Duration::from_millis(if is_other_finished { 100 } else { 600 })).await;
+        assert!(owner.holds(&wanted_small.digest).await.unwrap());
+    }
 }
