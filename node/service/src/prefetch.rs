@@ -38,12 +38,12 @@ use crate::{
 /// Maximum number of images that this node is prefetching or waiting to retry. Further images are skipped until the
 /// periodic scan in [`sweep`] finds them.
 const MAX_IMAGES: usize = 2_048;
-/// Maximum number of blobs and manifests of one image that are fetched at once. In practice there are usually fewer,
-/// because the requests to each upstream are limited too.
-const MAX_FETCHES_PER_IMAGE: usize = 24;
+/// Maximum number of blobs and manifests of one image that are fetched at once. Most of them only queue for the
+/// upstream's slots. A blob counts until it is synced, so a lower limit would leave those slots idle.
+const MAX_FETCHES_PER_IMAGE: usize = 48;
 /// Maximum number of blobs that are prefetched at once, over all images. Each takes one of the node's download slots,
 /// which clients' pulls need too.
-const MAX_BLOBS: usize = 48;
+const MAX_BLOBS: usize = 64;
 /// The pause between attempts to prefetch an image. It doubles each time. With `MAX_ATTEMPTS` attempts, the pauses add
 /// up to about eight minutes.
 const RETRY: Backoff = Backoff { first: Duration::from_secs(2), max: Duration::MAX };

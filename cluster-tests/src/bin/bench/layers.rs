@@ -30,7 +30,7 @@ const ROUND_TRIP: Duration = Duration::from_millis(50);
 const HOSTS: [(&str, &str); 2] = [("built-in", "registry-1.docker.io"), ("added", "registry.example")];
 
 pub fn cold_image(flotilla: &Path, effort: Effort, table: &mut Table) {
-    for nodes in [1, 3] {
+    for (nodes, max_ratio) in [(1, 0.6), (3, 0.35)] {
         let upstream = Upstream::start();
         upstream.fault(On::any(), Times::Always, Fault::DelayHead(ROUND_TRIP));
         let builder = Builder::new(flotilla, nodes).config("[rules]\nallowed_upstreams = [\"registry.example\"]");
@@ -51,7 +51,7 @@ pub fn cold_image(flotilla: &Path, effort: Effort, table: &mut Table) {
             let mut row = Row::new(format!("cold image of 40 layers, {nodes} node(s), {prefix} host"), "s");
             row.figure("direct", median(&direct), 3, String::new());
             row.figure("flotilla", median(&cached), 3, String::new());
-            row.check_relative("flotilla", "direct", Bound::MaxRatio(0.6));
+            row.check_relative("flotilla", "direct", Bound::MaxRatio(max_ratio));
             table.add(row);
         }
     }

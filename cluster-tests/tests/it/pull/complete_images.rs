@@ -181,6 +181,23 @@ fn a_client_does_not_wait_behind_a_prefetch_on_any_node() {
     });
 }
 
+/// A layer that waited for an earlier one to be stored would leave its upstream slot idle meanwhile.
+#[test]
+fn all_layers_of_a_long_image_queue_for_the_upstream_at_once() {
+    let image = Image::oci(3170, &[1000; 40]);
+    let config = "[upstream]\nhead_timeout_seconds = 120";
+    let (hub, cluster) = start_with_image(&image, |hub| cluster_with_hub(hub, 1).config(config));
+    hub.fault(On::blobs(), Times::Always, Fault::HoldHead);
+    ask_for_manifest(cluster.node(0), "latest");
+    let requested = || image.blobs.iter().filter(|blob| hub.count("GET", blob.digest()) > 0).count();
+    wait_for("every layer to have a fill", WAIT_TIMEOUT, || {
+        metric(cluster.node(0), "flotilla_fills_in_flight", &[]) == image.blobs.len() as f64 && requested() >= 12
+    });
+    assert_eq!(requested(), 12, "the prefetch must stay within its share of the slots");
+    hub.heal();
+    wait_until_complete(cluster.node(0), &image);
+}
+
 #[test]
 fn a_prefetch_evicts_nothing() {
     let (small, large) = (Image::oci(3170, &[4 * MIB]), Image::oci(3171, &[15 * MIB, 1000]));
