@@ -163,6 +163,11 @@ impl FrameReader {
         }
     }
 
+    /// Returns how many bytes of an unfinished control frame have arrived.
+    pub(crate) fn buffered_len(&self) -> usize {
+        self.buffer.len()
+    }
+
     /// Parses the next frame from the received bytes. Returns `None` if more bytes are needed.
     fn parse_next(&mut self) -> Result<Option<Frame>, FrameError> {
         loop {

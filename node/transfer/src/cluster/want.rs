@@ -198,7 +198,15 @@ impl PeerBody {
     /// # Errors
     /// Fails with `None` on a timeout, and with the frame error if the stream is broken.
     async fn next(&mut self) -> Result<Frame, Option<FrameError>> {
-        timeout(self.idle_timeout, self.frames.next()).await.map_err(|_| None)?.map_err(Some)
+        loop {
+            let buffered_len = self.frames.buffered_len();
+            match timeout(self.idle_timeout, self.frames.next()).await {
+                Ok(frame) => return frame.map_err(Some),
+                // The piece hashes of a large blob fill a frame of up to 1 MiB, which may still be arriving.
+                Err(_) if self.frames.buffered_len() != buffered_len => {}
+                Err(_) => return Err(None),
+            }
+        }
     }
 
     /// Returns the next bytes, or `None` after the last bytes or an error. Cancel safe.
