@@ -35,7 +35,10 @@ pub use read::reader::BlobReader;
 pub(crate) use space::StorageClass;
 pub use store::{BlobConfig, BlobLookup, BlobStore, BlobUsage};
 pub use uploads::{BadUploadId, Upload, UploadError, UploadId};
-pub use write::writer::PartialWriter;
+pub use write::{
+    begin::{Begun, EarlierBytes},
+    writer::PartialWriter,
+};
 
 #[cfg(test)]
 mod tests;

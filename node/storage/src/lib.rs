@@ -18,10 +18,10 @@ pub mod segment_log;
 mod sled;
 
 pub use blob::{
-    AlwaysEvictable, BadUploadId, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection, BlobStore,
-    BlobTotals, BlobUsage, Checksum, DamagedBlobs, DiskHealth, EncryptedFile, Evictable, EvictionEnd, EvictionGoal,
-    EvictionOutcome, EvictionRequest, HiddenBlob, PartialWriter, PieceMismatch, PieceVerifier, StorageError, Upload,
-    UploadError, UploadId, Watermarks, public_key_of,
+    AlwaysEvictable, BadUploadId, Begun, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection,
+    BlobStore, BlobTotals, BlobUsage, Checksum, DamagedBlobs, DiskHealth, EarlierBytes, EncryptedFile, Evictable,
+    EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, HiddenBlob, PartialWriter, PieceMismatch,
+    PieceVerifier, StorageError, Upload, UploadError, UploadId, Watermarks, public_key_of,
 };
 pub use keyring::{DecryptError, ExportedKeys, Keyring, KeyringError};
 pub use passphrase::Passphrase;

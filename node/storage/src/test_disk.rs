@@ -29,6 +29,9 @@ struct State {
     garbled: BTreeSet<PathBuf>,
     size_bytes: Option<u64>,
     inodes: Option<u64>,
+    read_bytes: u64,
+    unsynced_bytes: BTreeMap<PathBuf, u64>,
+    largest_sync_bytes: u64,
 }
 
 struct TestFile {
@@ -54,6 +57,16 @@ impl TestDisk {
 
     pub(crate) fn garble_next_read(&self, path: &Path) {
         self.state.lock().unwrap().garbled.insert(path.to_owned());
+    }
+
+    /// Returns the number of bytes read since the last call.
+    pub(crate) fn take_read_bytes(&self) -> u64 {
+        std::mem::take(&mut self.state.lock().unwrap().read_bytes)
+    }
+
+    /// Returns the most bytes that one sync has had to write.
+    pub(crate) fn largest_sync_bytes(&self) -> u64 {
+        self.state.lock().unwrap().largest_sync_bytes
     }
 
     /// Clears all faults and limits that were set on this wrapper.
@@ -176,6 +189,7 @@ impl File for TestFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         self.check_readable()?;
         let read = self.file.read_at(offset, into)?;
+        self.state.lock().unwrap().read_bytes += read as u64;
         if read > 0 && self.state.lock().unwrap().garbled.remove(&self.path) {
             into[0] ^= 1;
         }
@@ -188,7 +202,9 @@ impl File for TestFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.state.lock().unwrap().failed_syncs.remove(&self.path);
+        let mut state = self.state.lock().unwrap();
+        state.failed_syncs.remove(&self.path);
+        *state.unsynced_bytes.entry(self.path.clone()).or_default() += bytes.len() as u64;
         self.file.write_at(offset, bytes)
     }
 
@@ -201,12 +217,15 @@ impl File for TestFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        if self.state.lock().unwrap().failed_syncs.contains(&self.path) {
+        let mut state = self.state.lock().unwrap();
+        if state.failed_syncs.contains(&self.path) {
             return Ok(());
         }
+        let unsynced_bytes = state.unsynced_bytes.remove(&self.path).unwrap_or_default();
+        state.largest_sync_bytes = state.largest_sync_bytes.max(unsynced_bytes);
         let outcome = self.file.sync();
         if outcome.is_err() {
-            self.state.lock().unwrap().failed_syncs.insert(self.path.clone());
+            state.failed_syncs.insert(self.path.clone());
         }
         outcome
     }

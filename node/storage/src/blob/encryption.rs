@@ -175,7 +175,7 @@ impl Inner {
         Ok(self.open_encrypted(file)?.map(|file| Arc::new(file) as _))
     }
 
-    /// Opens a partial blob or an upload in order to append to it. Returns `None` if it is locked.
+    /// Opens an upload in order to append to it. Returns `None` if it is locked.
     pub(super) fn open_to_append(&self, path: &Path) -> io::Result<Option<Arc<dyn File>>> {
         let file = self.host.disk.open(path)?;
         if !layout::is_encrypted(path) {

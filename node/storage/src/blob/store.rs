@@ -39,7 +39,7 @@
 //! - The table's lock may be taken while holding a stripe lock. No lock may be taken while holding the table's lock.
 //!   Finding a blob in the table needs no stripe lock.
 //! - A writer holds neither lock during slow work, such as rehashing a partial file. Its `WriteGuard` protects that
-//!   work.
+//!   work. Rebuilding an outboard holds neither lock either.
 //! - The eviction lock lets one thread at a time make room. Take it before any stripe lock.
 //! - `space`, `lru` and `quarantine` are locked for one change at a time. They are taken after any other lock.
 
@@ -51,7 +51,7 @@ use std::{
 
 use flotilla_base::{ByteLen, Timestamp};
 use flotilla_oci::Digest;
-use flotilla_runtime::{BoxFuture, Host};
+use flotilla_runtime::{BoxFuture, Flight, Host, SingleFlight};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::{Notify, watch},
@@ -68,7 +68,11 @@ use super::{
         on_demand::{Evictable, EvictionLog},
         usage_marks::PendingMarks,
     },
-    integrity::{damage::DamagedBlobs, pieces, quarantine::Quarantine},
+    integrity::{
+        damage::{DamagedBlobs, Rehashed},
+        pieces,
+        quarantine::Quarantine,
+    },
     layout,
     layout::{Layout, io_error},
     open_blob::{OpenBlob, Phase, Pin},
@@ -76,7 +80,7 @@ use super::{
     space::Space,
     table::BlobTable,
     uploads::Uploads,
-    write::resume,
+    write::{begin::Begun, resume},
 };
 use crate::metrics::Metrics;
 
@@ -110,6 +114,12 @@ pub enum BlobLookup {
     /// The blob is being written by this process.
     Partial(BlobReader),
     Absent,
+}
+
+enum Loaded {
+    Done(BlobLookup),
+    /// Another lookup is rebuilding the blob's outboard. The channel closes when it has finished.
+    Rebuilding(watch::Receiver<Option<()>>),
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -152,6 +162,7 @@ pub(super) struct Inner {
     eviction_log: Mutex<EvictionLog>,
     damaged: Mutex<DamagedBlobs>,
     pub(super) damage_found: Notify,
+    outboard_rebuilds: SingleFlight<Digest, ()>,
     quarantine: Mutex<Quarantine>,
     pub(super) quarantine_changed: Notify,
     /// The folders that the startup scan could not read, each named by the first byte of its hashes.
@@ -200,7 +211,12 @@ impl BlobStore {
         let (store, digest) = (self.clone(), *digest);
         let load: BoxFuture<'static, _> = Box::pin(async move {
             store.recheck_requested(&digest).await;
-            store.0.run_on_disk(move |inner| inner.load(&digest)).await
+            loop {
+                match store.0.clone().run_on_disk(move |inner| inner.load(&digest, None)).await? {
+                    Loaded::Done(found) => return Ok(found),
+                    Loaded::Rebuilding(mut rebuild) => drop(store.unless_hung(rebuild.changed()).await?),
+                }
+            }
         });
         load.await
     }
@@ -215,6 +231,17 @@ impl BlobStore {
     /// - [`StorageError::AlreadyComplete`] if the blob is already stored.
     /// - An I/O error if the disk fails.
     pub async fn begin(&self, digest: &Digest, len: ByteLen) -> Result<PartialWriter, StorageError> {
+        match self.claim(digest, len).await? {
+            Begun::Empty(writer) => Ok(writer),
+            Begun::Earlier(earlier) => earlier.resume().await,
+        }
+    }
+
+    /// Like [`BlobStore::begin`], but leaves it to the caller whether and when a partial file is hashed again.
+    ///
+    /// # Errors
+    /// Same as [`BlobStore::begin`].
+    pub async fn claim(&self, digest: &Digest, len: ByteLen) -> Result<Begun, StorageError> {
         // A writer that was just dropped may still have a write in flight.
         let previous_writer = self.0.failed_writer_of(digest);
         if let Some(mut previous_writer) = previous_writer
@@ -285,6 +312,7 @@ impl Inner {
             eviction_log: Mutex::default(),
             damaged: Mutex::default(),
             damage_found: Notify::new(),
+            outboard_rebuilds: SingleFlight::default(),
             quarantine: Mutex::new(quarantine),
             quarantine_changed: Notify::new(),
             unscanned: Mutex::default(),
@@ -406,46 +434,56 @@ impl Inner {
         self.pin_reader(table.touch(digest)?)
     }
 
-    fn load(self: &Arc<Self>, digest: &Digest) -> Result<BlobLookup, StorageError> {
-        let _stripe = self.lock_stripe(digest);
+    /// Opens a blob's files. Without a valid outboard, it hashes the blob and starts over with the result, `rehashed`.
+    fn load(self: &Arc<Self>, digest: &Digest, rehashed: Option<Rehashed>) -> Result<Loaded, StorageError> {
+        let stripe = self.lock_stripe(digest);
         if let Some(found) = self.lookup(digest) {
-            return Ok(found);
+            return Ok(Loaded::Done(found));
         }
         let paths = self.layout.complete(digest);
         let disk = &*self.host.disk;
         if self.is_hidden(digest) || self.retry_quarantine(digest).unwrap_or(true) {
-            return Ok(BlobLookup::Absent);
+            return Ok(Loaded::Done(BlobLookup::Absent));
         }
         let unlocked = disk.open_to_read(&paths.data).and_then(|file| self.unlock(&paths.data, file));
         let (len, file) = match unlocked.and_then(|file| file.map(|file| Ok((file.len()?, file))).transpose()) {
             Ok(Some(opened)) => opened,
-            Ok(None) => return Ok(BlobLookup::Absent),
+            Ok(None) => return Ok(Loaded::Done(BlobLookup::Absent)),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 self.check_file(digest);
-                return Ok(BlobLookup::Absent);
+                return Ok(Loaded::Done(BlobLookup::Absent));
             }
             Err(error) if is_damage(&error) => {
                 let len_bytes = paths.stat(disk).map_or(0, |stat| stat.len_bytes);
                 // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
                 let _ = self.move_to_quarantine(digest, len_bytes, "its file cannot be opened");
-                return Ok(BlobLookup::Absent);
+                return Ok(Loaded::Done(BlobLookup::Absent));
             }
             Err(error) => return Err(io_error("open", &paths.data)(error)),
         };
         let outboard = resume::read_pieces(disk, &paths)?;
-        let hashes = match outboard.and_then(|content| pieces::parse_outboard(&content, len)) {
-            Some(hashes) => hashes,
-            None => match self.rebuild_outboard(digest, len, &*file, &paths)? {
+        let hashes = match (outboard.and_then(|content| pieces::parse_outboard(&content, len)), rehashed) {
+            (Some(hashes), _) => hashes,
+            (None, Some(rehashed)) => match self.rebuild_outboard(digest, len, rehashed) {
                 Some(hashes) => hashes,
-                None => return Ok(BlobLookup::Absent),
+                None => return Ok(Loaded::Done(BlobLookup::Absent)),
             },
+            (None, None) => {
+                let _rebuild = match self.outboard_rebuilds.claim(*digest) {
+                    Flight::Lead(rebuild) => rebuild,
+                    Flight::Follow(rebuild) => return Ok(Loaded::Rebuilding(rebuild)),
+                };
+                drop(stripe);
+                let rehashed = Rehashed::of(&*file, digest, len).map_err(io_error("read", &paths.data))?;
+                return self.load(digest, Some(rehashed));
+            }
         };
         let blob = Arc::new(OpenBlob::complete(*digest, len, file, hashes));
         // Create the reader first. The table may close any blob that has no readers, even one that was only just
         // inserted.
         let found = self.pin_reader(&blob).unwrap_or(BlobLookup::Absent);
         self.table().insert(blob);
-        Ok(found)
+        Ok(Loaded::Done(found))
     }
 
     fn failed_writer_of(&self, digest: &Digest) -> Option<watch::Receiver<()>> {

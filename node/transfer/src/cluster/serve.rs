@@ -77,6 +77,11 @@ impl Serve<Have> for Transfer {
         }
         let mut answers = Vec::with_capacity(request.len());
         for digest in &request {
+            // Hashing a large blob takes longer than the requester waits. Zeros stand for the unknown root.
+            if let Some(len) = self.core.blobs.len_without_outboard(digest).await {
+                answers.push(Holding::Complete { len, root: [0; 32] });
+                continue;
+            }
             let found = self.core.blobs.peek(digest).await.map_err(|error| Fault::failed(&error))?;
             answers.push(match found {
                 // A copy whose keys are not available still counts, or the blob would be taken for lost.

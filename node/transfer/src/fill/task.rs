@@ -16,7 +16,7 @@ use std::{
 
 use flotilla_base::ByteLen;
 use flotilla_runtime::Lead;
-use flotilla_storage::{BlobReader, PartialWriter, StorageError};
+use flotilla_storage::{Begun, BlobReader, PartialWriter, StorageError};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::{Instant, sleep};
 
@@ -295,18 +295,15 @@ impl<'a> FillTask<'a> {
 
     /// Opens the partial file for writing. Returns `None` if the blob is already complete.
     async fn open_writer(&mut self, len: ByteLen) -> Result<Option<PartialWriter>, FillError> {
-        let begun = match self.core.blobs.begin(&self.fill.digest, len).await {
-            Ok(writer) if !self.plan.is_proof() && self.is_known_wrong(&writer).await => {
-                writer.discard().await;
-                self.core.blobs.begin(&self.fill.digest, len).await
+        let begun = match self.core.blobs.claim(&self.fill.digest, len).await {
+            Ok(Begun::Empty(writer)) => Ok(writer),
+            Ok(Begun::Earlier(_)) if self.plan.is_proof() => {
+                return Err(FillError::PassThrough(PassThroughReason::Unproven));
             }
-            begun => begun,
+            Ok(Begun::Earlier(earlier)) => self.resume(earlier, len).await,
+            Err(error) => Err(error),
         };
         match begun {
-            Ok(writer) if writer.resume_at() > 0 && self.plan.is_proof() => {
-                writer.abandon().await;
-                Err(FillError::PassThrough(PassThroughReason::Unproven))
-            }
             Ok(writer) => {
                 if writer.resume_at() > 0 {
                     self.plan.record_resumed_file();

@@ -16,10 +16,12 @@ use crate::blob::{
     layout::{self, io_error},
     open_blob::OpenBlob,
     store::Inner,
+    write::background_sync::SYNC_INTERVAL_BYTES,
 };
 
 impl BlobStore {
-    /// Makes exactly `recipients` open the blob, or makes it plain if there are none. Readers are not disturbed.
+    /// Makes exactly `recipients` open the blob, or makes it plain if there are none. Readers are not disturbed. Also
+    /// builds the outboard of an imported blob.
     ///
     /// Returns `false` if that is not possible yet, because a key is not available, the disk has no room for a second
     /// copy, or the only copy is a plain file in the quarantine. Only one call may run at a time.
@@ -36,7 +38,7 @@ impl BlobStore {
         let (in_place, recipients) =
             blocking.run(move || (inner.protect_in_place(&digest, &recipients), recipients)).await;
         if let Some(is_done) = in_place? {
-            return Ok(is_done);
+            return Ok(is_done && self.ensure_outboard(&digest).await?);
         }
         let BlobLookup::Complete(reader) = self.peek(&digest).await? else { return Ok(false) };
         // A repository may have just pushed the blob, and not linked it yet, so the blob must stay readable.
@@ -70,13 +72,17 @@ impl BlobStore {
         while let Some(bytes) = reader.chunk().await.transpose()? {
             throttle.acquire(bytes.len() as u64).await;
             let (file, offset) = (file.clone(), reader.position() - bytes.len() as u64);
-            blocking.run(move || file.write_at(offset, &bytes)).await.map_err(io_error("write", &path))?;
+            // One sync of the whole file could keep the disk busy for so long that it counts as hung.
+            let is_sync_due = offset / SYNC_INTERVAL_BYTES < reader.position() / SYNC_INTERVAL_BYTES;
+            let write =
+                move || file.write_at(offset, &bytes).and_then(|()| if is_sync_due { file.sync() } else { Ok(()) });
+            blocking.run(write).await.map_err(io_error("write", &path))?;
         }
         blocking.run(move || inner.replace_data(&blob, &*file, is_encrypted)).await
     }
 
     /// Stores a blob that is already encrypted, without needing its key. `copy` writes the file, and returns whether it
-    /// is intact. The blob's digest is checked when it is first opened.
+    /// is intact. The blob's digest is checked by [`BlobStore::ensure_outboard`], or when it is first opened.
     ///
     /// # Errors
     /// [`StorageError::Mismatch`] if the file is not intact, [`StorageError::AlreadyComplete`] if the blob is stored,

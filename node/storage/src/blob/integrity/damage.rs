@@ -4,19 +4,19 @@
 //! - A missing blob is removed from the index and reported for repair.
 //! - A lost file of piece hashes (the outboard) is rebuilt from its blob.
 
-use std::{io::ErrorKind, path::Path, sync::Arc};
+use std::{
+    io::{self, ErrorKind},
+    path::Path,
+    sync::Arc,
+};
 
+use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
 use flotilla_runtime::{File, write_file};
 
 use super::pieces;
 use crate::blob::{
-    BlobStore, StorageError,
-    error::is_damage,
-    layout,
-    layout::{Paths, io_error},
-    open_blob::OpenBlob,
-    store::Inner,
+    BlobLookup, BlobStore, StorageError, error::is_damage, layout, layout::io_error, open_blob::OpenBlob, store::Inner,
     write::resume,
 };
 
@@ -33,7 +33,53 @@ pub struct DamagedBlobs {
     pub restored: Vec<Digest>,
 }
 
+/// The result of reading a blob that has no valid outboard.
+pub(in crate::blob) struct Rehashed {
+    len: u64,
+    /// `None` if the bytes do not match the digest.
+    hashes: Option<Vec<pieces::Hash>>,
+}
+
+impl Rehashed {
+    pub(in crate::blob) fn of(file: &dyn File, digest: &Digest, len: u64) -> io::Result<Self> {
+        let hashes = match resume::hash_prefix(file, digest, len, None) {
+            Ok(hashed) => (hashed.bytes == len && hashed.hash.matches(digest)).then_some(hashed.hashes),
+            Err(error) if is_damage(&error) => None,
+            Err(error) => return Err(error),
+        };
+        Ok(Self { len, hashes })
+    }
+}
+
 impl BlobStore {
+    /// Returns the length of a stored blob that a lookup would first have to hash, because its outboard is missing.
+    pub async fn len_without_outboard(&self, digest: &Digest) -> Option<ByteLen> {
+        let len = self.indexed_len(digest).filter(|_| self.0.table().get(digest).is_none())?;
+        let digest = *digest;
+        let examine = move |inner: &Arc<Inner>| {
+            let is_usable = || {
+                let is_damaged = inner.table().damaged.contains_key(&digest);
+                !is_damaged && !inner.is_hidden(&digest) && !inner.is_locked(&inner.layout.complete(&digest))
+            };
+            Ok::<_, StorageError>(inner.lacks_outboard(&digest) && is_usable())
+        };
+        self.0.clone().run_on_disk(examine).await.ok()?.then_some(len)
+    }
+
+    /// Rebuilds a blob's outboard if it is missing, so that no read has to wait for that. Returns `false` if that is not
+    /// possible yet, because the blob is locked.
+    ///
+    /// # Errors
+    /// Same as [`BlobStore::peek`].
+    pub async fn ensure_outboard(&self, digest: &Digest) -> Result<bool, StorageError> {
+        let (inner, own) = (self.0.clone(), *digest);
+        if !self.0.host.blocking.run(move || inner.lacks_outboard(&own)).await {
+            return Ok(true);
+        }
+        let is_open = matches!(self.peek(digest).await?, BlobLookup::Complete(_));
+        Ok(is_open || self.locked_copy(digest).await.is_none())
+    }
+
     pub fn take_damaged(&self) -> DamagedBlobs {
         std::mem::take(&mut self.0.damaged())
     }
@@ -45,29 +91,28 @@ impl BlobStore {
 }
 
 impl Inner {
-    /// Recreates a blob's *outboard*, the file with the hash of each 1 MiB piece, and returns those hashes.
+    /// Recreates a blob's outboard, and returns its hashes.
     ///
-    /// If the blob's data does not match its digest, quarantines the blob and returns `None`. The caller must hold the
+    /// If the blob's data did not match its digest, quarantines the blob and returns `None`. The caller must hold the
     /// lock from `lock_stripe` for this blob.
     pub(in crate::blob) fn rebuild_outboard(
         &self,
         digest: &Digest,
         len: u64,
-        file: &dyn File,
-        paths: &Paths,
-    ) -> Result<Option<Vec<pieces::Hash>>, StorageError> {
-        let read = match resume::hash_prefix(file, digest, len, None) {
-            Ok(hashed) => (hashed.bytes == len && hashed.hash.matches(digest)).then_some(hashed.hashes),
-            Err(error) if is_damage(&error) => None,
-            Err(error) => return Err(io_error("read", &paths.data)(error)),
-        };
-        let Some(hashed) = read else {
+        rehashed: Rehashed,
+    ) -> Option<Vec<pieces::Hash>> {
+        let Some(hashed) = rehashed.hashes.filter(|_| rehashed.len == len) else {
             // Even if the file cannot be moved, the blob is marked as damaged and treated as absent.
             let _ = self.move_to_quarantine(digest, len, "outboard is damaged and bytes do not match the digest");
-            return Ok(None);
+            return None;
         };
         self.write_outboard(digest, &pieces::outboard(len, &hashed));
-        Ok(Some(hashed))
+        Some(hashed)
+    }
+
+    fn lacks_outboard(&self, digest: &Digest) -> bool {
+        let (disk, paths) = (&*self.host.disk, self.layout.complete(digest));
+        disk.stat(&paths.pieces).is_err_and(|error| error.kind() == ErrorKind::NotFound) && paths.stat(disk).is_ok()
     }
 
     /// Rewrites the file that holds a complete blob's piece hashes, called its *outboard*. A failure is only logged.

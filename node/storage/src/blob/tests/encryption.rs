@@ -7,6 +7,7 @@ use flotilla_registry::kms::PublicKey;
 use flotilla_runtime::Throttle;
 
 use super::*;
+use crate::test_disk::TestDisk;
 
 const MARKER: &[u8] = b"a secret marker";
 const FRAME: usize = 32 << 10;
@@ -41,7 +42,7 @@ impl BlobKeys for TestKeys {
     }
 }
 
-async fn open_with(disk: &MemoryDisk, recipients: &[u8], available: &[u8]) -> BlobStore {
+async fn open_with(disk: &(impl Disk + Clone), recipients: &[u8], available: &[u8]) -> BlobStore {
     let store = open(disk).await;
     store.use_keys(Arc::new(TestKeys { recipients: recipients.to_vec().into(), available: available.to_vec().into() }));
     store
@@ -309,7 +310,7 @@ async fn a_read_error_during_a_conversion_loses_neither_a_plain_nor_an_encrypted
     let (bytes, throttle) = (marked(3 * FRAME), Throttle::new(ByteLen::gib(100)));
     let digest = sha256(&bytes);
     for from in [&[][..], &[2]] {
-        let disk = crate::test_disk::TestDisk::default();
+        let disk = TestDisk::default();
         drop(fill(&open_with(&disk.memory, from, &[2]).await, &bytes).await.unwrap());
         let store = quarantine::open_durable(&disk).await;
         store.use_keys(Arc::new(TestKeys { recipients: vec![1].into(), available: vec![1, 2].into() }));
@@ -328,6 +329,47 @@ async fn a_read_error_during_a_conversion_loses_neither_a_plain_nor_an_encrypted
         assert_eq!(read(open_complete(&store, &digest).await).await.unwrap(), bytes);
         assert!(!shows_marker(&disk.memory));
     }
+}
+
+#[tokio::test]
+async fn a_resumed_download_reads_its_encrypted_file_once() {
+    let (disk, bytes) = (TestDisk::default(), marked(5 * P));
+    let (store, digest) = (open_with(&disk, &[1], &[1]).await, sha256(&bytes));
+    let mut writer = store.begin(&digest, ByteLen(5 * P as u64)).await.unwrap();
+    writer.write(bytes.slice(..4 * P + 100)).await.unwrap();
+    writer.abandon().await;
+    // A frame that a crash has torn.
+    disk.memory.corrupt(&store.0.layout.partial(&digest).data, 4 * P);
+    disk.take_read_bytes();
+    assert_eq!(store.begin(&digest, ByteLen(5 * P as u64)).await.unwrap().resume_at(), 3 * P as u64);
+    assert!(disk.take_read_bytes() < 5 * P as u64);
+    assert_eq!(read(fill(&store, &bytes).await.unwrap()).await.unwrap(), bytes);
+}
+
+/// A long sync delays the disk's probe, and the disk would count as hung.
+#[tokio::test]
+async fn a_conversion_syncs_its_file_in_steps() {
+    let (disk, bytes) = (TestDisk::default(), content(20 * P, 1));
+    drop(fill(&open(&disk.memory).await, &bytes).await.unwrap());
+    let store = open_with(&disk, &[1], &[1]).await;
+    assert!(protect(&store, &sha256(&bytes), &[1]).await.unwrap());
+    assert!(disk.largest_sync_bytes() < 10 * P as u64, "{}", disk.largest_sync_bytes());
+    assert!(store.verify(&sha256(&bytes)).await.unwrap());
+}
+
+/// A restore cannot write the outboard of a blob that only an external key opens.
+#[tokio::test]
+async fn a_missing_outboard_is_rebuilt_before_the_first_read_once_the_key_is_available() {
+    let (disk, bytes) = (TestDisk::default(), marked(4 * P));
+    let digest = sha256(&bytes);
+    drop(fill(&open_with(&disk, &[1], &[1]).await, &bytes).await.unwrap());
+    disk.remove(&encrypted_path(&digest).with_extension("pieces")).unwrap();
+    assert!(!protect(&open_with(&disk, &[1], &[]).await, &digest, &[1]).await.unwrap());
+    assert!(protect(&open_with(&disk, &[1], &[1]).await, &digest, &[1]).await.unwrap());
+    let store = open_with(&disk, &[1], &[1]).await;
+    disk.take_read_bytes();
+    open_complete(&store, &digest).await.chunk().await.unwrap().unwrap();
+    assert!(disk.take_read_bytes() < 2 * P as u64);
 }
 
 /// Stored files must open in every later release. The fixture is `MARKER`, encrypted for key 1, without the zeros that

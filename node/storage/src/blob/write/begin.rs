@@ -10,14 +10,68 @@ use tokio::sync::watch;
 use super::{resume, writer::WriteGuard};
 use crate::blob::{
     PartialWriter, StorageError,
+    integrity::pieces::{self, Hash, PieceVerifier},
     layout::{self, Paths, io_error},
     open_blob::OpenBlob,
     store::Inner,
 };
 
+/// The result of [`BlobStore::claim`](crate::BlobStore::claim).
+pub enum Begun {
+    Empty(PartialWriter),
+    Earlier(EarlierBytes),
+}
+
+/// The start of a blob that an earlier writer has left, before it is checked. Dropping this leaves the file as it is.
+pub struct EarlierBytes {
+    write_guard: Arc<WriteGuard>,
+    /// The hashes that the journal has for the whole pieces in the file.
+    hashes: Vec<Hash>,
+    stored_bytes: u64,
+    is_resumed: bool,
+}
+
+impl EarlierBytes {
+    /// Gives up the bytes from the first piece on that differs from `pieces`. Returns whether there was such a piece.
+    pub fn cut_to_match(&mut self, pieces: &PieceVerifier) -> bool {
+        let matching = self.hashes.iter().zip(pieces.hashes.iter()).take_while(|(own, other)| own == other).count();
+        self.hashes.drain(matching..).count() > 0
+    }
+
+    /// Hashes the file again (at about 1 GB/s), and returns a writer that continues after its last intact piece.
+    /// Readers can follow this check as they follow a writer.
+    ///
+    /// # Errors
+    /// Fails on a disk error, and then deletes the file.
+    pub async fn resume(self) -> Result<PartialWriter, StorageError> {
+        let blocking = self.write_guard.inner.host.blocking;
+        blocking.run(move || self.recover()).await
+    }
+
+    fn recover(mut self) -> Result<PartialWriter, StorageError> {
+        self.is_resumed = true;
+        let write_guard = self.write_guard.clone();
+        let prefix = resume::recover_prefix(&write_guard, &self.hashes);
+        let prefix = prefix.map_err(|error| write_guard.fail_and_discard(error))?;
+        write_guard.record_written(prefix.bytes, prefix.bytes);
+        write_guard.inner.space().report(&write_guard.inner.metrics);
+        Ok(PartialWriter::new(write_guard, prefix.hash, prefix.bytes, prefix.hashes))
+    }
+}
+
+impl Drop for EarlierBytes {
+    fn drop(&mut self) {
+        if !self.is_resumed {
+            let blob = &self.write_guard.blob;
+            self.write_guard.record_written(self.stored_bytes, self.stored_bytes);
+            blob.fail(StorageError::Abandoned { digest: blob.digest });
+        }
+    }
+}
+
 impl Inner {
-    /// Makes room for the blob, reserves its length, and returns a writer that resumes any earlier partial file.
-    pub(in crate::blob) fn begin(self: &Arc<Self>, digest: Digest, len: u64) -> Result<PartialWriter, StorageError> {
+    /// Makes room for the blob, reserves its length, and opens its partial file.
+    pub(in crate::blob) fn begin(self: &Arc<Self>, digest: Digest, len: u64) -> Result<Begun, StorageError> {
         {
             let _stripe = self.lock_stripe(&digest);
             self.check_absent(&digest)?;
@@ -74,13 +128,13 @@ impl Inner {
         drop(stripe);
         // From here on, an early return needs no cleanup of the reserved disk space. Dropping `write_guard` releases
         // it.
-        let prefix =
-            resume::recover_prefix(&*blob.file, &*write_guard.journal, &write_guard.paths, &digest, len, &content);
-        let prefix = prefix.map_err(|error| write_guard.fail_and_discard(error))?;
-        *blob.sums() = prefix.sums;
-        write_guard.record_written(prefix.bytes, prefix.bytes);
-        self.space().report(&self.metrics);
-        Ok(PartialWriter::new(write_guard, prefix.hash, prefix.bytes, prefix.hashes))
+        let mut hashes = pieces::parse_journal(&content, len).unwrap_or_default();
+        let stored_bytes = if hashes.is_empty() { 0 } else { blob.file.len().unwrap_or_default().min(len) };
+        if stored_bytes < len {
+            hashes.truncate((stored_bytes / pieces::PIECE_BYTES) as usize);
+        }
+        let earlier = EarlierBytes { write_guard, hashes, stored_bytes, is_resumed: false };
+        if earlier.hashes.is_empty() { earlier.recover().map(Begun::Empty) } else { Ok(Begun::Earlier(earlier)) }
     }
 
     #[expect(clippy::type_complexity, reason = "the only caller destructures the tuple at once")]
@@ -91,9 +145,11 @@ impl Inner {
         earlier_partial: bool,
     ) -> Result<(Arc<dyn flotilla_runtime::File>, Arc<dyn flotilla_runtime::File>, Vec<u8>), StorageError> {
         let disk = &*self.host.disk;
+        // Torn frames need no search of their own here, because the check of the pieces stops at the first.
+        let reopen = || disk.open(&paths.data).and_then(|file| self.unlock(&paths.data, file));
         if earlier_partial
             && let Some(content) = resume::read_pieces(disk, paths)?
-            && let (Ok(Some(data)), Ok(journal)) = (self.open_to_append(&paths.data), disk.open(&paths.pieces))
+            && let (Ok(Some(data)), Ok(journal)) = (reopen(), disk.open(&paths.pieces))
         {
             return Ok((data, journal, content));
         }

@@ -6,12 +6,11 @@
 use flotilla_oci::Digest;
 use flotilla_runtime::{Disk, File, read_file};
 
-use super::writer::HashWorker;
+use super::writer::{HashWorker, WriteGuard, held_back_from};
 use crate::blob::{
     StorageError,
     error::is_damage,
     integrity::{
-        block_checksums::BlockSums,
         pieces,
         pieces::{HASH_BYTES, HEADER_BYTES, Hash, PIECE_BYTES, PieceHasher},
     },
@@ -24,7 +23,6 @@ pub(in crate::blob) struct Prefix {
     pub(in crate::blob) bytes: u64,
     pub(in crate::blob) hashes: Vec<Hash>,
     pub(in crate::blob) hash: HashWorker,
-    pub(in crate::blob) sums: BlockSums,
 }
 
 /// Size limit for reading the file that lists the hashes of a blob's pieces. It is enough for a blob of 16 TiB.
@@ -53,8 +51,19 @@ pub(in crate::blob) fn hash_prefix(
     len: u64,
     expected: Option<&[Hash]>,
 ) -> std::io::Result<Prefix> {
+    visit_prefix(file, digest, len, expected, |_, _| ())
+}
+
+/// Like [`hash_prefix`], but also passes each accepted piece and its offset to `visit`.
+fn visit_prefix(
+    file: &dyn File,
+    digest: &Digest,
+    len: u64,
+    expected: Option<&[Hash]>,
+    mut visit: impl FnMut(u64, &[u8]),
+) -> std::io::Result<Prefix> {
     let hash = HashWorker::new(digest.algorithm());
-    let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash, sums: BlockSums::default() };
+    let mut prefix = Prefix { bytes: 0, hashes: Vec::new(), hash };
     let mut buffer = vec![0; PIECE_BYTES.min(len) as usize];
     while prefix.bytes < len {
         let piece = &mut buffer[..(pieces::end_of(prefix.bytes, len) - prefix.bytes) as usize];
@@ -70,7 +79,7 @@ pub(in crate::blob) fn hash_prefix(
         }
         prefix.hash.0.update(piece);
         prefix.hashes.push(hash);
-        prefix.sums.append(prefix.bytes, piece);
+        visit(prefix.bytes, piece);
         prefix.bytes += piece.len() as u64;
     }
     Ok(prefix)
@@ -91,23 +100,21 @@ pub(in crate::blob) fn read_pieces(disk: &dyn Disk, paths: &Paths) -> Result<Opt
     }
 }
 
-/// Keeps the intact beginning of a partial blob, and cuts off the rest.
-///
-/// `data` is the partial file. `journal` is the file with the hashes of its pieces, and `content` holds that file's
-/// bytes. Both files are truncated at the first piece that does not match its hash.
+/// Keeps the intact beginning of a partial blob, and cuts its file and its journal at the first piece that does not
+/// match its hash in `expected`. Readers get each piece as soon as it has matched.
 ///
 /// # Errors
 /// Fails on a disk error.
-pub(in crate::blob) fn recover_prefix(
-    data: &dyn File,
-    journal: &dyn File,
-    paths: &Paths,
-    digest: &Digest,
-    len: u64,
-    content: &[u8],
-) -> Result<Prefix, StorageError> {
-    let expected = pieces::parse_journal(content, len).unwrap_or_default();
-    let prefix = hash_prefix(data, digest, len, Some(&expected)).map_err(io_error("read", &paths.data))?;
+pub(super) fn recover_prefix(write_guard: &WriteGuard, expected: &[Hash]) -> Result<Prefix, StorageError> {
+    let WriteGuard { blob, journal, paths, .. } = write_guard;
+    let (data, len) = (&*blob.file, blob.len);
+    let release = |offset, piece: &[u8]| {
+        let end = offset + piece.len() as u64;
+        blob.sums().append(offset, piece);
+        blob.set_progress(end, end.min(held_back_from(len)));
+    };
+    let prefix =
+        visit_prefix(data, &blob.digest, len, Some(expected), release).map_err(io_error("read", &paths.data))?;
     data.set_len(prefix.bytes).map_err(io_error("cut", &paths.data))?;
     let journal_bytes = HEADER_BYTES + prefix.hashes.len() * HASH_BYTES;
     let cut = journal.write_at(0, &pieces::header(len, None)).and_then(|()| journal.set_len(journal_bytes as u64));

@@ -17,7 +17,7 @@ use crate::blob::{
     BlobReader, StorageError,
     integrity::{
         pieces,
-        pieces::{BlobChunk, HASH_BYTES, HEADER_BYTES, Hash, PieceHasher, PieceVerifier},
+        pieces::{BlobChunk, HASH_BYTES, HEADER_BYTES, Hash, PieceHasher},
     },
     layout::{Paths, io_error},
     open_blob::{OpenBlob, Pin},
@@ -34,8 +34,6 @@ pub struct PartialWriter {
     pub(in crate::blob) hash: WorkQueue<HashWorker>,
     /// Bytes accepted so far, including those resumed from an earlier writer.
     accepted_bytes: u64,
-    /// The hashes of the pieces that an earlier writer has left.
-    resumed_hashes: Vec<Hash>,
     /// The expected BLAKE3 hash of the blob. If set, the writer checks this hash and does not compute the blob's
     /// digest.
     pub(in crate::blob) root: Option<Hash>,
@@ -299,13 +297,12 @@ impl PartialWriter {
         Self {
             disk: WorkQueue::new(
                 host.clone(),
-                DiskWorker::new(write_guard.clone(), resumed, hashes.clone()),
+                DiskWorker::new(write_guard.clone(), resumed, hashes),
                 panic_error.clone(),
             ),
             hash: WorkQueue::new(host.clone(), hash, panic_error),
             write_guard,
             accepted_bytes: resumed,
-            resumed_hashes: hashes,
             root: None,
             finished: false,
         }
@@ -314,11 +311,6 @@ impl PartialWriter {
     /// Returns the offset of the first missing byte, where an interrupted fill resumes.
     pub fn resume_at(&self) -> u64 {
         self.accepted_bytes
-    }
-
-    /// Returns whether the bytes that an earlier writer has left are the start of the blob that `pieces` describes.
-    pub fn resumed_bytes_match(&self, pieces: &PieceVerifier) -> bool {
-        pieces.hashes.starts_with(&self.resumed_hashes)
     }
 
     /// Returns the announced length of the complete blob.
