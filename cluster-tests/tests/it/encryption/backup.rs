@@ -57,6 +57,9 @@ fn a_backup_is_ciphertext_and_restores_encrypted_images_only_with_the_passphrase
     run(&format!("backup --to {at}/full {passphrase}"), 0);
     run(&format!("backup verify {at}/full"), 0);
     run(&format!("restore --from {at}/full {passphrase} --data {at}/restored"), 0);
+    let outboard = format!("{}.pieces", &layer.digest()[7..]);
+    let has_outboard = files_below(&folder.join("restored")).iter().any(|it| it.to_string_lossy().ends_with(&outboard));
+    assert!(has_outboard, "the first pull must not have to wait until the whole layer is hashed");
     let restored = serve(&folder.join("restored"));
     pull(&client(&restored), OWN, "latest", &own);
     pull(&client(&restored), PLAIN, "latest", &plain);

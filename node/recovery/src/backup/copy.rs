@@ -32,7 +32,7 @@ impl Evictable for NeverEvictable {
 }
 
 /// Opens the blob store in a data folder on which no node is running.
-async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> {
+pub(super) async fn open(host: &Host, data: &DataFolder) -> Result<BlobStore, BackupError> {
     let config = BlobConfig {
         dir: data.join("blobs"),
         max_bytes: NO_LIMIT,

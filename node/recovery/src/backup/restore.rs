@@ -5,9 +5,10 @@
 //! 2. Copy the blobs. This takes longest, and a second attempt reuses them.
 //! 3. Write the keys, then the state.
 //! 4. Start the node without listeners or network, to prove that it starts.
-//! 5. Remove the `restoring` marker (see `data_folder`). Until then, only another restore can use the folder.
+//! 5. Build the outboards of the encrypted blobs, which needs the keys in the state.
+//! 6. Remove the `restoring` marker (see `data_folder`). Until then, only another restore can use the folder.
 
-use std::{fs, path::Path, time::Duration};
+use std::{fs, path::Path, sync::Arc, time::Duration};
 
 use flotilla_base::{ByteLen, ClusterId, Timestamp};
 use flotilla_cli::{Progress, ProgressUpdate, facts};
@@ -18,7 +19,7 @@ use flotilla_registry::{
     kms::{KeyId, KeyManager, KmsKey},
 };
 use flotilla_runtime::{Host, TASKS_DEADLINE, Tasks};
-use flotilla_service::new_local_key;
+use flotilla_service::{DataKeys, new_local_key};
 use flotilla_state::Refounding;
 use flotilla_storage::{ExportedKeys, Keyring, Passphrase, data_folder::DataFolder};
 use prometheus_client::registry::Registry;
@@ -115,7 +116,7 @@ pub(super) async fn restore(
     }
     let keys = decrypt_keys(folder, entry, passphrase)?;
     let data = DataFolder::acquire_for_restore(&host, target.data)?;
-    let blobs = copy::copy(&host, folder, &state, &contents, &data, keys.is_some(), progress).await?;
+    let mut blobs = copy::copy(&host, folder, &state, &contents, &data, keys.is_some(), progress).await?;
 
     progress.show(&ProgressUpdate { text: "writing the state".into(), ..ProgressUpdate::default() });
     let (root_key, cluster_key) = make_keyring(&host, &data, keys, &contents)?.unzip();
@@ -137,8 +138,10 @@ pub(super) async fn restore(
     };
     refound(&host, data.path(), &state.file, &refounding)?;
     let consensus = start(&host, &data, target.max_level).await?;
+    let built = build_outboards(&host, &data, &consensus, &mut blobs, progress).await;
     consensus.stop().await;
     drop(consensus);
+    built?;
     host.tasks.finish(TASKS_DEADLINE).await;
     data.finish_restore(&host)?;
     Ok(RestoreReport {
@@ -155,16 +158,42 @@ pub(super) async fn restore(
     })
 }
 
+/// Checks the encrypted blobs against their digests, and writes their outboards. The first pull of each would otherwise
+/// wait for that. Blobs that only an external key opens are left to the running node, which can reach the key service.
+async fn build_outboards(
+    host: &Host,
+    data: &DataFolder,
+    consensus: &Consensus,
+    counts: &mut BlobCounts,
+    progress: &mut Progress,
+) -> Result<(), BackupError> {
+    let view = consensus.view().load();
+    if !view.documents.uses_encryption() {
+        return Ok(());
+    }
+    let (store, keyring) = (copy::open(host, data).await?, Keyring::open_or_create(host, &data.join("keyring"))?);
+    DataKeys::start(host, consensus.view(), Arc::new(keyring), &store, None);
+    for byte in 0..=u8::MAX {
+        let (text, fraction) = ("checking the encrypted blobs".into(), Some((u64::from(byte), 256)));
+        progress.show(&ProgressUpdate { text, fraction, ..ProgressUpdate::default() });
+        for digest in store.list_complete(byte).await? {
+            store.ensure_outboard(&digest).await?;
+            if store.take_damaged().digests.contains(&digest)
+                && let Ok(Some(record)) = view.tables().blob(&digest)
+            {
+                counts.count_damaged(&digest, &record, record.size.unwrap_or_default().0);
+            }
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn seconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 10.0).round() / 10.0
 }
 
 /// Starts the single-node Raft group stored in `data`, without any network access.
-pub(super) async fn start(
-    host: &Host,
-    data: &DataFolder,
-    max_level: u16,
-) -> Result<std::sync::Arc<Consensus>, BackupError> {
+pub(super) async fn start(host: &Host, data: &DataFolder, max_level: u16) -> Result<Arc<Consensus>, BackupError> {
     let (dir, config) = (data.path().to_owned(), ConsensusConfig::default());
     let parts = ConsensusParts { max_level, ..ConsensusParts::alone(data.record.node, host.clone(), dir, config) };
     Ok(Consensus::start(parts, &mut Registry::default()).await?)
