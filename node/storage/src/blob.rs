@@ -34,7 +34,7 @@ pub use integrity::{
 pub use read::reader::BlobReader;
 pub(crate) use space::StorageClass;
 pub use store::{BlobConfig, BlobLookup, BlobStore, BlobUsage};
-pub use uploads::{BadUploadId, Upload, UploadError, UploadId};
+pub use uploads::{BadUploadId, Upload, UploadError, UploadId, UploadReader};
 pub use write::{
     begin::{Begun, EarlierBytes},
     writer::PartialWriter,

@@ -21,7 +21,7 @@ pub use blob::{
     AlwaysEvictable, BadUploadId, Begun, BlobChunk, BlobConfig, BlobKeys, BlobLookup, BlobReader, BlobSelection,
     BlobStore, BlobTotals, BlobUsage, Checksum, DamagedBlobs, DiskHealth, EarlierBytes, EncryptedFile, Evictable,
     EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, HiddenBlob, PartialWriter, PieceMismatch,
-    PieceVerifier, StorageError, Upload, UploadError, UploadId, Watermarks, public_key_of,
+    PieceVerifier, StorageError, Upload, UploadError, UploadId, UploadReader, Watermarks, public_key_of,
 };
 pub use keyring::{DecryptError, ExportedKeys, Keyring, KeyringError};
 pub use passphrase::Passphrase;

@@ -18,8 +18,8 @@ mod workers;
 use std::{collections::BTreeMap, fmt, str::FromStr, sync::Arc, time::Duration};
 
 use flotilla_registry::kms::PublicKey;
-pub use session::Upload;
 use session::{SessionState, UploadSession};
+pub use session::{Upload, UploadReader};
 use tokio::time::Instant;
 
 use super::{BlobStore, StorageError, layout::io_error, store::Inner};

@@ -192,3 +192,39 @@ async fn a_full_disk_aborts_the_upload_and_keeps_stored_blobs() {
     disk.set_size(40 << 20);
     push(&store, &wanted).await.unwrap();
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_waits_for_a_fill_of_its_blob_exactly_while_that_grows() {
+    for (pause_s, is_stored) in [(20, true), (40, false)] {
+        let (store, bytes) = (open(&MemoryDisk::default()).await, content(5 * P, 1));
+        let mut writer = store.begin(&sha256(&bytes), ByteLen(5 * P as u64)).await.unwrap();
+        let filling = async {
+            for piece in bytes[..4 * P].chunks(P) {
+                writer.write(Bytes::copy_from_slice(piece)).await.unwrap();
+                tokio::time::sleep(Duration::from_secs(pause_s)).await;
+            }
+            writer.write(bytes.slice(4 * P..)).await.unwrap();
+            writer.publish().await.unwrap();
+        };
+        let (pushed, ()) = tokio::join!(push(&store, &bytes), filling);
+        assert_eq!(pushed.is_ok(), is_stored, "{pushed:?}");
+    }
+}
+
+#[tokio::test]
+async fn an_upload_is_hashed_once_after_a_restart_even_if_its_client_stops_waiting() {
+    let (disk, bytes) = (TestDisk::default(), content(4 * P, 1));
+    let store = open(&disk).await;
+    let id = store.start_upload(Vec::new()).await.unwrap();
+    drop(send(&store, id, &bytes).await.unwrap());
+    let host = Host { blocking: Blocking::Pool, ..host(&disk) };
+    let store = BlobStore::open(host, config(), Arc::new(AlwaysEvictable), &mut Registry::default()).await.unwrap();
+    disk.take_read_bytes();
+    tokio::select! {
+        biased;
+        _ = store.upload(id) => {}
+        () = std::future::ready(()) => {}
+    }
+    assert_eq!(store.upload(id).await.unwrap().len(), ByteLen(4 * P as u64));
+    assert_eq!(disk.take_read_bytes(), 4 * P as u64);
+}

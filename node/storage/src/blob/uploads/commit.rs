@@ -1,12 +1,12 @@
 //! Commits an upload as a complete blob. The steps are the same as for a fill (see `blob/store.rs`): sync the piece
 //! hashes and the data, rename both files, then sync the folder. Concurrent uploads of the same blob leave one copy.
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::pin, sync::Arc, time::Duration};
 
 use flotilla_base::ByteLen;
 use flotilla_oci::{Algorithm, Digest};
 use parking_lot::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::{
     super::{
@@ -23,7 +23,9 @@ use super::{
     workers::UploadWorkers,
 };
 
-/// How long an upload waits for a fill or a deletion of the same blob to finish.
+/// How long an upload's client waits for the check of a copy that is already stored.
+const CHECK_PATIENCE: Duration = Duration::from_secs(2);
+/// How long an upload waits for a deletion of the same blob, or for a fill of it that makes no progress.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -36,11 +38,14 @@ struct UploadCommit {
     reservation: Arc<Mutex<UploadReservation>>,
 }
 
+/// Makes the upload the blob `digest`, unless an intact copy is stored. If the check of such a copy takes long, calls
+/// `acknowledge` with its length before it ends.
 pub(super) async fn commit(
     inner: &Arc<Inner>,
     workers: UploadWorkers,
     digest: Digest,
     reservation: Arc<Mutex<UploadReservation>>,
+    acknowledge: impl FnOnce(ByteLen),
 ) -> Result<ByteLen, UploadError> {
     let from = Paths::of(workers.disk.path.clone());
     let mut pending = UploadCommit { inner: inner.clone(), from, workers, digest, hashes: Vec::new(), reservation };
@@ -48,14 +53,28 @@ pub(super) async fn commit(
     pending = blocking.run(move || pending.check().map(|()| pending)).await?;
     // If the blob is already stored, verify that copy first. The commit below keeps an existing copy and discards the
     // upload. Verifying removes a damaged copy, so that the upload can take its place. It replaces a locked one too.
-    match BlobStore(inner.clone()).verify(&digest).await {
+    let (store, len) = (BlobStore(inner.clone()), ByteLen(pending.workers.disk.offset));
+    let mut verifying = pin!(store.verify(&digest));
+    let verified = match timeout(CHECK_PATIENCE, &mut verifying).await {
+        Ok(verified) => verified,
+        Err(_) => {
+            if store.touch(&digest).await.is_ok_and(|stored| stored == Some(len)) {
+                acknowledge(len);
+            }
+            verifying.await
+        }
+    };
+    match verified {
         Ok(_) | Err(StorageError::Locked { .. }) => {}
         Err(error) => return Err(error.into()),
     }
-    let deadline = Instant::now() + BUSY_TIMEOUT;
+    let (mut deadline, mut filled) = (Instant::now() + BUSY_TIMEOUT, ByteLen(0));
     loop {
         let outcome;
         (outcome, pending) = blocking.run(move || (pending.try_commit(), pending)).await;
+        if store.available_len(&digest) > filled {
+            (deadline, filled) = (Instant::now() + BUSY_TIMEOUT, store.available_len(&digest));
+        }
         match outcome {
             Err(UploadError::Busy) if Instant::now() < deadline => tokio::time::sleep(BUSY_POLL_INTERVAL).await,
             outcome => return outcome,

@@ -1,11 +1,11 @@
 //! An upload session, and the handle that gives one request exclusive access to it.
 
-use std::{path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use flotilla_base::ByteLen;
 use flotilla_oci::Digest;
-use flotilla_runtime::{File, Host};
+use flotilla_runtime::{Blocking, File, Host};
 use parking_lot::Mutex as Lock;
 use tokio::{
     sync::{Mutex, OwnedMutexGuard, oneshot},
@@ -13,7 +13,12 @@ use tokio::{
 };
 
 use super::{
-    super::{StorageError, layout::io_error, store::Inner, write::work_queue::MAX_CHUNK_BYTES},
+    super::{
+        StorageError,
+        layout::io_error,
+        store::Inner,
+        write::{resume::read_at, work_queue::MAX_CHUNK_BYTES},
+    },
     UploadError, UploadId,
     reservation::UploadReservation,
     workers::{UploadQueues, UploadWorkers},
@@ -42,6 +47,32 @@ pub struct Upload {
     id: UploadId,
     session: Arc<UploadSession>,
     state: OwnedMutexGuard<SessionState>,
+}
+
+/// Reads a part of an upload without verifying it. Use it only for another node that checks the digest itself.
+pub struct UploadReader {
+    blocking: Blocking,
+    file: Arc<dyn File>,
+    offset: u64,
+    end: u64,
+}
+
+impl UploadReader {
+    /// Returns the next chunk, or `None` at the end and after an error.
+    pub async fn chunk(&mut self) -> Option<io::Result<Bytes>> {
+        let (file, offset) = (self.file.clone(), self.offset);
+        let len = Some(self.end.saturating_sub(offset).min(MAX_CHUNK_BYTES as u64)).filter(|len| *len > 0)?;
+        let read = move || {
+            let mut bytes = vec![0; len as usize];
+            match read_at(&*file, offset, &mut bytes)? == bytes.len() {
+                true => Ok(Bytes::from(bytes)),
+                false => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+            }
+        };
+        let chunk = self.blocking.run(read).await;
+        self.offset = if chunk.is_ok() { offset + len } else { self.end };
+        Some(chunk)
+    }
 }
 
 impl UploadSession {
@@ -96,7 +127,13 @@ impl Upload {
             return Err(UploadError::Unknown);
         }
         if upload.state.queues.is_none() {
-            upload.resume().await?;
+            // Hashing a large file may take longer than the client waits. Its next attempt must not start over.
+            let (tasks, (sender, receiver)) = (upload.inner.host.tasks.clone(), oneshot::channel());
+            tasks.spawn("upload resume", async move {
+                let resumed = upload.resume().await;
+                let _ = sender.send(resumed.map(|()| upload));
+            });
+            upload = receiver.await.unwrap_or(Err(UploadError::Busy))?;
         }
         upload.flush().await?;
         Ok(upload)
@@ -146,8 +183,19 @@ impl Upload {
         }
     }
 
+    /// Returns a reader of the bytes that were accepted from offset `from` on. The upload can continue meanwhile.
+    ///
+    /// # Errors
+    /// Same as [`Upload::write`].
+    pub async fn reader(&mut self, from: u64) -> Result<UploadReader, UploadError> {
+        let disk = self.flush().await?.disk;
+        Ok(UploadReader { blocking: self.inner.host.blocking, file: disk.file, offset: from, end: disk.offset })
+    }
+
     /// Commits the upload as the blob `digest`, and returns its length. If that blob is already stored, the upload is
     /// discarded. Runs to completion even if the future is dropped.
+    ///
+    /// This does not wait for a long check of the stored copy. The upload still replaces that copy if it is damaged.
     ///
     /// # Errors
     /// - [`UploadError::Mismatch`], [`UploadError::Full`] or a disk error: the upload is deleted.
@@ -156,15 +204,26 @@ impl Upload {
         let (sender, receiver) = oneshot::channel();
         let (tasks, digest) = (self.inner.host.tasks.clone(), *digest);
         tasks.spawn("upload publish", async move {
-            // The caller may have stopped waiting.
-            let _ = sender.send(self.commit(&digest).await);
+            let (inner, id, mut sender) = (self.inner.clone(), self.id, Some(sender));
+            let acknowledge = |len| {
+                inner.forget_upload(id);
+                let _ = sender.take().map(|sender| sender.send(Ok(len)));
+            };
+            let outcome = self.commit(&digest, acknowledge).await;
+            match sender {
+                // The caller may have stopped waiting.
+                Some(sender) => drop(sender.send(outcome)),
+                // No request can come back for an upload that was kept.
+                None => self.remove().await,
+            }
         });
         receiver.await.unwrap_or(Err(UploadError::Unknown))
     }
 
-    async fn commit(&mut self, digest: &Digest) -> Result<ByteLen, UploadError> {
+    async fn commit(&mut self, digest: &Digest, acknowledge: impl FnOnce(ByteLen)) -> Result<ByteLen, UploadError> {
         let work = self.flush().await?;
-        let outcome = super::commit::commit(&self.inner, work, *digest, self.state.reservation.clone()).await;
+        let outcome =
+            super::commit::commit(&self.inner, work, *digest, self.state.reservation.clone(), acknowledge).await;
         match &outcome {
             Ok(_) => {
                 self.state.ended = true;
@@ -226,7 +285,7 @@ impl Upload {
         let (inner, id) = (self.inner.clone(), self.id);
         let taken = self.inner.host.blocking.run(move || {
             let path = inner.layout.upload(id).data;
-            let locked = || std::io::Error::other("its key is not available");
+            let locked = || io::Error::other("its key is not available");
             let file = inner.open_to_append(&path).and_then(|file| file.ok_or_else(locked));
             let file = file.map_err(io_error("open", &path))?;
             UploadWorkers::resume(&inner.host, file, &path)
