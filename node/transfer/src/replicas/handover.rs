@@ -8,10 +8,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
-use flotilla_runtime::{ByteStream, TtlCache};
+use flotilla_runtime::{ByteStream, Flight, SingleFlight, TtlCache};
+use flotilla_storage::StorageError;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::{
+    sync::{Notify, Semaphore},
+    time::{sleep, timeout},
+};
 
 use crate::{Transfer, keepers};
 
@@ -20,6 +24,8 @@ const CONCURRENT_READS: usize = 2;
 /// Maximum number of background checks for repeated pushes that run at once. Such a check verifies a blob's existing
 /// replicas after a client pushes the same blob again.
 const MAX_REPEATED_PUSHES: usize = 64;
+/// How long a push waits for the check of a copy that a node already has. A longer check ends in the background.
+const CHECK_PATIENCE: Duration = Duration::from_secs(2);
 /// How long this node remembers that its copy of a blob is intact, instead of reading the copy again.
 ///
 /// Other nodes ask for that check before they evict their own copies. Many of them often evict the same blob at about
@@ -67,13 +73,15 @@ pub(crate) struct Verifier {
     verified: TtlCache<(Digest, u64), Arc<Mutex<BTreeSet<NodeId>>>>,
     reads: Semaphore,
     repeated_pushes: Arc<Semaphore>,
+    /// The running checks of [`Transfer::verify_briefly`], which publish only a failure of the disk.
+    brief_checks: SingleFlight<Digest, StorageError>,
 }
 
 impl Default for Verifier {
     fn default() -> Self {
         let (reads, repeated_pushes) =
             (Semaphore::new(CONCURRENT_READS), Arc::new(Semaphore::new(MAX_REPEATED_PUSHES)));
-        Self { verified: TtlCache::new(MAX_BLOBS), reads, repeated_pushes }
+        Self { verified: TtlCache::new(MAX_BLOBS), reads, repeated_pushes, brief_checks: SingleFlight::default() }
     }
 }
 
@@ -139,7 +147,7 @@ impl Transfer {
             let work = async {
                 loop {
                     handovers.work_available.notified().await;
-                    tokio::time::sleep(START_DELAY).await;
+                    sleep(START_DELAY).await;
                     while handovers.is_busy() {
                         transfer.confirm_pending(&handovers).await;
                     }
@@ -188,6 +196,37 @@ impl Transfer {
             answer.is_ok_and(|answer| answer.head).then_some(*node)
         };
         join_all(nodes.iter().filter(|node| !cluster.is_suspect(**node)).map(ask)).await.into_iter().flatten().collect()
+    }
+
+    /// Verifies this node's copy of a blob, if it has one, but waits for at most [`CHECK_PATIENCE`]. A damaged copy is
+    /// quarantined, and the repair job replaces it if that happens later.
+    pub(crate) async fn verify_briefly(&self, digest: &Digest) -> Result<(), StorageError> {
+        if !self.core.blobs.is_complete(digest).await? {
+            return Ok(());
+        }
+        let checks = &self.core.verifier.brief_checks;
+        let mut check = match checks.claim(*digest) {
+            Flight::Follow(check) => check,
+            Flight::Lead(lead) => {
+                let (blobs, drain, check) = (self.core.blobs.clone(), self.core.host.tasks.drain(), lead.follow());
+                let is_one_too_many = checks.len() > MAX_REPEATED_PUSHES;
+                self.core.host.tasks.spawn("verify copy", async move {
+                    tokio::select! {
+                        biased;
+                        () = drain.begun() => {}
+                        // The scrub will find any damage.
+                        () = sleep(CHECK_PATIENCE), if is_one_too_many => {}
+                        verified = blobs.unless_hung(blobs.verify(lead.key())) => match verified.and_then(|verified| verified) {
+                            Ok(_) | Err(StorageError::Locked { .. }) => {}
+                            Err(error) => lead.publish(error),
+                        },
+                    }
+                });
+                check
+            }
+        };
+        let _ended = timeout(CHECK_PATIENCE, check.changed()).await;
+        check.borrow().clone().map_or(Ok(()), Err)
     }
 
     /// Asks the other nodes that must keep a blob to check their copies for damage. The checks run in the background.

@@ -10,7 +10,7 @@ use flotilla_registry::NodeState;
 use flotilla_runtime::{ByteStream, Published};
 use flotilla_state::{BlobRecord, ClusterNode, View};
 use flotilla_storage::{BlobLookup, StorageError};
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -76,8 +76,8 @@ impl Protocol for StoreCopy {
 }
 
 impl Transfer {
-    /// Ensures that this node and one other node store the complete blob. Returns the nodes that store it, or `None` if
-    /// no other node could store a copy.
+    /// Ensures that two nodes store the complete blob, at least one of them in this region. Returns those nodes, or
+    /// `None` if no other node could store a copy.
     ///
     /// This node alone is enough if there are no other nodes, or if they are all still joining.
     ///
@@ -91,6 +91,19 @@ impl Transfer {
         digest: &Digest,
         len: ByteLen,
     ) -> Result<Option<Vec<NodeId>>, TransferError> {
+        self.reach_write_quorum_with(digest, len, None).await
+    }
+
+    /// Like [`Transfer::reach_write_quorum`], but counts the copy that the node `second` has just stored.
+    ///
+    /// # Errors
+    /// As [`Transfer::reach_write_quorum`].
+    pub async fn reach_write_quorum_with(
+        &self,
+        digest: &Digest,
+        len: ByteLen,
+        second: Option<NodeId>,
+    ) -> Result<Option<Vec<NodeId>>, TransferError> {
         let cluster = &self.core.cluster;
         let from = |holders: &[NodeId]| {
             let holders = holders.to_vec();
@@ -99,6 +112,10 @@ impl Transfer {
         let mut others = Vec::new();
         if !self.store_locally(&from(&[])).await? {
             others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
+            if let Some(copies) = self.quorum_of_holders(&others, &from(&[])).await {
+                self.verify_remaining(*digest, &copies);
+                return Ok(Some(copies));
+            }
             if !self.store_locally(&from(&others)).await? {
                 return Err(TransferError::NotFound(*digest));
             }
@@ -107,6 +124,33 @@ impl Transfer {
         if cluster.is_alone() {
             return Ok(Some(copies));
         }
+        copies.extend(second);
+        let mut others = self.nodes_for_copy(digest, others);
+        others.retain(|node| !copies.contains(node));
+        // Try to make one extra copy if this node is being drained. It may be removed from the cluster at any moment,
+        // and its own copy would then be gone.
+        let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
+        let wanted = WRITE_QUORUM - copies.len() + usize::from(is_draining);
+        copies.extend(self.copy_to_first(others, wanted, &from(&[cluster.node])).await);
+        if copies.len() >= WRITE_QUORUM {
+            self.verify_remaining(*digest, &copies);
+            return Ok(Some(copies));
+        }
+        let nodes = cluster.nodes();
+        let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
+        let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
+        Ok(is_only_one.then_some(copies))
+    }
+
+    /// Returns the node that should get the second copy of an upload whose digest is not known yet.
+    pub fn second_node(&self) -> Option<NodeId> {
+        let any_digest = Digest::Sha256(self.core.host.entropy.bytes());
+        self.nodes_for_copy(&any_digest, Vec::new()).first().copied()
+    }
+
+    /// Returns the other nodes to ask for a copy, best first. The list begins with `others`, which have the blob.
+    fn nodes_for_copy(&self, digest: &Digest, mut others: Vec<NodeId>) -> Vec<NodeId> {
+        let cluster = &self.core.cluster;
         // A node with disk trouble is the last resort. Its disk may be only slow, or it may be able to make room.
         let map = cluster.nodes().map.clone();
         let in_region = map.candidates(cluster.region(&map), blob_key(digest), MAX_CANDIDATES);
@@ -119,19 +163,21 @@ impl Transfer {
         others.retain(|node| !cluster.is_suspect(*node));
         others.sort_by_key(|node| cluster.has_disk_trouble(*node));
         others.truncate(MAX_NODES_TRIED);
-        // Try to make one extra copy if this node is being drained. It may be removed from the cluster at any moment,
-        // and its own copy would then be gone.
-        let is_draining = cluster.nodes().get(cluster.node).is_some_and(ClusterNode::is_draining);
-        let wanted = WRITE_QUORUM - 1 + usize::from(is_draining);
-        copies.extend(self.copy_to_first(others, wanted, &from(&[cluster.node])).await);
-        if copies.len() >= WRITE_QUORUM {
-            self.verify_remaining(*digest, &copies);
-            return Ok(Some(copies));
+        others
+    }
+
+    /// Asks the first two of `holders` to keep their copies, so that a mount moves no bytes. Returns `None` unless both
+    /// do, and one is in this region, which becomes a home of the blob.
+    async fn quorum_of_holders(&self, holders: &[NodeId], request: &StoreCopyRequest) -> Option<Vec<NodeId>> {
+        let (cluster, nodes) = (&self.core.cluster, self.core.cluster.nodes());
+        let stays = |node: &NodeId| !nodes.get(*node).is_some_and(ClusterNode::is_draining);
+        let asked: Vec<NodeId> = holders.iter().copied().filter(stays).take(WRITE_QUORUM).collect();
+        if asked.len() < WRITE_QUORUM || !asked.iter().any(|node| cluster.is_in_region(*node)) {
+            return None;
         }
-        let nodes = cluster.nodes();
-        let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
-        let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
-        Ok(is_only_one.then_some(copies))
+        let answers = join_all(asked.iter().map(|node| self.request_copy(*node, request)));
+        let answers = tokio::time::timeout(COPY_PATIENCE, answers).await.ok()?;
+        answers.iter().all(|answer| *answer == StoreOutcome::Stored).then_some(asked)
     }
 
     /// Asks `nodes` in turn to store a copy, until `wanted` of them have one, and returns those. If a node takes long
@@ -305,10 +351,7 @@ impl Transfer {
     async fn store_for_peer(&self, request: &StoreCopyRequest) -> Result<Answer<bool>, Fault> {
         // If this node already has the blob, verify it, because the requester will rely on this copy. A damaged copy is
         // quarantined, and `store_locally` then fetches a new one. It does the same for a locked copy.
-        match self.core.blobs.verify(&request.digest).await {
-            Ok(_) | Err(StorageError::Locked { .. }) => {}
-            Err(error) => return Err(Fault::failed(&error)),
-        }
+        self.verify_briefly(&request.digest).await.map_err(|error| Fault::failed(&error))?;
         match self.store_locally(request).await {
             Ok(kept) => Ok(Answer::head(kept)),
             Err(error) => {
