@@ -19,6 +19,7 @@ mod forward;
 mod manifest;
 mod owner;
 mod repository;
+mod second_copy;
 #[cfg(test)]
 mod tests;
 
@@ -32,10 +33,13 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_runtime::{ByteStream, Clock, Published};
 use flotilla_state::{Op, Outcome, View};
 
-use self::owner::{Upload, UploadOwner, UploadStep};
 pub use self::{
     error::PushError,
     manifest::{NewManifest, Pushed},
+};
+use self::{
+    owner::{Upload, UploadOwner, UploadStep},
+    second_copy::CopyUpload,
 };
 use crate::{
     Access, DataKeys, Parts, Permit, Pull, ServiceError, access::UploadClaims, proposer::Proposer, servable::Servable,
@@ -86,7 +90,7 @@ impl Push {
     }
 
     pub(crate) fn mount(&self, router: Router) -> Router {
-        router.mount::<Upload>(&self.owner)
+        router.mount::<Upload>(&self.owner).mount::<CopyUpload>(&self.owner.second_copies)
     }
 
     /// Starts an upload into `repository` and returns the upload id. A missing repository is created if a creation

@@ -7,14 +7,17 @@ use flotilla_consensus::DisasterRecoveryError;
 use flotilla_oci::{Digest, Name};
 use flotilla_peer::{Answer, Class, Fault, Kind, Peer, Protocol, Serve};
 use flotilla_registry::{Refusal, kms::PublicKey};
-use flotilla_runtime::{ByteStream, Published, TtlCache};
+use flotilla_runtime::{ByteStream, Published, SingleFlight, Tasks, TtlCache};
 use flotilla_state::{Op, PushBlob, View};
 use flotilla_storage::{self as storage, BlobStore, UploadError, UploadId};
 use flotilla_transfer::{Transfer, TransferError};
 use serde::{Deserialize, Serialize};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 
-use super::PushError;
+use super::{
+    PushError,
+    second_copy::{SEGMENT_BYTES, SecondCopies},
+};
 use crate::{Parts, ServiceError, proposer::Proposer};
 
 /// Maximum number of request bodies received at once. Each may buffer 2 MiB.
@@ -31,7 +34,7 @@ const PART_SIZES_TTL: Duration = Duration::from_secs(3_600);
 /// How long a completed upload is remembered, in case the client repeats its final request.
 const COMPLETED_TTL: Duration = Duration::from_secs(600);
 
-/// How long a push waits for its blobs to be copied to the disaster recovery regions. This must be less than the minute
+/// How long a push waits while none of its bytes reach the disaster recovery regions. This must be less than the minute
 /// after which AWS SDKs time out. Copies that have started continue after the push stops waiting.
 const DR_SYNC_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -55,9 +58,9 @@ pub(super) enum UploadStep {
 impl Protocol for Upload {
     const KIND: Kind = Kind(0x0320);
     const CLASS: Class = Class::Bulk;
-    /// Six hours, because the receiving node may have to accept a large upload and then copy it to a second node. If
-    /// the receiving node stops responding, the request fails much earlier.
-    const DEADLINE: Duration = Duration::from_secs(6 * 3_600);
+    /// As long as an upload's id is valid, because one request may carry a large layer over a slow link. If the client
+    /// or the receiving node falls silent, the request fails much earlier.
+    const DEADLINE: Duration = Duration::from_secs(24 * 3_600);
     /// The receiver does not first wait until its replicated state is as new as the sender's. That is safe, because
     /// completing an upload goes through Raft, which checks it against the latest state.
     const AFTER_SEEN: bool = false;
@@ -71,9 +74,13 @@ pub(super) struct UploadOwner {
     view: Published<View>,
     blobs: BlobStore,
     pub(super) transfer: Arc<Transfer>,
+    pub(super) second_copies: Arc<SecondCopies>,
+    tasks: Tasks,
     proposer: Proposer,
     bodies: Semaphore,
     parts: TtlCache<u128, PartSizes>,
+    /// The sessions whose uploads are being made blobs.
+    publishing: SingleFlight<u128, ()>,
     /// The digest and size of recently completed uploads, by session.
     completed: TtlCache<u128, (Digest, ByteLen)>,
 }
@@ -114,53 +121,95 @@ impl UploadOwner {
             view: parts.view.clone(),
             blobs: parts.blobs.clone(),
             transfer: parts.transfer.clone(),
+            second_copies: Arc::new(SecondCopies::new(parts)),
+            tasks: parts.host.tasks.clone(),
             proposer,
             bodies: Semaphore::new(MAX_CONCURRENT_BODIES),
             parts: TtlCache::new(1_000),
+            publishing: SingleFlight::default(),
             completed: TtlCache::new(1_000),
         }
     }
 
     pub(super) async fn begin(&self, recipients: Vec<PublicKey>) -> Result<UploadId, PushError> {
-        Ok(self.blobs.start_upload(recipients).await?)
+        let id = self.blobs.start_upload(recipients.clone()).await?;
+        self.second_copies.prepare(id.0, recipients);
+        Ok(id)
     }
 
-    pub(super) async fn handle(&self, request: UploadRequest, body: ByteStream) -> Result<ByteLen, PushError> {
-        let mut upload = match self.blobs.upload(UploadId(request.session)).await {
+    pub(super) async fn handle(
+        self: &Arc<Self>,
+        request: UploadRequest,
+        body: ByteStream,
+    ) -> Result<ByteLen, PushError> {
+        let session = request.session;
+        if let Some(mut publishing) = self.publishing.follow(&session) {
+            // No value is ever published; the channel just closes.
+            self.blobs.unless_hung(publishing.changed()).await.map_err(|_| PushError::Busy)?.ok();
+        }
+        let mut upload = match self.blobs.upload(UploadId(session)).await {
             Err(UploadError::Unknown) => return self.finish_again(request, body).await,
             upload => upload?,
         };
         match request.step {
             UploadStep::Append { from } => {
-                self.receive(&mut upload, from, body).await?;
+                self.receive(session, &mut upload, from, body).await?;
                 Ok(upload.sync().await?)
             }
             UploadStep::Part { from } => {
-                let before = self.parts.get(&request.session).unwrap_or_default();
+                let before = self.parts.get(&session).unwrap_or_default();
                 before.check_room()?;
-                self.receive(&mut upload, Some(from), body).await?;
+                self.receive(session, &mut upload, Some(from), body).await?;
                 let at = upload.sync().await?;
-                self.parts.put(request.session, before.with_part(at.0.saturating_sub(from)), PART_SIZES_TTL);
+                self.parts.put(session, before.with_part(at.0.saturating_sub(from)), PART_SIZES_TTL);
                 Ok(at)
             }
             UploadStep::Cancel => {
+                self.second_copies.forget(session);
                 upload.cancel().await;
                 Ok(ByteLen(0))
             }
             UploadStep::Finish { from, repository, incarnation, digest } => {
-                self.receive(&mut upload, from, body).await?;
-                if self.parts.get(&request.session).is_some_and(|parts| parts.has_short_inner_part) {
+                self.receive(session, &mut upload, from, body).await?;
+                if self.parts.get(&session).is_some_and(|parts| parts.has_short_inner_part) {
                     return Err(PushError::SmallPart);
                 }
-                // If this node is also copying the same blob from another node, `publish` waits for that copy to end.
-                // Make the copy run at full speed, so that the client does not wait long.
-                self.transfer.lift_rate_limit(&digest);
-                let size = upload.publish(&digest).await?;
-                self.completed.put(request.session, (digest, size), COMPLETED_TTL);
-                self.link(&repository, incarnation, &digest, size, None).await?;
+                let (size, second) = self.publish(session, upload, digest).await?;
+                self.link_with(second, &repository, incarnation, &digest, size, None).await?;
                 Ok(size)
             }
         }
+    }
+
+    /// Makes the upload a blob. Returns its length, and the second node if that stores the blob already.
+    ///
+    /// This runs to its end even if the client stops waiting, so that the client's next attempt finds the result.
+    async fn publish(
+        self: &Arc<Self>,
+        session: u128,
+        mut upload: storage::Upload,
+        digest: Digest,
+    ) -> Result<(ByteLen, Option<NodeId>), PushError> {
+        let (owner, publishing, (sender, receiver)) =
+            (self.clone(), self.publishing.claim(session), oneshot::channel());
+        let publish = async move {
+            let _publishing = publishing;
+            let last_segment = owner.second_copies.last_segment(session, &mut upload).await;
+            // If this node is also copying the same blob from another node, `publish` waits for that copy to end. Make
+            // the copy run at full speed, so that the client does not wait long.
+            owner.transfer.lift_rate_limit(&digest);
+            let published = upload.publish(&digest).await;
+            let second = match last_segment {
+                Some(last) if published.is_ok() => owner.second_copies.finish(last, digest).await,
+                _ => None,
+            };
+            owner.second_copies.forget(session);
+            let size = published?;
+            owner.completed.put(session, (digest, size), COMPLETED_TTL);
+            Ok((size, second))
+        };
+        self.tasks.spawn("upload finish", async move { drop(sender.send(publish.await)) });
+        receiver.await.unwrap_or(Err(PushError::Busy))
     }
 
     /// Handles a repeated request to complete an upload. The first attempt has already stored the blob, so this only
@@ -177,6 +226,8 @@ impl UploadOwner {
         if known != digest {
             return Err(PushError::UnknownUpload);
         }
+        // The second copy of a large blob may take many attempts of the client.
+        self.completed.put(request.session, (digest, size), COMPLETED_TTL);
         // Drain the body, because the client does not read the response before it has sent everything.
         while let Some(Ok(_)) = body.chunk().await {}
         self.link(&repository, incarnation, &digest, size, None).await?;
@@ -185,6 +236,7 @@ impl UploadOwner {
 
     async fn receive(
         &self,
+        session: u128,
         upload: &mut storage::Upload,
         from: Option<u64>,
         mut body: ByteStream,
@@ -195,6 +247,7 @@ impl UploadOwner {
         let slot = tokio::time::timeout(SLOT_TIMEOUT, self.bodies.acquire()).await;
         let _slot = slot.map_err(|_| PushError::Busy)?;
         while let Some(chunk) = body.chunk().await {
+            let full_segments = upload.len().0 / SEGMENT_BYTES;
             match chunk {
                 Ok(bytes) => upload.write(bytes).await?,
                 // The bytes received so far are kept, and the client can resume after them.
@@ -202,6 +255,9 @@ impl UploadOwner {
                     tracing::debug!(error = causes(&error), "the body of an upload ended early");
                     return Err(PushError::BodyTruncated);
                 }
+            }
+            if upload.len().0 / SEGMENT_BYTES > full_segments {
+                self.second_copies.send_segment(session, upload).await?;
             }
         }
         Ok(())
@@ -216,7 +272,20 @@ impl UploadOwner {
         size: ByteLen,
         from: Option<&Name>,
     ) -> Result<(), PushError> {
-        let quorum = self.transfer.reach_write_quorum(digest, size).await;
+        self.link_with(None, repository, incarnation, digest, size, from).await
+    }
+
+    /// Like [`UploadOwner::link`], but counts the copy that the node `second` has just stored.
+    async fn link_with(
+        &self,
+        second: Option<NodeId>,
+        repository: &Name,
+        incarnation: u64,
+        digest: &Digest,
+        size: ByteLen,
+        from: Option<&Name>,
+    ) -> Result<(), PushError> {
+        let quorum = self.transfer.reach_write_quorum_with(digest, size, second).await;
         let copies = quorum.map_err(|error| write_quorum_error(&error))?.ok_or(PushError::OneCopy)?;
         let home = self.view.load().cluster.map.region_of(self.node).unwrap_or(&self.region).to_owned();
         let push = PushBlob {
@@ -232,7 +301,7 @@ impl UploadOwner {
             Ok(_) => {
                 // Wait until the disaster recovery regions have the blob, if that is configured. A timeout can be
                 // ignored here, because the push of the manifest waits for the same blob again.
-                let _ = self.wait_for_dr_sync(&[(*digest, size)]).await;
+                let _ = tokio::time::timeout(DR_SYNC_TIMEOUT, self.wait_for_dr_sync(&[(*digest, size)])).await;
                 Ok(())
             }
             // The push conflicts with what is already recorded. For example, this digest is known with a different
@@ -247,9 +316,9 @@ impl UploadOwner {
         if !self.view.load().recovery().sync {
             return Ok(());
         }
-        match tokio::time::timeout(DR_SYNC_TIMEOUT, self.transfer.sync_regions(blobs)).await {
-            Ok(true) => Ok(()),
-            _ => Err(PushError::Apart(DisasterRecoveryError::Behind)),
+        match self.transfer.sync_regions_unless_stalled(blobs, DR_SYNC_TIMEOUT).await {
+            true => Ok(()),
+            false => Err(PushError::Apart(DisasterRecoveryError::Behind)),
         }
     }
 }

@@ -30,7 +30,8 @@ struct Node {
     keyring: Arc<Keyring>,
     blobs: BlobStore,
     health: Publisher<Health>,
-    _dir: tempfile::TempDir,
+    host: Host,
+    dir: tempfile::TempDir,
 }
 
 impl Node {
@@ -54,7 +55,7 @@ impl Node {
         let parts = Parts {
             keys: crate::DataKeys::start(&host, view.clone(), keyring.clone(), &blobs, None),
             node: identity(id),
-            host,
+            host: host.clone(),
             view: view.clone(),
             consensus: consensus.clone(),
             transfer: transfer.clone(),
@@ -67,7 +68,13 @@ impl Node {
         };
         let services = Services::new(&parts, ServicesConfig::default(), &mut registry);
         peers.serve(Arc::new(transfer.mount(services.mount(Router::new(view)))));
-        Self { services, consensus, keyring, blobs, health: publisher, _dir: dir }
+        Self { services, consensus, keyring, blobs, health: publisher, host, dir }
+    }
+
+    /// Returns the total length of this node's unfinished uploads.
+    fn uploaded_bytes(&self) -> u64 {
+        let files = self.host.disk.list(&self.dir.path().join("blobs/uploads")).unwrap();
+        files.iter().filter_map(|file| self.host.disk.stat(file).ok()).map(|stat| stat.len_bytes).sum()
     }
 
     async fn propose(&self, op: Op) {
@@ -143,6 +150,81 @@ async fn any_node_accepts_parts_of_an_upload_and_two_nodes_store_the_blob() {
         finished.unwrap() == ByteLen(5) && is_linked(),
         "the repeated request must succeed once the nodes are connected"
     );
+}
+
+/// Returns a layer of many segments, and its digest.
+fn large_layer(seed: u8) -> (Bytes, Digest) {
+    let layer = Bytes::from_iter((0..=u8::MAX).flat_map(|block| vec![block ^ seed; 33_000]));
+    let digest = Digest::from_hash(Algorithm::Sha256, digest::digest(&digest::SHA256, &layer).as_ref()).unwrap();
+    (layer, digest)
+}
+
+fn in_chunks(layer: &Bytes) -> ByteStream {
+    let chunks = Vec::from_iter(layer.chunks(100_000).map(|chunk| Ok(layer.slice_ref(chunk))));
+    ByteStream::new(futures_util::stream::iter(chunks))
+}
+
+#[tokio::test]
+async fn a_large_upload_reaches_the_second_node_while_it_arrives() {
+    let hub = MemoryNetwork::default();
+    let (one, two) = two(&hub).await;
+    let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
+    let (push, permit) = (&one.services.push, permit(&caller));
+    let send = async |layer: &Bytes| {
+        let upload = push.begin(permit, &repository).await.unwrap();
+        push.append(permit, &repository, &upload, None, in_chunks(layer)).await.unwrap();
+        upload
+    };
+    let finish = async |upload: &str, digest: &Digest| {
+        push.finish(permit, &repository, upload, digest, None, ByteStream::empty()).await
+    };
+    let wait_until_no_upload_is_left = async || {
+        let emptied = async {
+            while two.uploaded_bytes() > 0 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(60), emptied).await.expect("the second node must delete its part");
+    };
+
+    let (layer, digest) = large_layer(1);
+    let upload = send(&layer).await;
+    assert!(two.uploaded_bytes() > layer.len() as u64 / 2, "the copy must not begin only after the last byte");
+    let _never_stalled = hub.stall(usize::MAX);
+    finish(&upload, &digest).await.unwrap();
+    assert!(two.blobs.verify(&digest).await.unwrap());
+    assert_eq!(hub.received_bytes(TWO), 0, "the second node must not download the layer again");
+
+    let (layer, digest) = large_layer(2);
+    push.cancel(permit, &repository, &send(&layer).await).await.unwrap();
+    wait_until_no_upload_is_left().await;
+    let wrong = finish(&send(&layer).await, &large_layer(3).1).await;
+    assert!(matches!(wrong, Err(ServiceError::Push(PushError::Mismatch))), "{wrong:?}");
+    wait_until_no_upload_is_left().await;
+
+    // Without the early copy, as with a node of an older release, the blob is copied at the end.
+    hub.cut(ONE, TWO);
+    let upload = send(&layer).await;
+    hub.heal();
+    finish(&upload, &digest).await.unwrap();
+    assert!(two.blobs.verify(&digest).await.unwrap());
+}
+
+#[tokio::test]
+async fn a_client_that_stopped_waiting_for_the_end_of_its_upload_need_not_send_it_again() {
+    let hub = MemoryNetwork::default();
+    let (one, _two) = two(&hub).await;
+    let (caller, repository): (_, Name) = (root(), "own/app".parse().unwrap());
+    let digest = Digest::from_hash(Algorithm::Sha256, digest::digest(&digest::SHA256, b"layer").as_ref()).unwrap();
+    let (push, permit) = (&one.services.push, permit(&caller));
+    let upload = push.begin(permit, &repository).await.unwrap();
+    push.append(permit, &repository, &upload, None, bytes("layer")).await.unwrap();
+    let finish = || push.finish(permit, &repository, &upload, &digest, None, ByteStream::empty());
+    // The upload has to wait for this writer of the same blob.
+    let writer = one.blobs.begin(&digest, ByteLen(5)).await.unwrap();
+    tokio::time::timeout(Duration::from_millis(500), finish()).await.unwrap_err();
+    writer.discard().await;
+    assert_eq!(finish().await.unwrap(), ByteLen(5));
 }
 
 /// A push that a promotion discarded leaves its blobs like this: on a disk, but not recorded in the state.

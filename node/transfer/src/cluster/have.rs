@@ -105,7 +105,7 @@ impl ClusterHandle {
         self.view.load().tables().blob(digest).is_ok_and(|record| record.is_some_and(|record| record.is_durable()))
     }
 
-    async fn holders_among(&self, nodes: &[NodeId], digest: &Digest) -> Vec<Holder> {
+    pub(crate) async fn holders_among(&self, nodes: &[NodeId], digest: &Digest) -> Vec<Holder> {
         let health = self.health.load();
         let targets = nodes.iter().copied().filter(|node| *node != self.node && !health.is_suspect(*node));
         let targets: Vec<NodeId> = targets.collect();

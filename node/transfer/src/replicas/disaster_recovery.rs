@@ -1,17 +1,22 @@
 //! Copies pushed blobs to the disaster recovery regions before the push is acknowledged, if `dr.sync` is set. Without
 //! that setting, those regions copy the blobs on their own some time later.
 
+use std::time::Duration;
+
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
-use futures_util::{StreamExt, stream::FuturesUnordered};
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep_until};
 
 use crate::{
     COPIES, StoreOutcome, Transfer, blob_key,
-    cluster::{MAX_CANDIDATES, replica_requirement::is_recovery_region},
+    cluster::{MAX_CANDIDATES, have::Holder, replica_requirement::is_recovery_region},
 };
 
 /// Maximum number of concurrent copies for one push.
 const MAX_CONCURRENT_COPIES: usize = 4;
+/// How often a waiting push asks how far its copies are.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A blob that one region must store.
 struct RegionCopy {
@@ -58,6 +63,41 @@ impl Transfer {
             }
         }
         true
+    }
+
+    /// Like [`Transfer::sync_regions`], but gives up once no bytes have reached those regions for `patience`.
+    pub async fn sync_regions_unless_stalled(&self, blobs: &[(Digest, ByteLen)], patience: Duration) -> bool {
+        let stalled = async {
+            let (mut most, mut deadline) = (None, Instant::now() + patience);
+            while Instant::now() < deadline {
+                sleep_until(deadline.min(Instant::now() + PROGRESS_INTERVAL)).await;
+                let arrived = Some(self.bytes_in_recovery_regions(blobs).await);
+                if most.is_some() && arrived > most {
+                    deadline = Instant::now() + patience;
+                }
+                most = most.max(arrived);
+            }
+        };
+        tokio::select! {
+            biased;
+            is_synced = self.sync_regions(blobs) => is_synced,
+            () = stalled => false,
+        }
+    }
+
+    /// Returns the total length of all complete and growing copies of `blobs` in the disaster recovery regions.
+    async fn bytes_in_recovery_regions(&self, blobs: &[(Digest, ByteLen)]) -> u64 {
+        let cluster = &self.core.cluster;
+        let map = cluster.nodes().map.clone();
+        let regions: Vec<&str> = map.regions().filter(|region| is_recovery_region(&map, region)).collect();
+        let count = async |digest: &Digest| {
+            let candidates =
+                |region: &&str| map.candidates(region, blob_key(digest), MAX_CANDIDATES).as_slice().to_vec();
+            let nodes: Vec<NodeId> = regions.iter().flat_map(candidates).collect();
+            let own = if nodes.contains(&cluster.node) { self.core.blobs.available_len(digest).0 } else { 0 };
+            own + cluster.holders_among(&nodes, digest).await.iter().map(Holder::prefix_len).sum::<u64>()
+        };
+        join_all(blobs.iter().map(|(digest, _)| count(digest))).await.into_iter().sum()
     }
 
     /// Copies one blob to enough nodes of one region, and returns whether that succeeded. Once one node there has the
