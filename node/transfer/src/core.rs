@@ -23,6 +23,7 @@ use crate::{
     ranges::Ranges,
     reader::verified_stream::{OnStreamEnd, VerifiedStream},
     replicas::handover::Verifier,
+    stored_delivery::StoredDelivery,
 };
 
 /// Maximum number of nodes asked to fetch a blob that this node cannot store. After that, it asks the upstream.
@@ -44,6 +45,8 @@ pub(crate) struct Core {
     /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
     /// replicated state has recorded them.
     pub delivered: TtlCache<(Digest, Origin), ()>,
+    /// The deliveries of stored blobs, by digest and host.
+    pub stored_deliveries: TtlCache<(Digest, String), StoredDelivery>,
     pub verifier: Verifier,
     pub orphans: Arc<OrphanedFills>,
     pub fill_quotas: Arc<FillQuotas>,

@@ -30,6 +30,7 @@ mod records;
 mod replicas;
 #[cfg(any(test, feature = "test-support"))]
 mod simulation;
+mod stored_delivery;
 #[cfg(test)]
 mod tests;
 mod transfer;

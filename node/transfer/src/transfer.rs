@@ -38,12 +38,13 @@ use crate::{
         census::Lengths,
         handover::{Verifier, Verify},
     },
+    stored_delivery::DeliveryProgress,
 };
 
 /// Maximum number of fills that keep running without followers.
 pub(crate) const MAX_ORPHANED_FILLS: usize = 32;
 
-/// Maximum number of entries in `Core::delivered`.
+/// Maximum number of entries in `Core::delivered`, and in `Core::stored_deliveries`.
 const MAX_DELIVERED: usize = 4_096;
 
 /// Maximum attempts to join a fill. An attempt fails if the fill is ending at that moment.
@@ -165,6 +166,7 @@ impl Transfer {
             client_fills: FillCount::default(),
             failures,
             delivered,
+            stored_deliveries: TtlCache::new(MAX_DELIVERED),
             verifier: Verifier::default(),
             orphans,
             fill_quotas,
@@ -181,7 +183,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        let router = router.mount::<ReadRange>(self);
+        let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

@@ -278,6 +278,30 @@ async fn a_stored_blob_is_served_once_the_repositorys_upstream_proves_it_has_it(
     assert_eq!(bench.blob("ex/third/app", &digest).await.unwrap().source, Source::Local);
 }
 
+/// The first client reads nothing, so it takes as long as the largest blob would.
+#[tokio::test]
+async fn all_clients_share_one_delivery_of_a_stored_blob() {
+    let bench = Bench::new().await;
+    let bytes = Bytes::from(vec![6; 4 << 20]);
+    let digest = digest_of(&bytes);
+    for (host, name) in [(TRUSTED, "first/app"), (UNTRUSTED, "some/app"), (UNTRUSTED, "other/app")] {
+        bench.upstream.put_blob(host, name, digest, &bytes);
+    }
+    read_all(bench.blob("dh/first/app", &digest).await.unwrap()).await.unwrap();
+    bench.wait_for_link("dh/first/app", &digest).await;
+    bench.upstream.take_requests();
+
+    let slow = bench.blob("ex/some/app", &digest).await.unwrap();
+    let pull = async |name| read_all(bench.blob(name, &digest).await.ok()?).await;
+    let (same, other, denied) = tokio::join!(pull("ex/some/app"), pull("ex/other/app"), pull("ex/denied/app"));
+    assert!(same.unwrap() == bytes && other.unwrap() == bytes && denied.is_none());
+    let mut downloads = bench.upstream.take_requests();
+    downloads.retain(|request| request.starts_with("GET") && !request.contains("/denied/"));
+    assert_eq!(downloads.len(), 1, "{downloads:?}");
+    assert!(read_all(slow).await.unwrap() == bytes);
+    bench.wait_for_link("ex/other/app", &digest).await;
+}
+
 #[tokio::test]
 async fn a_passed_through_blob_uses_one_upstream_slot_and_is_linked_after_verification() {
     let limits = BenchLimits { store: ByteLen::mib(1), concurrency: 1, ..BenchLimits::default() };

@@ -214,3 +214,38 @@ async fn the_requester_resumes_an_untrusted_download_when_the_region_head_dies_o
         assert!(matches!(opened[..], [(_, 0), (_, 1..)]), "dies: {dies}, {opened:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn clients_on_any_node_get_exactly_the_stored_pieces_that_the_origin_has_sent() {
+    const PIECE: usize = 1 << 20;
+    for is_honest in [true, false] {
+        let (fleet, bytes) = (Fleet::new(3).await, blob_of(30, LEN));
+        let wanted = wanted(&bytes, "added");
+        let order = fleet.candidates(&wanted.digest);
+        let (holder, other) = (fleet.node(order[0]), fleet.node(order[2]));
+        fake::store_blob(&holder.blobs, &bytes).await;
+        let (reply, feed) = Reply::fed(LEN);
+        fleet.fetch.script("added", [reply]);
+        let first = holder.transfer.deliver(&wanted, &ignore_delivery()).await.unwrap();
+        let source = async |rule| other.transfer.delivery_origin(&wanted.digest, &origin(rule), Some(holder.id)).await;
+        assert_eq!((source("added").await, source("elsewhere").await), (Some(origin("added")), None));
+        let second = other.transfer.follow_delivery(&wanted, Some(holder.id), ignore_delivery()).await.unwrap();
+
+        feed.send(Ok(bytes.slice(..PIECE + 100))).await.unwrap();
+        let mut bodies = [first, second].map(|blob| expect_pass_through(blob).1);
+        for body in &mut bodies {
+            let mut received = Vec::new();
+            while let Ok(chunk) = tokio::time::timeout(Duration::from_secs(600), body.chunk()).await {
+                received.extend_from_slice(&chunk.unwrap().unwrap());
+            }
+            assert!(received == bytes[..PIECE], "{} bytes", received.len());
+        }
+        let rest = if is_honest { bytes.clone() } else { blob_of(31, LEN) };
+        feed.send(Ok(rest.slice(PIECE + 100..))).await.unwrap();
+        drop(feed);
+        for body in bodies {
+            assert!(fake::read_stream(body).await == if is_honest { Ok(bytes.slice(PIECE..)) } else { Err(0) });
+        }
+        assert_eq!(fleet.fetch.opened().len(), 1);
+    }
+}

@@ -4,8 +4,10 @@
 //! There are two cases:
 //! - The blob is not stored yet. The delivery is a fill, which other clients can follow. They may be pulling from any
 //!   repository of the same host, because all bytes come from that host.
-//! - The blob is already stored, but came from another source. The host's bytes are streamed to one client. Other
-//!   clients wait until the cluster has recorded the proof.
+//! - The blob is already stored, but came from another source. The host's bytes are compared with the stored copy,
+//!   and all clients read that copy as far as it has matched.
+//!
+//! If neither is possible, the host's bytes are streamed to one client, and the others wait for the link.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,7 +28,7 @@ const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
 /// How long to wait for the upstream to start sending the blob. After that, the client gets its response headers
 /// anyway, because containerd gives up if it gets none within 30 s.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Maximum time to wait for another request's delivery. After that, this request starts its own.
+/// Maximum time to wait for another request's delivery that cannot be followed. After that, this request starts its own.
 ///
 /// The client receives nothing during the wait. The limit must therefore stay below one minute, after which load
 /// balancers cut off a silent response.
@@ -60,6 +62,11 @@ enum WaitOutcome {
         source: Origin,
         delivery: Option<Arc<Delivery>>,
     },
+    /// The request can follow the delivery of a stored blob from `source` to the node `holder`, or to this node.
+    Stored {
+        source: Origin,
+        holder: Option<NodeId>,
+    },
     TimedOut,
 }
 
@@ -76,7 +83,7 @@ impl BlobProver {
         let (source, delivery) = match self.wait_to_deliver(target, origin, wanted, WAIT_FOR_FILL, true).await? {
             WaitOutcome::NotNeeded => return Ok(None),
             WaitOutcome::Ready { source, delivery } => (source, delivery),
-            WaitOutcome::TimedOut => return Ok(Some((ProofResult::MustDeliver, None))),
+            WaitOutcome::Stored { .. } | WaitOutcome::TimedOut => return Ok(Some((ProofResult::MustDeliver, None))),
         };
         Ok(Some(match self.open_fill(target, origin, wanted, &source, delivery).await? {
             Some(blob @ Blob::Local(_)) => (ProofResult::Delivering(source), Some(blob)),
@@ -84,8 +91,8 @@ impl BlobProver {
         }))
     }
 
-    /// Delivers the blob to one client, and links it if the bytes match the digest. A stored copy is ignored, because
-    /// it proves nothing about this host.
+    /// Starts or follows a delivery for one client, and links the blob if the bytes match the digest. A stored copy
+    /// alone proves nothing about this host.
     ///
     /// Returns `None` if another client's delivery has already provided the proof.
     pub(super) async fn must_deliver(
@@ -139,7 +146,7 @@ impl BlobProver {
         ByteStream::new(opened.try_flatten())
     }
 
-    /// Runs a delivery, into the store if possible and otherwise only to this client.
+    /// Runs a delivery, into the store if possible.
     ///
     /// First waits for any other delivery of the blob from the same host. Returns `None` if none is needed after that.
     async fn deliver(
@@ -156,6 +163,17 @@ impl BlobProver {
                 // A prefetch can simply be retried later, so it gives up instead of starting a second delivery.
                 WaitOutcome::TimedOut if wanted.priority == Priority::Background => return Err(Failure::Busy),
                 WaitOutcome::TimedOut => break None,
+                WaitOutcome::Stored { source, holder } => {
+                    let (transfer, digest) = (&self.context.transfer, &wanted.digest);
+                    let done = self.link_on_delivery(&target, &origin, digest, None);
+                    if source != origin {
+                        transfer.prove(digest, &origin, wanted.priority.into()).await?;
+                    }
+                    match transfer.follow_delivery(&wanted, holder, done).await {
+                        Ok(blob) => return Ok(Some(blob)),
+                        Err(_) => can_follow = false,
+                    }
+                }
                 WaitOutcome::Ready { source, delivery } => {
                     if let Some(blob) = self.open_fill(&target, &origin, &wanted, &source, delivery.clone()).await? {
                         if delivery.is_some() {
@@ -173,7 +191,7 @@ impl BlobProver {
         let blob = self
             .context
             .transfer
-            .stream_from_origin(&wanted, &self.link_on_delivery(&target, &origin, &wanted.digest, delivery))
+            .deliver(&wanted, &self.link_on_delivery(&target, &origin, &wanted.digest, delivery))
             .await?;
         self.charge_bytes(&self.context.limits.payer(&caller), &blob);
         Ok(Some(blob))
@@ -213,7 +231,7 @@ impl BlobProver {
     }
 
     /// Waits at most `max_wait` for this request's turn to deliver. With `can_follow`, it may follow another request's
-    /// fill instead.
+    /// delivery instead.
     async fn wait_to_deliver(
         &self,
         target: &Target,
@@ -243,6 +261,9 @@ impl BlobProver {
                 Err(holder) if can_follow => {
                     if let Some(source) = self.context.transfer.fill_origin(digest, origin, holder).await {
                         return Ok(WaitOutcome::Ready { source, delivery: None });
+                    }
+                    if let Some(source) = self.context.transfer.delivery_origin(digest, origin, holder).await {
+                        return Ok(WaitOutcome::Stored { source, holder });
                     }
                 }
                 Err(_) => {}
