@@ -9,6 +9,7 @@ mod fake;
 mod fleet;
 mod hanging_disk;
 mod holders;
+mod large_blobs;
 mod ranges;
 mod regions;
 mod removal;

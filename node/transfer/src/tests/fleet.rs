@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -38,6 +38,7 @@ pub(super) struct Fleet {
     hub: MemoryNetwork,
     dead: DeadNodes,
     old: OldNodes,
+    pace: Arc<OnceLock<Pace>>,
     map: ClusterMap,
 }
 
@@ -95,7 +96,8 @@ impl Fleet {
     /// Starts the nodes without waiting for their warm-up, so no node grants a lease yet.
     pub(super) async fn without_warm_up(nodes: &[(NodeId, &str)], room: impl Fn(NodeId) -> ByteLen) -> Self {
         let (hub, dead, map) = (MemoryNetwork::default(), DeadNodes::default(), map(1, nodes));
-        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, old: OldNodes::default(), map };
+        let (old, pace) = (OldNodes::default(), Arc::default());
+        let mut fleet = Self { nodes: Vec::new(), fetch: Arc::default(), hub, dead, old, pace, map };
         for (id, _) in nodes {
             let node = fleet.start(*id, room(*id)).await;
             fleet.nodes.push(node);
@@ -118,8 +120,8 @@ impl Fleet {
         let blobs = BlobStore::open(host.clone(), config, Arc::new(AlwaysEvictable), &mut registry).await.unwrap();
         let (health, lives) = Publisher::new(Health::default());
         let (view, views) = Publisher::new(view_of(self.map.clone()));
-        let (dead, old) = (self.dead.clone(), self.old.clone());
-        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old });
+        let (dead, old, pace) = (self.dead.clone(), self.old.clone(), self.pace.clone());
+        let network = Arc::new(KillablePort { inner: self.hub.port(id), node: id, dead, old, pace });
         let peers = Peers::new(network, views.clone());
         let cluster = ClusterHandle::new(id, host.clone(), peers.clone(), lives, views.clone());
         let transfer =
@@ -214,6 +216,11 @@ impl Fleet {
         self.hub.set_delay(delay);
     }
 
+    /// Slows all later response bodies down.
+    pub(super) fn set_pace(&self, pace: Pace) {
+        self.pace.set(pace).unwrap();
+    }
+
     /// Waits up to a minute for the node to store the complete blob, and returns whether it did. An owner that did not
     /// request the blob starts copying only when it is notified.
     pub(super) async fn eventually_stores(&self, node: NodeId, digest: &Digest) -> bool {
@@ -261,6 +268,22 @@ impl Node {
 
 type DeadNodes = Arc<Mutex<BTreeSet<NodeId>>>;
 type OldNodes = Arc<Mutex<BTreeSet<NodeId>>>;
+/// Returns how many bytes of a body arrive in the next 100 ms, given how many have arrived so far.
+pub(super) type Pace = fn(usize) -> usize;
+
+fn paced(body: ByteStream, pace: Option<Pace>) -> ByteStream {
+    let Some(pace) = pace else { return body };
+    let next = move |(mut body, mut rest, arrived): (ByteStream, Bytes, usize)| async move {
+        if rest.is_empty() {
+            rest = body.chunk().await?.ok()?;
+        }
+        let packet = rest.split_to(rest.len().min(pace(arrived)));
+        tokio::time::sleep(Duration::from_millis((100 * packet.len() / pace(arrived)) as u64)).await;
+        let arrived = arrived + packet.len();
+        Some((Ok(packet), (body, rest, arrived)))
+    };
+    ByteStream::new(futures_util::stream::unfold((body, Bytes::new(), 0), next))
+}
 
 /// A network port whose response bodies stall when the sending node is killed, as on a real network.
 struct KillablePort {
@@ -268,6 +291,7 @@ struct KillablePort {
     node: NodeId,
     dead: DeadNodes,
     old: OldNodes,
+    pace: Arc<OnceLock<Pace>>,
 }
 
 struct KillableBody {
@@ -296,7 +320,7 @@ impl PeerNetwork for KillablePort {
             }
             let response = self.inner.exchange(to, request).await?;
             let fade = |body| ByteStream::new(KillableBody { body, sender: to, dead: self.dead.clone() });
-            Ok(response.map(|(head, body)| (head, fade(body))))
+            Ok(response.map(|(head, body)| (head, fade(paced(body, self.pace.get().copied())))))
         })
     }
 
