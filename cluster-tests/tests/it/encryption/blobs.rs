@@ -2,12 +2,13 @@
 
 use std::{
     fs,
+    path::PathBuf,
     sync::atomic::{AtomicU64, Ordering},
     thread,
 };
 
 use cluster_tests::{
-    Client, Cluster, Content,
+    Client, Cluster, Content, Image,
     cluster::Builder,
     upstream::{Fault, On, Times},
     wait_for,
@@ -166,4 +167,21 @@ fn a_replicated_image_is_ciphertext_in_the_other_region() {
     assert_no_marker(&cluster);
     cluster.in_region("us-east-1").into_iter().for_each(|node| cluster.kill(node));
     pull(&cluster.client(1), OWN, "latest", &image);
+}
+
+/// An upload is copied in segments of 64 MiB.
+#[test]
+fn a_large_upload_has_an_encrypted_second_copy_before_its_end() {
+    let cluster = Builder::new(crate::FLOTILLA, 2).start();
+    create_repository(&cluster, OWN, &cluster.aws(0).create_key());
+    let (image, node) = (Image::oci(90, &[66 * MIB]), push::root(&cluster, 0));
+    let (layer, upload) = (&image.layers()[0], push::begin(&node, OWN));
+    assert_eq!(push::append(&node, &upload, layer, 0, 65 * MIB).status, 202);
+    wait_for("the first segment to reach the other node", WAIT_TIMEOUT, || {
+        let is_segment = |file: &PathBuf| has_encrypted_name(file) && fs::metadata(file).unwrap().len() >= 64 * MIB;
+        blob_files(&cluster, 1, "uploads").iter().any(is_segment)
+    });
+    push::finish(&node, &upload, layer, 65 * MIB);
+    assert!(blob_files(&cluster, 1, "uploads").is_empty() && encrypted_file(&cluster, 1, layer).exists());
+    assert_complete(&push::root(&cluster, 1).fetch(&blob_path(OWN, layer), &[]), layer);
 }
