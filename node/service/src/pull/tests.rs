@@ -296,7 +296,8 @@ async fn all_clients_share_one_delivery_of_a_stored_blob() {
     let (same, other, denied) = tokio::join!(pull("ex/some/app"), pull("ex/other/app"), pull("ex/denied/app"));
     assert!(same.unwrap() == bytes && other.unwrap() == bytes && denied.is_none());
     let mut downloads = bench.upstream.take_requests();
-    downloads.retain(|request| request.starts_with("GET") && request.contains("/blobs/") && !request.contains("/denied/"));
+    downloads
+        .retain(|request| request.starts_with("GET") && request.contains("/blobs/") && !request.contains("/denied/"));
     assert_eq!(downloads.len(), 1, "{downloads:?}");
     assert!(read_all(slow).await.unwrap() == bytes);
     bench.wait_for_link("ex/other/app", &digest).await;

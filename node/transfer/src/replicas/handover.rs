@@ -216,7 +216,7 @@ impl Transfer {
                         () = drain.begun() => {}
                         // The scrub will find any damage.
                         () = sleep(CHECK_PATIENCE), if is_one_too_many => {}
-                        verified = blobs.unless_hung(blobs.verify(lead.key())) => match verified.and_then(|verified| verified) {
+                        verified = blobs.unless_hung(blobs.verify(lead.key())) => match verified.and_then(|it| it) {
                             Ok(_) | Err(StorageError::Locked { .. }) => {}
                             Err(error) => lead.publish(error),
                         },

@@ -28,7 +28,7 @@ const WAIT_FOR_FILL: Duration = Duration::from_secs(1);
 /// How long to wait for the upstream to start sending the blob. After that, the client gets its response headers
 /// anyway, because containerd gives up if it gets none within 30 s.
 const WAIT_BEFORE_HEAD: Duration = Duration::from_secs(3);
-/// Maximum time to wait for another request's delivery that cannot be followed. After that, this request starts its own.
+/// Maximum time to wait for a delivery that cannot be followed. After that, this request starts its own.
 ///
 /// The client receives nothing during the wait. The limit must therefore stay below one minute, after which load
 /// balancers cut off a silent response.

@@ -66,8 +66,8 @@ impl BlobStore {
         self.0.clone().run_on_disk(examine).await.ok()?.then_some(len)
     }
 
-    /// Rebuilds a blob's outboard if it is missing, so that no read has to wait for that. Returns `false` if that is not
-    /// possible yet, because the blob is locked.
+    /// Rebuilds a blob's outboard if it is missing, so that no read has to wait for that. Returns `false` if that is
+    /// not possible yet, because the blob is locked.
     ///
     /// # Errors
     /// Same as [`BlobStore::peek`].
