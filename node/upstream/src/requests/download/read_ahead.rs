@@ -32,7 +32,8 @@ pub(super) const MIN_DOWNLOAD_BYTES: u64 = 8 * RANGE_BYTES;
 const HOST_REST: Duration = Duration::from_secs(300);
 /// A range is copied into blocks of this size, because a small chunk may keep a large network buffer allocated.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Maximum number of chunks that one range holds in memory. Only chunks smaller than a packet reach it.
+/// Maximum number of chunks that one range holds in memory. Only chunks smaller than a packet reach it, and the range
+/// then ends early.
 const MAX_CHUNKS: usize = 8192;
 
 /// The memory for the ranges of all downloads of a node.
@@ -256,8 +257,8 @@ impl RangeFetch {
                     block = BytesMut::with_capacity(BLOCK_BYTES);
                 }
                 block.extend_from_slice(&chunk.split_to(chunk.len().min(block.capacity())));
-                // This fails only if the download was dropped, which also ends this task.
-                let _ = chunks.send(block.split().freeze()).await;
+                // Waiting for room could last forever, because the own stream may be waiting for this range's slot.
+                chunks.try_send(block.split().freeze()).map_err(|_| session.failed(answer.body.short()))?;
             }
         }
         Ok(())
