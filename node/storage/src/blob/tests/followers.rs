@@ -136,14 +136,15 @@ async fn stalled_readers_hold_bounded_memory_and_do_not_block_others() {
 
     // Each stalled reader holds one chunk. Once the buffer budget is used up, further readers get small chunks.
     let mut held = Vec::new();
-    for _ in 0..200 {
+    for _ in 0..600 {
         let mut stalled = open_complete(&store, &digest).await;
         let chunk = stalled.chunk().await.unwrap().unwrap();
         held.push((stalled, chunk));
     }
     let sizes: Vec<usize> = held.iter().map(|(_, chunk)| chunk.len()).collect();
-    assert_eq!(sizes.iter().filter(|&&len| len == P).count(), 128);
-    assert_eq!(sizes.iter().filter(|&&len| len == 32 << 10).count(), 72);
+    let count = |size| sizes.iter().filter(|&&len| len == size).count();
+    assert_eq!(count(P) * P + count(256 << 10) * (256 << 10), 128 << 20);
+    assert_eq!((count(P), count(32 << 10)), (2, 94));
     assert_eq!(
         read(open_complete(&store, &digest).await).await.unwrap(),
         bytes,
