@@ -87,7 +87,8 @@ impl Transfer {
                 biased;
                 () = drain.begun() => {}
                 is_wrong = compare(download.into_stream(), pieces, &progress) => if is_wrong {
-                    tracing::warn!(%digest, rule = origin.rule.as_str(), "an upstream sent bytes that differ from the stored blob");
+                    let rule = origin.rule.as_str();
+                    tracing::warn!(%digest, rule, "an upstream sent bytes that differ from the stored blob");
                     core.failures.remember(&digest, &origin, &TransferError::Mismatch(digest));
                 },
             }

@@ -104,7 +104,8 @@ mod tests {
             let _span = tracing::info_span!("task", name = "fill").entered();
             for text in ["", "a/b it's", "\"\\", "line\nbreak", "\u{1b}[2J\u{7f}\u{9b}", "größe"] {
                 let error: &dyn std::error::Error = &std::io::Error::other(text);
-                tracing::info!(text, number = 7_u64, shown = %text, absent = None::<&str>, r#type = true, error, "got {text}");
+                let absent = None::<&str>;
+                tracing::info!(text, number = 7_u64, shown = %text, absent, r#type = true, error, "got {text}");
                 tracing::info!(text, ratio = 0.5);
             }
         });

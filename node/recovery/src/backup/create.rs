@@ -3,8 +3,8 @@
 //! 2. Download the blobs that the snapshot refers to, unless the backup folder already has them.
 //! 3. Add the backup to `backup.json`.
 //!
-//! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads are written in parts,
-//! so memory use does not grow with their size.
+//! If a backup is interrupted, the next one reuses the blobs that were already downloaded. Downloads are written in
+//! parts, so memory use does not grow with their size.
 
 use std::path::Path;
 

@@ -113,8 +113,8 @@ impl Pace {
 mod tests {
     use super::*;
 
-    /// Returns the streams of each round, if they together get `rate(streams)` megabytes per second and the reader takes
-    /// `reader_share` of the time.
+    /// Returns the streams of each round, if they together get `rate(streams)` megabytes per second and the reader
+    /// takes `reader_share` of the time.
     fn rounds(count: usize, reader_share: f64, mut rate: impl FnMut(u64) -> f64) -> Vec<u64> {
         let (mut now, mut position) = (Instant::now(), 0);
         let mut pace = Pace::new(position, now);

@@ -229,7 +229,7 @@ impl RangeFetch {
         let fetched = self.fetch(&chunks).await;
         if let Err(error) = &fetched {
             let site = &self.session.site;
-            tracing::debug!(upstream = %site.name, range = ?self.range, %error, "a range failed; returning to one stream");
+            tracing::debug!(upstream = %site.name, range = ?self.range, %error, "a range of a blob failed");
             if matches!(error, UpstreamError::Throttled { .. } | UpstreamError::Mismatch { .. }) {
                 *site.no_ranges_before.lock() = Some(Instant::now() + HOST_REST);
             }
