@@ -1,6 +1,6 @@
 //! The harness for the scenario tests, the real-client tests and the benchmark. It provides the server as a child
-//! process ([`Flotilla`], [`Cluster`]), an upstream with scripted faults ([`Upstream`]), images generated from a seed
-//! ([`Image`]), and an HTTP client that verifies every byte ([`Client`]).
+//! process ([`Flotilla`], [`Cluster`], [`Agent`]), an upstream with scripted faults ([`Upstream`]), images generated
+//! from a seed ([`Image`]), and an HTTP client that verifies every byte ([`Client`]).
 //!
 //! Rules:
 //! - Blobs are generated as they are read and never kept in memory, so a test may use 1 GiB layers.
@@ -8,6 +8,7 @@
 //! - Tests do not sleep and then assert. They use [`wait_for`], which polls a condition until a deadline.
 //! - Tests download nothing and reach no other machine. They skip only through [`clients::required`].
 
+pub mod agent;
 pub mod aws;
 pub mod clients;
 pub mod cluster;
@@ -26,6 +27,7 @@ pub mod upstream;
 mod wait;
 pub mod wire;
 
+pub use agent::Agent;
 pub use cluster::Cluster;
 pub use content::Content;
 pub use http::Client;

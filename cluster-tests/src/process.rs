@@ -51,7 +51,15 @@ pub struct Builder {
     first_start_arguments: Vec<String>,
     environment: Vec<(String, String)>,
     folder: Option<PathBuf>,
-    config: Option<PathBuf>,
+    role: Role,
+}
+
+/// The subcommand that a process runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Role {
+    Dev,
+    Serve { config: PathBuf },
+    Agent,
 }
 
 /// A running server. Dropping it kills the process, and prints the end of its log if the test is failing. It
@@ -61,7 +69,7 @@ pub struct Flotilla {
     /// Deletes the data folder on drop. `None` if the caller supplied the folder.
     _temporary: Option<TempDir>,
     folder: PathBuf,
-    /// The first of the ports reserved for `dev`, which stay reserved while it is down. 0 for `serve`.
+    /// The first of the ports reserved for `dev`, which stay reserved while it is down. 0 for the other roles.
     port: u16,
     child: Child,
     endpoint: String,
@@ -79,7 +87,7 @@ impl Builder {
             first_start_arguments: vec![],
             environment: vec![],
             folder: None,
-            config: None,
+            role: Role::Dev,
         }
     }
 
@@ -131,8 +139,13 @@ impl Builder {
     /// Runs `serve --config FILE` instead of `dev`. The file must set the data folder and the port.
     #[must_use]
     pub fn serve(mut self, config: &Path) -> Self {
-        self.config = Some(config.to_owned());
+        self.role = Role::Serve { config: config.to_owned() };
         self
+    }
+
+    /// Runs `agent` instead of `dev`. The arguments must set its addresses.
+    pub(crate) fn agent(self) -> Self {
+        Self { role: Role::Agent, ..self }
     }
 
     /// Starts the server and waits until it is ready.
@@ -153,7 +166,7 @@ impl Builder {
         let folder = self.folder.clone().or_else(|| temporary.as_ref().map(|t| t.path().join("data")));
         let folder = folder.expect("a given or a temporary folder");
         let log = Arc::new(Mutex::new(Vec::new()));
-        let port = if self.config.is_none() { ports::consecutive(self.nodes()).port() } else { 0 };
+        let port = if self.role == Role::Dev { ports::consecutive(self.nodes()).port() } else { 0 };
         let refusals = NamedTempFile::new().expect("a temporary file");
         // A program named `flotilla` is not confined, so that the benchmark can use any address.
         if !self.program.ends_with("flotilla") {
@@ -180,9 +193,10 @@ impl Builder {
             }
             None => Command::new(&self.program),
         };
-        match &self.config {
-            Some(file) => command.arg("serve").arg("--config").arg(file),
-            None => command.arg("dev").arg("--data").arg(folder).args(["--port", &port.to_string()]),
+        match &self.role {
+            Role::Dev => command.arg("dev").arg("--data").arg(folder).args(["--port", &port.to_string()]),
+            Role::Serve { config } => command.arg("serve").arg("--config").arg(config),
+            Role::Agent => command.arg("agent").arg("--data").arg(folder),
         };
         command
             .args(&self.arguments)
