@@ -135,6 +135,13 @@ impl Builder {
         Self { ends: (0..self.nodes).map(|node| network.end(node)).collect(), ..self }
     }
 
+    /// Like [`Builder::on`], but clients also reach the nodes only through their limited links.
+    #[must_use]
+    pub fn behind_links(self, network: &Network) -> Self {
+        let ends = (0..self.nodes).map(|node| network.end(node));
+        Self { ends: ends.map(|end| WireEnd { http_address: end.address, ..end }).collect(), ..self }
+    }
+
     /// Sends requests for the upstream `host` to `upstream`.
     #[must_use]
     pub fn upstream(self, host: &str, upstream: &Upstream) -> Self {

@@ -1,3 +1,5 @@
+use std::collections::HashMap;
+
 use crate::Client;
 
 /// A snapshot of a node's `/metrics`.
@@ -38,6 +40,21 @@ impl Metrics {
             .map(|(_, value)| *value)
             .reduce(|sum, value| sum + value)
     }
+
+    /// Returns the labels and the value of each series of `name` that has labels.
+    pub fn series(&self, name: &str) -> impl Iterator<Item = (&str, f64)> {
+        self.0.iter().filter_map(move |(series, value)| {
+            Some((series.strip_prefix(name)?.strip_prefix('{')?.strip_suffix('}')?, *value))
+        })
+    }
+
+    /// Returns the rise of each series since an earlier snapshot.
+    #[must_use]
+    pub fn since(&self, before: &Self) -> Self {
+        let before: HashMap<_, _> = before.0.iter().map(|(series, value)| (series, *value)).collect();
+        let rise = |(series, value): &(String, f64)| (series.clone(), value - before.get(series).unwrap_or(&0.0));
+        Self(self.0.iter().map(rise).collect())
+    }
 }
 
 #[cfg(test)]
@@ -52,5 +69,11 @@ mod tests {
         assert_eq!(metrics.sum("a_total", &["k=\"1\""]), Some(2.0));
         assert_eq!(metrics.sum("free", &[]), Some(7.0));
         assert_eq!(metrics.sum("a_total", &["k=\"3\""]), None);
+    }
+
+    #[test]
+    fn a_new_series_rises_from_zero() {
+        let rise = Metrics::parse("a{k=\"1\"} 5\na{k=\"2\"} 4\n").since(&Metrics::parse("a{k=\"1\"} 2\n"));
+        assert_eq!(rise.series("a").collect::<Vec<_>>(), [("k=\"1\"", 3.0), ("k=\"2\"", 4.0)]);
     }
 }

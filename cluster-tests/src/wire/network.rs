@@ -7,7 +7,7 @@
 //! Only the link drawn as `═` is limited. A real client runs on its node's machine, so client requests bypass that link
 //! through the `clients` bridge. The bridges are in a namespace of their own, where the host's firewall does not apply.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, ops::Range};
 
 use serde_json::Value;
 
@@ -109,6 +109,10 @@ impl Network {
 
     fn namespaces(&self) -> impl Iterator<Item = String> {
         (0..self.machines).map(|machine| self.namespace(machine)).chain([self.name.clone()])
+    }
+
+    pub const fn machines(&self) -> Range<usize> {
+        0..self.machines
     }
 
     /// Returns the addresses of a machine, and the command that starts a process on it.

@@ -2,9 +2,10 @@
 //! of the time that one link needs for the content, and traffic as multiples of the content's size.
 //!
 //! Each case forms one cluster, and measures its scenarios once each, with fresh content. If `FLOTILLA_BENCH_ONLY` is
-//! set, only the rows whose title contains its value are measured. The nodes' logs are kept if a target is missed, and
-//! `FLOTILLA_LOG` sets their level.
+//! set, only the rows whose title contains its value are measured. The logs of nodes and agents are kept if a target is
+//! missed, and `FLOTILLA_LOG` sets their level.
 
+mod agents;
 mod chart;
 mod client;
 mod fleet;
@@ -31,6 +32,7 @@ pub const CASES: &[(&str, Case)] = &[
     ("large", large),
     ("idle", idle_clusters),
     ("nginx", nginx::one_server),
+    ("agents", agents::measure),
 ];
 
 const ONE_REGION: &[&str] = &["us-east-1"];
@@ -39,19 +41,21 @@ const TWO_REGIONS: &[&str] = &["us-east-1", "eu-west-1"];
 /// The sizes, rates and durations of the measurements.
 #[derive(Clone, Copy, Debug)]
 pub struct Scale {
-    /// The name of the chart's files, so that a quick run does not replace the figures of a full one.
-    name: &'static str,
+    /// The end of the charts' names, so that a quick run does not replace the figures of a full one.
+    chart_suffix: &'static str,
     blob_bytes: u64,
     small: Crowd,
     large: Crowd,
+    /// The sizes of the crowds of agents. Their links are those of `small`.
+    agents: &'static [usize],
     /// The time over which the nodes begin to pull an image.
     arrival: Duration,
     /// The time for which an idle cluster is watched.
     idle: Duration,
 }
 
-/// A number of pulling nodes, and the rate of each node's link. A larger crowd needs slower links, or the processor
-/// would be the limit.
+/// A number of pulling machines, and the rate of each link. A larger crowd needs slower links, or the processor would
+/// be the limit.
 #[derive(Clone, Copy, Debug)]
 struct Crowd {
     askers: usize,
@@ -62,18 +66,20 @@ struct Crowd {
 
 impl Scale {
     pub const FULL: Self = Self {
-        name: "crowd",
+        chart_suffix: "",
         blob_bytes: 32 << 20,
         small: Crowd { askers: 16, bits_per_second: 10_000_000, raft_profile: "lan" },
         large: Crowd { askers: 64, bits_per_second: 5_000_000, raft_profile: "wan" },
+        agents: &[8, 32, 64],
         arrival: Duration::from_secs(5),
         idle: Duration::from_secs(10),
     };
     pub const QUICK: Self = Self {
-        name: "crowd-quick",
+        chart_suffix: "-quick",
         blob_bytes: 4 << 20,
         small: Crowd { askers: 6, bits_per_second: 40_000_000, raft_profile: "lan" },
         large: Crowd { askers: 10, bits_per_second: 40_000_000, raft_profile: "lan" },
+        agents: &[4, 8],
         arrival: Duration::from_secs(1),
         idle: Duration::from_secs(2),
     };

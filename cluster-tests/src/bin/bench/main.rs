@@ -6,7 +6,7 @@
 //! - `control`: signed API calls, policies and templates.
 //! - `push`: pushes, long listings, and startup with many blobs.
 //! - `regions`: the use of a slow link between two regions, and the loss of a region.
-//! - `crowd`: many nodes that pull at once, each behind its own slow link, and the cost of an idle cluster.
+//! - `crowd`: many nodes or agents that pull at once, each behind its own slow link, and their cost when idle.
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
 //! - `backup`: the backup of a large layer, relative to `dd` on the same disk.

@@ -21,9 +21,9 @@ use crate::{
 };
 
 /// The blob is this many times smaller than Flotilla's, because every client adds one link's time.
-const SHRINK: u64 = 8;
+pub const SHRINK: u64 = 8;
 /// The link is faster than the nodes' links. On those, some of 64 connections starve until their clients give up.
-const BITS_PER_SECOND: u64 = 40_000_000;
+pub const BITS_PER_SECOND: u64 = 40_000_000;
 const REPOSITORY: &str = "app";
 
 pub fn one_server(_flotilla: &Path, Effort { crowd: scale, .. }: Effort, table: &mut Table) {

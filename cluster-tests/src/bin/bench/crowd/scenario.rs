@@ -1,4 +1,4 @@
-//! Prepares and runs one crowd: the content, the nodes that ask for it, and the faults.
+//! Prepares and runs one crowd: the content, the machines that ask for it, and the faults.
 
 use std::{
     io,
@@ -23,7 +23,7 @@ use crate::{
 const LAYER_SHARES: [u64; 12] = [7_168, 4, 12_288, 512, 16, 4_096, 2_048, 64, 5_120, 1_024, 300, 128];
 /// The pause between limiting the links and the first request. A blob's BLAKE3 root is also recorded in this time.
 const SETTLE: Duration = Duration::from_secs(1);
-/// The time by which a slow node asks before the others, so that they queue behind it.
+/// The time by which a slow or lying machine asks before the others, so that they queue behind it.
 const HEAD_START: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,10 +37,11 @@ pub enum Scenario {
     SlowOwner,
     KillAskers,
     KillFetcher,
+    AgentFaults,
 }
 
 impl Scenario {
-    const fn title(self) -> &'static str {
+    pub const fn title(self) -> &'static str {
         match self {
             Self::Cold => "cold blob",
             Self::OwnersOnly => "blob on its owners only",
@@ -51,11 +52,12 @@ impl Scenario {
             Self::SlowOwner => "slow first owner",
             Self::KillAskers => "a tenth killed at random",
             Self::KillFetcher => "a tenth killed with the fetching node",
+            Self::AgentFaults => "a tenth killed, one slow, one lying",
         }
     }
 }
 
-/// The content of one run, and the part that each node plays in it.
+/// The content of one run, and the part that each machine plays in it.
 pub struct Plan {
     pub scenario: Scenario,
     /// Determines the content and the random choices. The owners also depend on the nodes' random ids.
@@ -64,15 +66,17 @@ pub struct Plan {
     /// The blob's owners. Empty for an image, whose layers have different owners.
     pub owners: Vec<usize>,
     pub askers: Vec<usize>,
-    /// The node whose link has a tenth of the rate.
+    /// The machine whose link has a tenth of the rate.
     pub slow: Option<usize>,
-    /// The nodes that are killed in mid-blob.
+    /// The agent that sends wrong bytes.
+    pub liar: Option<usize>,
+    /// The machines that are killed in mid-blob.
     pub victims: Vec<usize>,
 }
 
 /// The results of one run.
 pub struct Outcome {
-    /// The seconds that each asker's pull took, without the slow and the killed nodes.
+    /// The seconds that each asker's pull took, without the slow, lying and killed machines.
     pub pulls: Vec<(usize, io::Result<f64>)>,
     /// The use of the machine's processor during the pulls.
     pub cpu: CpuUse,
@@ -98,70 +102,79 @@ pub fn measure(fleet: &mut Fleet, askers: usize, scenarios: &[Scenario], table: 
 }
 
 impl Plan {
-    fn prepare(fleet: &Fleet, scenario: Scenario, count: usize) -> Self {
+    /// Publishes fresh content, and picks `count` askers among the agents, or among the nodes if there are no agents.
+    pub fn prepare(fleet: &Fleet, scenario: Scenario, count: usize) -> Self {
         let seed = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
         let mut rng = Rng::new(seed);
         let (pull, owners) = publish(fleet, scenario, seed);
-        let mut askers: Vec<_> = fleet.nodes().filter(|node| !owners.contains(node)).collect();
+        let candidates = if fleet.agents().is_empty() { fleet.nodes() } else { fleet.agents() };
+        let mut askers: Vec<_> = candidates.filter(|machine| !owners.contains(machine)).collect();
         askers.sort_by_cached_key(|_| rng.draw());
         askers.truncate(count);
         if matches!(scenario, Scenario::OwnersOnly | Scenario::SlowOwner) {
             fill_owners(fleet, &pull, &owners);
         }
+        let tenth = ((count + 5) / 10).max(1);
         let slow = match scenario {
             Scenario::SlowAsker => {
                 let leader = fleet.cluster.leader(0);
                 askers.iter().copied().find(|node| *node != leader)
             }
             Scenario::SlowOwner => Some(owners[0]),
+            Scenario::AgentFaults => Some(askers[tenth]),
             _ => None,
         };
-        let tenth = ((count + 5) / 10).max(1);
+        let liar = (scenario == Scenario::AgentFaults).then(|| askers[tenth + 1]);
         let victims = match scenario {
-            Scenario::KillAskers => askers[..tenth].to_vec(),
+            Scenario::KillAskers | Scenario::AgentFaults => askers[..tenth].to_vec(),
             // The first owner is the node that fetches a cold blob from the upstream.
             Scenario::KillFetcher => [&owners[..1], &askers[..tenth - 1]].concat(),
             _ => Vec::new(),
         };
-        Self { scenario, seed, pull, owners, askers, slow, victims }
+        Self { scenario, seed, pull, owners, askers, slow, liar, victims }
+    }
+
+    fn is_slow_or_lying(&self, machine: usize) -> bool {
+        [self.slow, self.liar].contains(&Some(machine))
     }
 
     /// Returns how long after the start the asker at `position` begins to pull.
     fn delay(&self, fleet: &Fleet, position: usize) -> Duration {
         match self.scenario {
-            Scenario::Image => fleet.scale.arrival.mul_f64(position as f64 / (self.askers.len() - 1) as f64),
-            Scenario::SlowAsker if self.slow != Some(self.askers[position]) => HEAD_START,
+            Scenario::Image => fleet.scale.arrival.mul_f64(position as f64 / (self.askers.len() - 1).max(1) as f64),
+            Scenario::SlowAsker | Scenario::AgentFaults if !self.is_slow_or_lying(self.askers[position]) => HEAD_START,
             _ => Duration::ZERO,
         }
     }
 
-    fn run(&self, fleet: &mut Fleet) -> Outcome {
-        let survivors: Vec<_> = fleet.nodes().filter(|node| !self.victims.contains(node)).collect();
+    pub fn run(&self, fleet: &mut Fleet) -> Outcome {
+        let survivors: Vec<_> = fleet.machines().filter(|machine| !self.victims.contains(machine)).collect();
         sync_disks();
         fleet.limit_links(self.slow);
         let before = Counters::read(fleet, &survivors);
         let start = Instant::now() + SETTLE;
         let (pulls, cpu) = std::thread::scope(|scope| {
             let mut clients = Vec::new();
-            for (position, node) in self.askers.iter().copied().enumerate() {
-                let (client, arrival) = (fleet.cluster.client(node), start + self.delay(fleet, position));
+            for (position, machine) in self.askers.iter().copied().enumerate() {
+                let (client, arrival) = (fleet.client(machine), start + self.delay(fleet, position));
                 let thread = scope.spawn(move || {
                     sleep_until(arrival);
                     self.pull.run(&client)
                 });
-                if survivors.contains(&node) && self.slow != Some(node) {
-                    clients.push((node, thread));
+                if survivors.contains(&machine) && !self.is_slow_or_lying(machine) {
+                    clients.push((machine, thread));
                 }
             }
             sleep_until(start);
             let ticks = CpuTicks::now();
             if !self.victims.is_empty() {
                 sleep(Duration::from_secs_f64(fleet.crowd.link_seconds(self.pull.bytes()) / 2.0));
-                self.victims.iter().for_each(|node| fleet.cluster.kill(*node));
+                self.victims.iter().for_each(|machine| fleet.kill(*machine));
             }
-            let pulls = clients.into_iter().map(|(node, thread)| (node, thread.join().expect("a pull does not panic")));
+            let pulls =
+                clients.into_iter().map(|(machine, thread)| (machine, thread.join().expect("a pull does not panic")));
             let measured = (pulls.collect(), ticks.use_since());
-            // The slow node's pull and the owners' copies may still be running. They finish at full speed.
+            // The slow machine's pull and the owners' copies may still be running. They finish at full speed.
             fleet.free_links();
             measured
         });
@@ -171,7 +184,7 @@ impl Plan {
 }
 
 /// Puts fresh content on the upstream. Returns its pull, and its owners if it is a single blob.
-fn publish(fleet: &Fleet, scenario: Scenario, seed: u64) -> (Pull, Vec<usize>) {
+pub fn publish(fleet: &Fleet, scenario: Scenario, seed: u64) -> (Pull, Vec<usize>) {
     let (prefix, _) = if scenario == Scenario::AddedHost { ADDED } else { BUILT_IN };
     let name = format!("bench/app-{seed}");
     let repository = format!("{prefix}/{name}");
