@@ -1,5 +1,6 @@
 //! Flotilla's own operations, which AWS does not have. They use the same JSON protocol as ECR.
 
+mod agents;
 mod audit;
 mod backup;
 mod blocks;
@@ -33,6 +34,7 @@ mod traffic;
 mod upgrade;
 mod warming;
 
+pub use agents::*;
 pub use audit::*;
 pub use backup::*;
 pub use blocks::*;

@@ -1,6 +1,7 @@
 //! Commands that inspect and operate the cluster: status, nodes, join tokens, certificates, scrubs, upgrades and the
 //! audit log.
 
+mod agents;
 pub(crate) mod audit;
 pub(crate) mod authority;
 pub(crate) mod doctor;

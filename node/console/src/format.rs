@@ -11,6 +11,11 @@ pub(crate) fn number(number: u64) -> String {
     if number < 1_000 { number.to_string() } else { format!("{},{:03}", self::number(number / 1_000), number % 1_000) }
 }
 
+/// Formats thousandths as a percentage.
+pub(crate) fn percent(permille: u64) -> String {
+    format!("{}%", permille as f64 / 10.0)
+}
+
 /// Formats a number with its noun, which must form its plural with `s` or `ies`.
 pub(crate) fn count(count: u64, noun: &str) -> String {
     match (count, noun.strip_suffix('y').filter(|stem| !stem.ends_with('a'))) {

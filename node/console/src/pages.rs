@@ -1,5 +1,6 @@
 //! The pages, one module for each subject. `routes.rs` has their paths.
 
+mod agents;
 pub(crate) mod audit;
 pub(crate) mod blocks;
 pub(crate) mod cache_rules;

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
+use super::{AgentsStatus, ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
 use crate::{operation::operation, shape::shapes};
 
 operation!(
@@ -44,6 +44,8 @@ shapes! {
         scanning: ScanningStatus,
         + /// Absent if the node runs a release that does not encrypt.
         encryption: EncryptionStatus,
+        + /// Absent if the node runs a release that has no agents.
+        agents: AgentsStatus,
         /// Warnings for the operator, one sentence each.
         warnings: Vec<String>,
         /// The repositories with the most content, largest first; empty unless `largest` was set.

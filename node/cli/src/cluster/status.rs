@@ -11,7 +11,7 @@ use flotilla_aws::flotilla::{
 use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
-    cluster::{node::nodes_table, scrub},
+    cluster::{agents, node::nodes_table, scrub},
     error::CliError,
     output::{age, duration, facts, plain, table, yes_no},
     session::{Report, Session},
@@ -126,7 +126,7 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         node.map_or_else(|| id.to_owned(), |node| node.node_name.clone())
     };
     let is_cluster = status.nodes.len() > 1;
-    let mut text = facts([
+    let lines = [
         ("node", Some(format!("{} ({})", status.node_name, status.node_id))),
         ("version", Some(status.version.clone())),
         ("endpoint", Some(status.endpoint.clone())),
@@ -176,7 +176,8 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ("largest", sizes(&status.largest_repositories)),
         ("by rule", sizes(&status.largest_rules)),
         ("fills", Some(fills(status, is_cluster))),
-    ]);
+    ];
+    let mut text = facts(lines.into_iter().chain(agents::facts(status.agents.as_ref())));
     if is_cluster {
         text.push('\n');
         text += &nodes_table(&status.nodes, session.now);

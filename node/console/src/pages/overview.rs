@@ -2,8 +2,8 @@
 
 use flotilla_base::Timestamp;
 
-use super::{cache_rules, prelude::*};
-use crate::chart::Chart;
+use super::{agents, cache_rules, prelude::*};
+use crate::{chart::Chart, format::percent};
 
 /// The times that the charts can show: the value in the URL, the label, a bar's seconds, and the number of bars.
 const RANGES: [(&str, &str, u64, u64); 4] = [
@@ -32,6 +32,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     } else {
         page.parts.extend(traffic(cx).await?);
     }
+    page.parts.extend(status.agents.as_ref().and_then(agents::summary));
     let rows = upstreams.iter().map(|upstream| {
         let left = upstream.rate_limit_remaining.map_or_else(|| muted("Not reported"), |left| text(number(left)));
         [text(&upstream.host), upstream_badge(upstream), left]
@@ -178,8 +179,4 @@ async fn traffic(cx: &Context<'_>) -> Result<Vec<Html>, ApiError> {
 /// Rounds down, so that only a cache without any miss shows 100%.
 fn permille(hits: u64, misses: u64) -> Option<u64> {
     hits.saturating_mul(1_000).checked_div(hits.saturating_add(misses))
-}
-
-fn percent(permille: u64) -> String {
-    format!("{}%", permille as f64 / 10.0)
 }

@@ -98,6 +98,7 @@ impl Handle for GetStatus {
             integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
             scanning: Some(scans::status_shape(scanning)),
             encryption: Some(EncryptionStatus { aes256: keys.aes256, keys: keys.keys, conversions }),
+            agents: None,
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
