@@ -48,6 +48,7 @@ pub enum MirrorCommand {
         flotilla mirror containerd --endpoint https://10.0.0.7:5000 --ca /etc/flotilla/ca.pem\n  \
         flotilla mirror containerd --endpoint http://a:5000 --endpoint http://b:5000 --write /etc/containerd/certs.d\n  \
         flotilla mirror containerd --endpoint https://a.example --fallback-region eu-west-1\n  \
+        flotilla mirror containerd --endpoint https://a.example --agent\n  \
         flotilla mirror containerd --registry docker.io --registry quay.io --fail-closed\n  \
         flotilla mirror containerd --ecr-hosts 123456789012.dkr.ecr.eu-west-1.amazonaws.com")]
     Containerd(MirrorOptions),
@@ -74,6 +75,10 @@ pub enum MirrorCommand {
 
 #[derive(Args, Clone, Debug, Default)]
 pub struct MirrorOptions {
+    /// Pull through this machine's `flotilla agent`, and from the nodes if it fails; default: http://127.0.0.1:5000.
+    /// docker needs the agent's --mirror-listen address; default: http://127.0.0.1:5001
+    #[arg(long, value_name = "URL")]
+    pub agent: Option<Option<Endpoint>>,
     /// Mirror only this registry; may be repeated. For podman and CRI-O you can write HOST=PREFIX, where PREFIX is the
     /// prefix of the cache rule to use
     #[arg(long, value_name = "HOST")]
@@ -121,7 +126,7 @@ pub(crate) async fn run(
         let removed = write::remove(engine, folder)?;
         return Ok(report(options, removed, Vec::new()));
     }
-    let mut mirror_config = config(mirror, options, environment)?;
+    let mut mirror_config = config(engine, mirror, options, environment)?;
     let ca_warning = check_ca(&mirror_config, options, environment)?;
     // Trust the `--ca` certificate for this command's own requests too. The option is meant for the container engine,
     // but this command connects to the same nodes to fetch rules and regions.
@@ -156,7 +161,7 @@ pub(crate) async fn run(
         let regions = mirror.fallback_region.join(", ");
         notes.push(format!("the current nodes of {regions} are listed: run this again when they change"));
     }
-    if mirror_config.authorization.is_some() && mirror_config.endpoints.iter().any(|endpoint| !endpoint.is_tls()) {
+    if mirror_config.authorization.is_some() && mirror_config.nodes().iter().any(|node| !node.is_tls()) {
         let text = "nodes refuse logins over http:// from other machines, unless http.allow_plaintext is set";
         notes.push(text.to_owned());
     }
@@ -175,6 +180,7 @@ pub(crate) async fn run(
 }
 
 fn config(
+    engine: Engine,
     mirror: &MirrorOptions,
     options: &ClientOptions,
     environment: &Environment,
@@ -189,11 +195,20 @@ fn config(
     if endpoints.is_empty() {
         endpoints.push(crate::settings::find_endpoint(None, environment)?);
     }
+    if let Some(given) = &mirror.agent {
+        let agent = given.clone().unwrap_or_else(|| engine.default_agent().parse().expect("a valid URL"));
+        if endpoints.contains(&agent) {
+            let text = format!("{agent} is both the agent and a node: give the nodes to fall back to with --endpoint");
+            return Err(CliError::Usage(text));
+        }
+        endpoints.insert(0, agent);
+    }
     let ecr_hosts = distinct(&mirror.ecr_hosts);
     ecr_hosts.iter().try_for_each(|name| plan::host(name).map(drop))?;
     let authorization = mirror.authorization_file.as_ref().map(|file| plan::authorization(&environment.path(file)));
     Ok(MirrorConfig {
         endpoints,
+        has_agent: mirror.agent.is_some(),
         registries: distinct(&mirror.registry),
         ecr_hosts,
         fail_closed: mirror.fail_closed,
@@ -256,7 +271,7 @@ async fn add_fallbacks(
     })
     .await?
     .nodes;
-    let on_this_machine = config.endpoints.iter().all(fallback::is_loopback);
+    let on_this_machine = config.nodes().iter().all(fallback::is_loopback);
     for region in regions {
         for endpoint in fallback::endpoints(&nodes, region, on_this_machine)? {
             if !config.endpoints.contains(&endpoint) {
@@ -267,7 +282,7 @@ async fn add_fallbacks(
     Ok(())
 }
 
-/// Runs `call` against each endpoint in turn, and returns the result from the first node that is reachable.
+/// Runs `call` against each node in turn, and returns the result from the first one that is reachable.
 async fn call_first_reachable<T>(
     config: &MirrorConfig,
     options: &ClientOptions,
@@ -275,7 +290,7 @@ async fn call_first_reachable<T>(
     call: impl AsyncFn(&Session) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     let mut unreachable = None;
-    for endpoint in &config.endpoints {
+    for endpoint in config.nodes() {
         let session = Session::with(Some(&endpoint.to_string()), options, environment)?;
         match call(&session).await {
             Err(error) if error.code() == 3 => unreachable = Some(error),

@@ -25,8 +25,10 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     // `--ecr-hosts` lists Amazon ECR host names whose images are stored on the Flotilla nodes instead of at AWS. So
     // configure these hosts to allow pushes, and never to fall back to AWS.
     let own = config.ecr_hosts.iter().map(|host| (host.as_str(), hosts(config, host, true, REGISTRY_CAPABILITIES)));
+    let nodes = config.nodes_behind_agent().map(|node| Ok((host(node.authority())?, node_hosts(config, node))));
     let files = mirrored
         .chain(own)
+        .chain(nodes.collect::<Result<Vec<_>, CliError>>()?)
         .map(|(folder, text)| File {
             name: format!("{folder}/{FILE}"),
             content: Content::Text(text),
@@ -70,7 +72,8 @@ pub(super) fn open_registries_warning(config: &MirrorConfig, folder: &Path) -> O
         return None;
     }
     // Recognizes a file that never lets pulls fall back to the upstream. This command writes such files for
-    // `--fail-closed` and `--ecr-hosts`. Only they have an unindented `capabilities` line, outside the `[host]` tables.
+    // `--fail-closed`, `--ecr-hosts` and the nodes' own names. Only they have an unindented `capabilities` line,
+    // outside the `[host]` tables.
     let is_closed =
         |text: String| text.starts_with(HEADER_COMMENT) && text.contains("\ncapabilities") && text.contains("\n[host");
     let folders = fs::read_dir(folder).ok()?.flatten().filter(|entry| entry.path().is_dir());
@@ -113,7 +116,22 @@ fn hosts(config: &MirrorConfig, folder: &str, closed: bool, capabilities: &str) 
     if hosts.is_empty() {
         text.push_str(EMPTY_HOSTS);
     }
+    text + &host_tables(config, hosts, capabilities)
+}
+
+/// Returns the file for images that name `node` itself. Pulls go to the agent first, and pushes go to the node.
+///
+/// The `server` gets no login: a robot's would be refused a push, and containerd would not try the user's own then.
+fn node_hosts(config: &MirrorConfig, node: &Endpoint) -> String {
+    let (server, settings) = (quoted(&node.to_string()), settings(config, node, REGISTRY_CAPABILITIES, ""));
+    let tables = host_tables(config, &config.endpoints, MIRROR_CAPABILITIES);
+    format!("{HEADER_COMMENT}server = {server}\n{settings}{tables}")
+}
+
+fn host_tables(config: &MirrorConfig, hosts: &[Endpoint], capabilities: &str) -> String {
+    let mut text = String::new();
     for endpoint in hosts {
+        let capabilities = if config.agent() == Some(endpoint) { MIRROR_CAPABILITIES } else { capabilities };
         let table = format!("host.{}", quoted(&endpoint.to_string()));
         text.push_str(&format!("\n[{table}]\n{}", settings(config, endpoint, capabilities, "  ")));
         text.push_str(&header(config, &format!("{table}.header"), "  "));
@@ -146,7 +164,10 @@ pub(super) fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::mirror_config, *};
+    use super::{
+        super::plan::tests::{config_with_agent, mirror_config},
+        *,
+    };
 
     fn text(config: &MirrorConfig) -> Vec<(String, String)> {
         let plan = plan(config).unwrap();
@@ -192,6 +213,45 @@ mod tests {
             "server = \"https://b:5000\"\ncapabilities = [\"pull\", \"resolve\", \"push\"]\n\
              \n[host.\"http://a:5000\"]\n  capabilities = [\"pull\", \"resolve\", \"push\"]\n"
         );
+    }
+
+    #[test]
+    fn the_agent_comes_first_for_every_name_and_gets_no_push() {
+        let files = text(&MirrorConfig {
+            ecr_hosts: vec!["1.example".into()],
+            fail_closed: true,
+            ..config_with_agent(&["https://a:5000", "https://b"])
+        });
+        let names: Vec<&str> = files.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["_default/hosts.toml", "1.example/hosts.toml", "a:5000/hosts.toml", "b/hosts.toml"]);
+        for ((_, text), server) in files.iter().zip(["b", "b", "a:5000", "b"]) {
+            let (top, tables) = after_mark(text).split_once("\n[host.").unwrap();
+            assert!(top.starts_with(&format!("server = \"https://{server}\"\n")), "{text}");
+            let agent = "\"http://127.0.0.1:5000\"]\n  capabilities = [\"pull\", \"resolve\"]\n";
+            assert!(tables.starts_with(agent), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_push_to_a_nodes_own_name_does_not_carry_the_login_for_pulls() {
+        let files = text(&MirrorConfig {
+            ca: Some("/ca.pem".into()),
+            authorization: Some(flotilla_base::Secret::from("Basic eA==".to_owned())),
+            ..config_with_agent(&["https://a:5000"])
+        });
+        let expected = toml::toml! {
+            server = "https://a:5000"
+            capabilities = ["pull", "resolve", "push"]
+            ca = "/ca.pem"
+            [host."http://127.0.0.1:5000"]
+            capabilities = ["pull", "resolve"]
+            header = { authorization = "Basic eA==" }
+            [host."https://a:5000"]
+            capabilities = ["pull", "resolve"]
+            ca = "/ca.pem"
+            header = { authorization = "Basic eA==" }
+        };
+        assert_eq!(toml::from_str::<toml::Table>(&files[1].1).unwrap(), expected);
     }
 
     #[test]

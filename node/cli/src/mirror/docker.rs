@@ -24,8 +24,12 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
          `systemctl reload docker`"
             .to_owned(),
     ];
+    if let Some(agent) = config.agent() {
+        let address = agent.authority();
+        notes.push(format!("start the agent with --mirror-listen {address}; docker uses it for Docker Hub only"));
+    }
     if let Some(ca) = config.ca() {
-        let hosts: Vec<&str> = config.endpoints.iter().map(crate::Endpoint::authority).collect();
+        let hosts: Vec<&str> = config.nodes().iter().map(crate::Endpoint::authority).collect();
         notes.push(format!("docker reads {ca} as /etc/docker/certs.d/HOST/ca.crt: copy it for {}", hosts.join(", ")));
     }
     if config.authorization.is_some() {

@@ -14,6 +14,7 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     };
     registries.retain(|registry| !config.ecr_hosts.iter().any(|host| host == registry));
     registries.extend(config.ecr_hosts.iter().map(String::as_str));
+    registries.extend(config.nodes_behind_agent().map(crate::Endpoint::authority));
     let mut text = format!("{HEADER_COMMENT}mirrors:\n");
     for registry in registries {
         text.push_str(&format!("  {}:\n    endpoint:\n", quoted(registry)));
@@ -28,12 +29,16 @@ pub(super) fn plan(config: &MirrorConfig) -> Result<MirrorPlan, CliError> {
     if basic.is_some() || config.ca.is_some() {
         text.push_str("configs:\n");
         for endpoint in &config.endpoints {
+            let ca = config.ca().filter(|_| endpoint.is_tls() || config.agent() != Some(endpoint));
+            if basic.is_none() && ca.is_none() {
+                continue;
+            }
             text.push_str(&format!("  {}:\n", quoted(endpoint.authority())));
             if let Some(login) = basic {
                 let shown = if config.print_only { "<from the authorization file; --write puts it in>" } else { login };
                 text.push_str(&format!("    auth:\n      auth: {}\n", quoted(shown)));
             }
-            if let Some(ca) = config.ca() {
+            if let Some(ca) = ca {
                 text.push_str(&format!("    tls:\n      ca_file: {}\n", quoted(&ca)));
             }
         }
@@ -60,7 +65,10 @@ fn quoted(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::mirror_config, *};
+    use super::{
+        super::plan::tests::{config_with_agent, mirror_config},
+        *,
+    };
 
     #[test]
     fn every_registry_has_every_node_in_order() {
@@ -68,6 +76,19 @@ mod tests {
         assert_eq!(
             text.strip_prefix(HEADER_COMMENT).unwrap(),
             "mirrors:\n  \"*\":\n    endpoint:\n      - \"http://a:5000\"\n      - \"http://b:5000\"\n"
+        );
+    }
+
+    #[test]
+    fn the_agent_comes_first_also_for_a_nodes_own_name() {
+        let config = MirrorConfig { ca: Some("/ca.pem".into()), ..config_with_agent(&["https://a:5000"]) };
+        let endpoints = "    endpoint:\n      - \"http://127.0.0.1:5000\"\n      - \"https://a:5000\"\n";
+        assert_eq!(
+            plan(&config).unwrap().files[0].content.standalone().strip_prefix(HEADER_COMMENT).unwrap(),
+            format!(
+                "mirrors:\n  \"*\":\n{endpoints}  \"a:5000\":\n{endpoints}\
+                 configs:\n  \"a:5000\":\n    tls:\n      ca_file: \"/ca.pem\"\n"
+            )
         );
     }
 

@@ -22,6 +22,14 @@ pub(super) enum Engine {
 }
 
 impl Engine {
+    /// Returns the default of `--agent`. docker does not name the registry, so it needs the agent's mirror listener.
+    pub(super) const fn default_agent(self) -> &'static str {
+        match self {
+            Self::Docker => "http://127.0.0.1:5001",
+            _ => "http://127.0.0.1:5000",
+        }
+    }
+
     /// Returns the container engine's default configuration folder. It is only shown to the user: files are written
     /// only to the folder given with `--write`.
     pub(super) const fn folder(self) -> &'static str {
@@ -36,8 +44,10 @@ impl Engine {
 
 /// The mirror configuration that the command's options request.
 pub(super) struct MirrorConfig {
-    /// The nodes, in the order in which the engine should try them. There is at least one.
+    /// The agent, if any, and then at least one node, in the order in which the engine should try them.
     pub(super) endpoints: Vec<Endpoint>,
+    /// Whether the first endpoint is this machine's agent.
+    pub(super) has_agent: bool,
     /// The values of `--registry`. If empty, all registries are mirrored.
     pub(super) registries: Vec<String>,
     /// Amazon ECR host names whose pulls should go to the nodes instead of to AWS.
@@ -51,6 +61,23 @@ pub(super) struct MirrorConfig {
 }
 
 impl MirrorConfig {
+    pub(super) fn agent(&self) -> Option<&Endpoint> {
+        self.endpoints.first().filter(|_| self.has_agent)
+    }
+
+    pub(super) fn nodes(&self) -> &[Endpoint] {
+        &self.endpoints[usize::from(self.has_agent)..]
+    }
+
+    /// Returns the nodes whose own image names, such as `NODE/team/app`, need an entry that leads to the agent.
+    pub(super) fn nodes_behind_agent(&self) -> impl Iterator<Item = &Endpoint> {
+        let has_entry = |node: &Endpoint| {
+            let mut named = self.registries.iter().chain(&self.ecr_hosts);
+            named.any(|registry| registry.split('=').next() == Some(node.authority()))
+        };
+        self.nodes().iter().filter(move |node| self.has_agent && !has_entry(node))
+    }
+
     /// Returns the `Authorization` value, or a placeholder if the files are printed, so that the secret never reaches
     /// the terminal.
     pub(super) fn authorization(&self) -> Option<&str> {
@@ -143,6 +170,7 @@ pub(super) mod tests {
     pub(crate) fn mirror_config(endpoints: &[&str]) -> MirrorConfig {
         MirrorConfig {
             endpoints: endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect(),
+            has_agent: false,
             registries: Vec::new(),
             ecr_hosts: Vec::new(),
             fail_closed: false,
@@ -150,6 +178,10 @@ pub(super) mod tests {
             authorization: None,
             print_only: false,
         }
+    }
+
+    pub(crate) fn config_with_agent(nodes: &[&str]) -> MirrorConfig {
+        MirrorConfig { has_agent: true, ..mirror_config(&[&["http://127.0.0.1:5000"], nodes].concat()) }
     }
 
     #[test]

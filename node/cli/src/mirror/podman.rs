@@ -85,7 +85,7 @@ pub(super) fn routes_from_rules(rules: &[CacheRuleOptions], config: &MirrorConfi
     if let Some(missing) = registries.iter().find(|registry| !served(registry)) {
         return Err(CliError::Usage(format!("no cache rule mirrors '{missing}': `flotilla rule set PREFIX --mirror`")));
     }
-    if routes.is_empty() && config.ecr_hosts.is_empty() {
+    if routes.is_empty() && config.ecr_hosts.is_empty() && !config.has_agent {
         return Err(CliError::Usage("no cache rule is a mirror: `flotilla rule set PREFIX --mirror`".into()));
     }
     routes.sort();
@@ -95,12 +95,17 @@ pub(super) fn routes_from_rules(rules: &[CacheRuleOptions], config: &MirrorConfi
 pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> MirrorPlan {
     let mut text = HEADER_COMMENT.to_owned();
     for route in routes.iter().filter(|route| !config.ecr_hosts.contains(&route.registry)) {
-        text.push_str(&registry(config, route, config.fail_closed));
+        text.push_str(&registry(&config.endpoints, route, config.fail_closed));
     }
     for host in &config.ecr_hosts {
         // For a host in `--ecr-hosts`, podman must never fall back to AWS (hence `true`). Only the nodes have that
         // host's images.
-        text.push_str(&registry(config, &Route { registry: host.clone(), prefix: String::new() }, true));
+        text.push_str(&registry(&config.endpoints, &Route { registry: host.clone(), prefix: String::new() }, true));
+    }
+    for node in config.nodes_behind_agent() {
+        // Pushes ignore mirrors, so they still go to the node.
+        let endpoints: Vec<_> = config.agent().into_iter().chain([node]).cloned().collect();
+        text.push_str(&registry(&endpoints, &Route { registry: registry_host(node), prefix: String::new() }, true));
     }
     let mut notes = Vec::new();
     if !config.ecr_hosts.is_empty() {
@@ -114,13 +119,16 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
         notes
             .push("--fail-closed covers the registries in this file only: others are still pulled directly".to_owned());
     }
-    let hosts: Vec<String> = config.endpoints.iter().map(registry_host).collect();
+    let hosts: Vec<String> = config.nodes().iter().map(registry_host).collect();
     if let Some(ca) = config.ca() {
         let to = "/etc/containers/certs.d/HOST/ca.crt";
         notes.push(format!("the certificate authority is read as {to}: copy {ca} there for {}", hosts.join(", ")));
     }
     if config.authorization.is_some() {
         notes.push(format!("a login is kept in auth.json: `podman login {}`", hosts.join(" ")));
+    }
+    if let Some(agent) = config.agent() {
+        notes.push(format!("images that need a login bypass the agent until `podman login {}`", registry_host(agent)));
     }
     if engine == Engine::Crio {
         notes.push("`systemctl reload crio` makes CRI-O read it".to_owned());
@@ -139,13 +147,13 @@ fn registry_host(endpoint: &crate::Endpoint) -> String {
     }
 }
 
-fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
+fn registry(endpoints: &[crate::Endpoint], route: &Route, closed: bool) -> String {
     // The container engine tries the mirrors first, and then the address in its `location` setting. That is normally
     // the upstream registry. With `closed`, the upstream must never be contacted, so the last node is written as the
     // `location` instead.
-    let (mirrors, last) = match config.endpoints.split_last() {
+    let (mirrors, last) = match endpoints.split_last() {
         Some((last, others)) if closed => (others, Some(last)),
-        _ => (config.endpoints.as_slice(), None),
+        _ => (endpoints, None),
     };
     let at = |endpoint: &crate::Endpoint| {
         let location = format!("{}/{}", registry_host(endpoint), route.prefix);
@@ -165,7 +173,10 @@ fn registry(config: &MirrorConfig, route: &Route, closed: bool) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::plan::tests::mirror_config, *};
+    use super::{
+        super::plan::tests::{config_with_agent, mirror_config},
+        *,
+    };
 
     fn rule(prefix: &str, host: &str, before: Option<&str>, mirror: bool) -> CacheRuleOptions {
         CacheRuleOptions {
@@ -219,6 +230,20 @@ mod tests {
         for bad in ["=x", "a b=x", "docker.io=UPPER", "docker.io=a\"b"] {
             assert!(parse_routes(&[bad.to_owned()]).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn the_agent_is_the_first_mirror_also_of_a_nodes_own_name() {
+        let config = MirrorConfig { fail_closed: true, ..config_with_agent(&["https://a:5000"]) };
+        let route = [Route { registry: "docker.io".into(), prefix: "docker-hub".into() }];
+        assert_eq!(
+            plan(&config, Engine::Podman, &route).files[0].content.standalone().strip_prefix(HEADER_COMMENT).unwrap(),
+            "\n[[registry]]\nprefix = \"docker.io\"\nlocation = \"a:5000/docker-hub\"\n\
+             [[registry.mirror]]\nlocation = \"127.0.0.1:5000/docker-hub\"\ninsecure = true\n\
+             \n[[registry]]\nprefix = \"a:5000\"\nlocation = \"a:5000\"\n\
+             [[registry.mirror]]\nlocation = \"127.0.0.1:5000\"\ninsecure = true\n"
+        );
+        assert!(routes_from_rules(&[], &config).unwrap().is_empty(), "a node's own name must not need a cache rule");
     }
 
     #[test]

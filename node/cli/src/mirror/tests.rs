@@ -77,5 +77,29 @@ async fn a_registry_that_is_named_twice_is_configured_once() {
         mirror(folder.path(), &format!("{engine} --endpoint https://a.example {flags} --write .")).await.unwrap();
         let text = fs::read_to_string(folder.path().join(file)).unwrap();
         assert_eq!(text.matches("\"1.example\"").count(), 1, "{text}");
+
+        let line = format!("{engine} --endpoint https://1.example --registry {registry} --agent --write .");
+        mirror(folder.path(), &line).await.unwrap();
+        let text = fs::read_to_string(folder.path().join(file)).unwrap();
+        assert_eq!(text.matches("\"1.example\":").count() + text.matches("prefix = ").count(), 1, "{text}");
     }
+}
+
+#[tokio::test]
+async fn the_agent_has_a_default_address_and_needs_a_node_to_fall_back_to() {
+    let folder = tempfile::tempdir().unwrap();
+    for (engine, file, agent) in [
+        ("docker --agent", docker::FILE, "127.0.0.1:5001"),
+        ("containerd --agent", "_default/hosts.toml", "127.0.0.1:5000"),
+        ("k3s --agent http://localhost:7000", k3s::FILE, "localhost:7000"),
+        ("crio --agent --registry docker.io=hub", podman::FILE, "127.0.0.1:5000"),
+    ] {
+        let line = format!("{engine} --endpoint https://a.example --write .");
+        assert_eq!(mirror(folder.path(), &line).await.unwrap(), "");
+        let text = fs::read_to_string(folder.path().join(file)).unwrap();
+        assert!(text.find(agent).unwrap() < text.find("a.example").unwrap(), "{text}");
+        mirror(folder.path(), &format!("{line} --remove")).await.unwrap();
+        assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0, "{engine}: --remove must leave no file");
+    }
+    assert!(mirror(folder.path(), "containerd --agent").await.unwrap_err().contains("--endpoint"));
 }

@@ -73,9 +73,11 @@ pub(super) fn targets(folders: &[PathBuf], host: &str) -> Result<(PathBuf, Vec<T
     let mut targets: Vec<Target> = tables.filter_map(|(url, table)| target(url, table.as_table(), &folder)).collect();
     // The `server` key normally names the upstream registry, which is not checked. With `--fail-closed` or
     // `--ecr-hosts`, `flotilla mirror` writes a Flotilla node there instead, so check that node too. A top-level
-    // `capabilities` key marks this case.
+    // `capabilities` key marks this case. A `server` that is also among the hosts is there for pushes.
     if let Some(url) = hosts.get("server").and_then(Value::as_str).filter(|_| hosts.contains_key("capabilities")) {
-        targets.extend(target(url, Some(&hosts), &folder));
+        let server = target(url, Some(&hosts), &folder);
+        let server = server.filter(|server| targets.iter().all(|host| host.endpoint != server.endpoint));
+        targets.extend(server);
     }
     if targets.is_empty() {
         return Err(format!("{} names no host", file.display()));
