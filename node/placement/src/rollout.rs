@@ -1,6 +1,7 @@
 //! Arranges the nodes of a rollout, so that each forwards the blob to the next. See `docs/protocols.md#rollouts`.
 //!
 //! A node receives from its *parent* and forwards to its *children*. The *source* is the node that they all asked.
+//! Agents form rollouts of their own in the same way, each under an id that stands in for a node's.
 
 use std::collections::BTreeMap;
 
@@ -23,8 +24,8 @@ const WAVE_MS: u64 = 500;
 /// The longest delay that a chain may add, as a multiple of one fill's time.
 const MAX_CHAIN_DELAY: u64 = 8;
 
-/// Maximum number of nodes that a rollout remembers. The earliest are forgotten first.
-const MAX_MEMBERS: usize = 2_048;
+/// Maximum number of nodes or agents that a rollout remembers. The lowest ranks are forgotten first.
+const MAX_MEMBERS: usize = 16_384;
 
 /// A node's place in a rollout. A node waits only for a node with a lower rank, so waiting cannot form a cycle.
 ///
@@ -109,6 +110,21 @@ impl Rollout {
         self.members.insert(rank, zone.to_owned());
     }
 
+    /// Returns the number of members, including the source.
+    pub fn size(&self) -> usize {
+        self.members.len()
+    }
+
+    pub fn rank_of(&self, node: NodeId) -> Option<Rank> {
+        self.members.keys().find(|rank| rank.node == node).copied()
+    }
+
+    /// Returns the members of the same zone that come before the member `rank`, in their order.
+    pub fn earlier_in_zone(&self, rank: Rank) -> impl Iterator<Item = NodeId> + '_ {
+        let own_zone = self.members.get(&rank);
+        self.members.range(..rank).filter(move |(_, zone)| Some(*zone) == own_zone).map(|(rank, _)| rank.node)
+    }
+
     /// Returns the nodes from which the member `rank` should try to get the blob, best first. The source is always
     /// usable, so the list is never empty.
     ///
@@ -121,9 +137,8 @@ impl Rollout {
         is_source_idle: bool,
         is_usable: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
-        let own_zone = self.members.get(&rank);
-        let near = self.members.range(..rank).filter(|(_, zone)| Some(*zone) == own_zone).map(|(rank, _)| rank.node);
-        let near: Vec<NodeId> = near.filter(|node| *node == self.source || is_usable(*node)).collect();
+        let near: Vec<NodeId> =
+            self.earlier_in_zone(rank).filter(|node| *node == self.source || is_usable(*node)).collect();
         if is_source_idle && near.first().is_none_or(|first| *first == self.source) {
             return vec![self.source];
         }

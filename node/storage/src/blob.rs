@@ -29,7 +29,8 @@ pub use eviction::{
 pub use integrity::{
     checksum::Checksum,
     damage::DamagedBlobs,
-    pieces::{BlobChunk, PieceMismatch, PieceVerifier},
+    pieces::{BlobChunk, PIECE_BYTES, PieceMismatch, PieceVerifier},
+    units::{Piece, UNIT_BYTES, UnitVerifier},
 };
 pub use read::reader::BlobReader;
 pub(crate) use space::StorageClass;

@@ -121,6 +121,14 @@ impl Reader {
         &self.digest
     }
 
+    /// Returns a new reader of this node's copy alone, or `None` if the bytes now come from elsewhere.
+    pub fn stored(&self) -> Option<BlobReader> {
+        match &self.source {
+            ReadSource::Store(reader) => Some(reader.reopen()),
+            _ => None,
+        }
+    }
+
     /// Returns a handle for awaiting the end of the blob's fill, or `None` if the blob was already complete.
     pub fn completion(&self) -> Option<FillCompletion> {
         let stage = self.follow.as_ref()?.fill().stage();

@@ -372,6 +372,11 @@ impl Transfer {
         self.core.cluster.wait_for_shutdown_guards().await;
     }
 
+    /// Returns whether this node is sending the blob to another node of a rollout.
+    pub fn is_forwarding(&self, digest: &Digest) -> bool {
+        self.core.cluster.children.has_any(digest)
+    }
+
     /// Returns the number of running fills.
     pub fn fills_in_flight(&self) -> u64 {
         self.core.fills.len() as u64

@@ -5,4 +5,5 @@ pub(super) mod checksum;
 pub(super) mod damage;
 pub(super) mod pieces;
 pub(super) mod quarantine;
+pub(super) mod units;
 pub(super) mod verify;

@@ -40,6 +40,8 @@ pub(super) struct OpenBlob {
     pub(super) tail: Tail,
     /// The piece hashes. They are set before the phase becomes `Complete`.
     pub(super) pieces: OnceLock<Vec<Hash>>,
+    /// The hashes of the pieces that have been written so far, while the blob is growing.
+    pub(super) written_pieces: Mutex<Vec<Hash>>,
     sums: Mutex<BlockSums>,
     /// Lets others wait until the blob's files are no longer being written. The channel closes when the writer and its
     /// background workers have all ended. `None` if the blob was already complete when it was opened.
@@ -84,6 +86,7 @@ impl OpenBlob {
             phase,
             tail,
             pieces,
+            written_pieces: Mutex::default(),
             sums: Mutex::default(),
             writer_released,
             pins,

@@ -18,7 +18,7 @@ use flotilla_base::ByteLen;
 
 /// Blobs are hashed and verified in pieces of this size. A piece is small enough to hold in memory, yet large enough
 /// that the hashes add only 1/32768 to a blob's size.
-pub(in crate::blob) const PIECE_BYTES: u64 = 1 << 20;
+pub const PIECE_BYTES: u64 = 1 << 20;
 
 pub(in crate::blob) type Hash = [u8; 32];
 
@@ -90,20 +90,6 @@ impl PieceHasher {
 
 /// Merges piece hashes into the BLAKE3 hash of the entire blob.
 pub(in crate::blob) fn root(hashes: &[Hash]) -> Hash {
-    fn subtree(hashes: &[Hash]) -> Hash {
-        match hashes {
-            [one] => *one,
-            _ => {
-                let (left, right) = split(hashes);
-                merge_subtrees_non_root(&subtree(left), &subtree(right), Mode::Hash)
-            }
-        }
-    }
-    // Split as BLAKE3 does. The size of the left part is the largest power of two below the total: 6 pieces become 4
-    // and 2, and 8 become 4 and 4.
-    fn split(hashes: &[Hash]) -> (&[Hash], &[Hash]) {
-        hashes.split_at(hashes.len().next_power_of_two() / 2)
-    }
     match hashes {
         [] => *blake3::hash(b"").as_bytes(),
         [one] => *one,
@@ -112,6 +98,23 @@ pub(in crate::blob) fn root(hashes: &[Hash]) -> Hash {
             *merge_subtrees_root(&subtree(left), &subtree(right), Mode::Hash).as_bytes()
         }
     }
+}
+
+/// Merges the hashes of adjacent subtrees of one size into the hash of their parent. `hashes` must not be empty.
+pub(super) fn subtree(hashes: &[Hash]) -> Hash {
+    match hashes {
+        [one] => *one,
+        _ => {
+            let (left, right) = split(hashes);
+            merge_subtrees_non_root(&subtree(left), &subtree(right), Mode::Hash)
+        }
+    }
+}
+
+/// Splits as BLAKE3 does. The size of the left part is the largest power of two below the total: 6 pieces become 4
+/// and 2, and 8 become 4 and 4.
+fn split(hashes: &[Hash]) -> (&[Hash], &[Hash]) {
+    hashes.split_at(hashes.len().next_power_of_two() / 2)
 }
 
 /// Parses the file of piece hashes of a partial blob (its journal), and returns the hashes written so far. Returns
@@ -147,9 +150,9 @@ pub(in crate::blob) fn matches(hashes: &[Hash], offset: u64, len: u64, piece: &[
 /// not hash them again.
 #[derive(Clone, Debug)]
 pub struct BlobChunk {
-    bytes: Bytes,
-    /// The hashes of all 1 MiB pieces of the blob. Set only if `bytes` comes from a piece that has matched its hash.
-    hashes: Option<Arc<[Hash]>>,
+    pub(super) bytes: Bytes,
+    /// The number of a piece, and the hashes from that piece on. Set only if `bytes` has matched one of them.
+    pub(super) hashes: Option<(usize, Arc<[Hash]>)>,
 }
 
 impl BlobChunk {
@@ -165,7 +168,8 @@ impl BlobChunk {
     /// Returns the verified hash of the piece that contains blob offset `offset`, or `None` if the caller has to
     /// compute it.
     pub(in crate::blob) fn hash_at(&self, offset: u64) -> Option<Hash> {
-        self.hashes.as_ref()?.get(usize::try_from(offset / PIECE_BYTES).ok()?).copied()
+        let (first, hashes) = self.hashes.as_ref()?;
+        hashes.get(usize::try_from(offset / PIECE_BYTES).ok()?.checked_sub(*first)?).copied()
     }
 }
 
@@ -252,8 +256,8 @@ impl PieceVerifier {
                 if self.hashes.get(at) != Some(&hash) {
                     return Err(PieceMismatch);
                 }
-                let hashes = &self.hashes;
-                out.extend(self.unverified.drain(..).map(|bytes| BlobChunk { bytes, hashes: Some(hashes.clone()) }));
+                let hashes = Some((0, self.hashes.clone()));
+                out.extend(self.unverified.drain(..).map(|bytes| BlobChunk { bytes, hashes: hashes.clone() }));
             }
         }
         Ok(())

@@ -122,6 +122,15 @@ impl BlobReader {
         self.blob().pieces.get().map(Vec::as_slice)
     }
 
+    /// Returns the hashes of the pieces that can be read now. A growing blob's last piece is therefore included only
+    /// once the digest has matched.
+    pub fn readable_pieces(&self) -> Vec<[u8; 32]> {
+        let readable = self.readable().0;
+        let count = if readable == self.blob().len { u64::MAX } else { readable / pieces::PIECE_BYTES };
+        let written = self.blob().written_pieces.lock();
+        self.pieces().unwrap_or(&written).iter().take(usize::try_from(count).unwrap_or(usize::MAX)).copied().collect()
+    }
+
     /// Returns the BLAKE3 hash of the entire blob, or `None` while the blob is partial.
     pub fn root(&self) -> Option<[u8; 32]> {
         self.pieces().map(pieces::root)

@@ -49,6 +49,7 @@ impl WriteGuard {
         }
         self.blob.sums().mark_hashed(self.inner.now_s());
         let _ = self.blob.pieces.set(hashes);
+        *self.blob.written_pieces.lock() = Vec::new();
         self.progress().files_released = true;
         self.inner.record_completed(&self.blob, self.is_repeat_request);
         self.blob.phase.send_replace(Phase::Complete);

@@ -112,6 +112,7 @@ impl DiskWorker {
     pub(in crate::blob) fn new(write_guard: Arc<WriteGuard>, offset: u64, hashes: Vec<Hash>) -> Self {
         let hasher = PieceHasher::new(offset, write_guard.blob.len);
         let synced_at_s = write_guard.inner.now_s();
+        write_guard.blob.written_pieces.lock().clone_from(&hashes);
         Self { write_guard, hasher, offset, hashes, synced: offset, synced_at_s }
     }
 
@@ -133,6 +134,7 @@ impl DiskWorker {
             if let Some(hash) = hash {
                 let at = HEADER_BYTES + self.hashes.len() * HASH_BYTES;
                 self.hashes.push(hash);
+                blob.written_pieces.lock().push(hash);
                 write_guard.journal.write_at(at as u64, &hash).map_err(io_error("write", &write_guard.paths.pieces))?;
             }
         }
@@ -332,6 +334,12 @@ impl PartialWriter {
     /// safe if `root` was computed from bytes that matched the digest.
     pub fn verify_by_root(&mut self, root: [u8; 32]) {
         self.root = Some(root);
+    }
+
+    /// Makes the writer skip the digest, because [`PartialWriter::verify_by_root`] will be called before the end.
+    /// Without that call the blob cannot be published.
+    pub fn expect_root(&mut self) {
+        self.root = Some([0; 32]);
     }
 
     /// Appends bytes. It waits only until they are queued for writing, and readers see them shortly afterwards. If the

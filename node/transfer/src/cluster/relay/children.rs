@@ -73,6 +73,11 @@ impl Children {
         self.lock().is_empty()
     }
 
+    /// Returns whether this node is forwarding the blob `digest`.
+    pub(crate) fn has_any(&self, digest: &Digest) -> bool {
+        self.lock().keys().any(|(blob, _)| blob == digest)
+    }
+
     /// Runs `change` on the rollout `key`, which `start` creates if necessary. `change` also gets the rollout's age in
     /// milliseconds. Changes of one rollout run one at a time.
     pub(super) fn with_rollout<T>(
