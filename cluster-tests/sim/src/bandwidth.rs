@@ -79,7 +79,7 @@ impl Bandwidth {
     }
 
     /// Reserves both links for `len` bytes from `earliest` on, and returns when the last byte has passed.
-    fn book(&self, from: NodeId, to: NodeId, len: u64, earliest: Instant) -> Instant {
+    pub(crate) fn book(&self, from: NodeId, to: NodeId, len: u64, earliest: Instant) -> Instant {
         let mut state = self.state();
         *state.sent.entry((from, to)).or_default() += len;
         let mut done = earliest;

@@ -5,12 +5,14 @@
 //! The links have no packet headers, losses or congestion control, and CPU time is free.
 
 mod disk;
+pub mod machines;
 mod upstream;
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use flotilla_base::{NodeId, store::InMemoryStore};
+use flotilla_fleet::{Fleet, FleetParts};
 use flotilla_peer::{Health, Peers, Router};
 use flotilla_placement::{ClusterMap, RingNode};
 use flotilla_runtime::{Blocking, Host, MemoryDisk, Publisher, TaskGate, Tasks};
@@ -54,6 +56,7 @@ pub struct Crowd {
 
 struct CrowdNode {
     transfer: Arc<Transfer>,
+    fleet: Arc<Fleet>,
     gate: TaskGate,
     tasks: Tasks,
     _publishers: (Publisher<View>, Publisher<Health>),
@@ -103,10 +106,13 @@ impl Crowd {
         let peers = Peers::new(self.network.port(node, tasks.clone()), view.clone());
         let fetch = Arc::new(UpstreamClient { node, blobs: self.blobs.clone(), bandwidth: self.bandwidth.clone() });
         let (router, records) = (Router::new(view.clone()), Arc::new(NoRecords));
+        let parts =
+            FleetParts { node, host: host.clone(), peers: peers.clone(), view: view.clone(), health: health.clone() };
+        let fleet = Fleet::new(parts, &mut registry);
         let parts = SimulatedParts { node, host, blobs, fetch, peers: peers.clone(), health, view, records };
         let transfer = Transfer::simulated(parts, &mut registry);
-        peers.serve(Arc::new(transfer.mount(router)));
-        CrowdNode { transfer, gate, tasks, _publishers: (view_publisher, health_publisher) }
+        peers.serve(Arc::new(fleet.mount(transfer.mount(router))));
+        CrowdNode { transfer, fleet, gate, tasks, _publishers: (view_publisher, health_publisher) }
     }
 
     fn node(&self, id: NodeId) -> &CrowdNode {

@@ -141,6 +141,7 @@ impl AppState {
     /// Updates the metrics that change independently of requests.
     pub(crate) fn refresh_metrics(&self) {
         self.services.pull.refresh_metrics();
+        self.services.agents.refresh_metrics();
         if let Some(ends_at) = self.admin.local.certificate_ends_at() {
             let ends_unix_seconds = i64::try_from(ends_at.0 / 1000).unwrap_or(i64::MAX);
             let labels = CertificateLabels { purpose: "peer" };

@@ -1,6 +1,7 @@
 //! The OCI distribution API. `route` parses a request into an `Endpoint`, authenticates the caller, maps the name to a
 //! repository, checks the permission and serves the content, in this order.
 
+mod agents;
 mod blobs;
 mod endpoint;
 mod error;
@@ -225,7 +226,10 @@ async fn serve_content(
             Ok(manifests::get(app, context, permit, target, reference, head, lookup).await?)
         }
         Endpoint::Blob { digest, .. } => {
-            let response = Box::pin(blobs::get(app, context, permit, target, digest, &head.headers)).await?;
+            let response = match agents::ask(&head.headers) {
+                Some(ask) => Box::pin(agents::get(app, context, permit, (target, digest), &head.headers, ask)).await?,
+                None => Box::pin(blobs::get(app, context, permit, target, digest, &head.headers)).await?,
+            };
             Ok(blobs::with_location(response, &head.uri))
         }
         Endpoint::BlobHead { digest, .. } => {

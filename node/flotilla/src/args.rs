@@ -19,7 +19,9 @@ use flotilla_scanner::sandbox;
 use flotilla_state::MAX_LEVEL;
 
 use crate::{
-    Config, ConfigError, StartError, config,
+    Config, ConfigError, StartError,
+    agent::{self, AgentArguments},
+    config,
     config::{reload::LIVE_KEYS, variables::config_file},
     dev, help,
     node::{NodeError, start_for_drill},
@@ -54,6 +56,11 @@ enum Command {
     Dev(DevArguments),
     /// Run a node from a configuration file
     Serve(ServeArguments),
+    /// Serve pulls on this machine, and exchange their blobs with the agents of other machines
+    ///
+    /// The agent is no member of the cluster and holds no keys. It passes each request to --endpoint, which may be
+    /// repeated, with the caller's own credentials.
+    Agent(AgentArguments),
     /// Create a cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),
@@ -153,6 +160,7 @@ pub fn main_with_max_level(max_level: u16) -> ExitCode {
     match command {
         Command::Dev(arguments) => node_exit(dev::run(&arguments, max_level)),
         Command::Serve(arguments) => node_exit(serve::run(&arguments, max_level)),
+        Command::Agent(arguments) => node_exit(agent::run(arguments, client)),
         Command::Cluster(ClusterCommand::Init { config, credentials }) => {
             node_exit(serve::init_cluster(config_file(config).as_deref(), credentials, max_level))
         }

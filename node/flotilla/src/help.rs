@@ -19,7 +19,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         "Manage content",
         &["rule", "secret", "template", "repository", "image", "cache", "lifecycle", "quota", "replication", "apply"],
     ),
-    ("Connect clients", &["mirror", "rewrite", "login-password", "credential-provider"]),
+    ("Connect clients", &["agent", "mirror", "rewrite", "login-password", "credential-provider"]),
     ("Control access", &["user", "role", "key", "policy"]),
     ("Inspect", &["status", "ready", "explain", "doctor", "peer", "scrub", "audit", "events"]),
     ("Recover", &["backup", "restore", "dr"]),

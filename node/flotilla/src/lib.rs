@@ -4,6 +4,7 @@
 //! [`main`] lives in this library so that tests can build their own binary, and so that the simulation can assemble the
 //! same node on a simulated host.
 
+mod agent;
 mod args;
 mod assemble;
 mod config;

@@ -193,13 +193,13 @@ pub fn run(
 /// After glibc has freed one block of this size, it keeps up to twice as much free memory per arena (see
 /// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code. The result exceeds the
 /// 16 MiB that another node may send ahead of one blob's reader.
-fn keep_freed_buffers() {
+pub(crate) fn keep_freed_buffers() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(10 << 20)));
 }
 
 /// Disables core dumps, which would contain secrets in plaintext. A size limit is not enough, because the kernel
 /// ignores it when dumps are piped to a program such as systemd's (see core(5)).
-fn forbid_dumps() {
+pub(crate) fn forbid_dumps() {
     if let Err(error) = rustix::process::set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         tracing::warn!(%error, "failed to disable core dumps, which would contain secrets");
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use crate::Fault;
 
 /// A protocol's number on the wire. Numbers are never reused. The high byte names the crate: 0x00 peer, 0x01 consensus,
-/// 0x02 transfer, 0x03 service, 0x04 jobs.
+/// 0x02 transfer, 0x03 service, 0x04 jobs, 0x05 fleet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Kind(pub u16);
 

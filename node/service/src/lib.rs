@@ -11,6 +11,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod access;
+mod agents;
 mod audit;
 mod batch;
 mod caller;
@@ -42,6 +43,7 @@ pub use access::{
     IssuedToken, RequestedContent, RequiredScope, Scope, SessionKeys, SignInError, SignInFailure, SignedIn,
     SimulatedDecision, Simulation, TooManyScopes,
 };
+pub use agents::Agents;
 pub use audit::{
     Audit, AuditConfig, AuditOutcome, AuditPage, AuditPosition, AuditQuery, AuditRecord, SearchAuditLog, subject_of,
 };
@@ -60,6 +62,7 @@ pub use error::ServiceError;
 pub use events::{EventPage, EventRuleOptions, EventRuleView, Events};
 pub use explain::{BlobState, Explain, ExplainRequest, ExplainedBlob, ExplainedStep, Explanation, Step, StepResult};
 pub use flotilla_consensus::DisasterRecoveryError;
+pub use flotilla_fleet::FleetOverview;
 pub use gates::{Decision, Gates, Objection, ObjectionKind};
 pub use iam::{
     policies::PolicyTexts,

@@ -320,16 +320,26 @@ impl Pull {
     /// `NoBlob` if there is neither a link nor a proof. An outdated local state never causes this error: the node first
     /// asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
-        let alias = self.admit(target, RequestedContent::Blob(digest)).await;
-        let alias = alias.inspect_err(|error| self.context.metrics.pulled(Kind::Blob, Err(error)))?;
+        let served = self.open_blob(permit, target, digest).await;
+        self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
+        served.inspect(|blob| self.counter.traffic.count_request(target, blob.freshness))
+    }
+
+    /// Like [`Pull::blob`], but counts no request.
+    pub(crate) async fn open_blob(
+        &self,
+        permit: Permit<'_>,
+        target: &Target,
+        digest: &Digest,
+    ) -> Result<ServedBlob, ServiceError> {
+        let alias = self.admit(target, RequestedContent::Blob(digest)).await?;
         let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
         let served = match &alias {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,
         };
         self.audit_denied_import(permit, target, served.as_ref().err());
-        self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
-        served.inspect(|blob| self.counter.traffic.count_request(target, blob.freshness))
+        served
     }
 
     /// Returns the length of a blob without fetching it.

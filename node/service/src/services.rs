@@ -4,15 +4,17 @@ use flotilla_peer::Router;
 use prometheus_client::registry::Registry;
 
 use crate::{
-    Access, AccessConfig, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleSessions, Events, Explain, Gates,
-    Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch, Principals, Pull,
-    PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanBlobs, ScanInputs, Scans,
-    Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer, servable::Servable,
+    Access, AccessConfig, Agents, Audit, AuditConfig, BackgroundWarmer, Configuration, ConsoleSessions, Events,
+    Explain, Gates, Images, Inspector, KeyUses, Keys, Lifecycle, LimitsConfig, Parts, PolicyTexts, Prefetch,
+    Principals, Pull, PullConfig, PullCounter, Push, Replications, Repositories, Rules, RulesConfig, ScanBlobs,
+    ScanInputs, Scans, Secrets, Sessions, Stacks, Templates, Warmer, limits::Limits, proposer::Proposer,
+    servable::Servable,
 };
 
 /// All services of one node, which the APIs and background jobs call. This type only wires them together.
 pub struct Services {
     pub access: Arc<Access>,
+    pub agents: Agents,
     pub principals: Principals,
     pub key_uses: Arc<KeyUses>,
     pub sessions: Sessions,
@@ -76,6 +78,7 @@ impl Services {
         let keys = Arc::new(Keys::new(parts, access.clone(), proposer.clone()));
         Arc::new(Self {
             gates,
+            agents: Agents::new(parts, pull.clone(), servable.clone(), registry),
             principals: Principals::new(parts, proposer.clone()),
             key_uses,
             sessions: Sessions::new(parts, access.clone(), issuers, proposer.clone()),
@@ -109,6 +112,6 @@ impl Services {
 
     /// Registers the handlers for requests from other nodes.
     pub fn mount(&self, router: Router) -> Router {
-        self.audit.mount(self.push.mount(self.pull.mount(router)))
+        self.audit.mount(self.push.mount(self.pull.mount(self.agents.mount(router))))
     }
 }

@@ -1,5 +1,7 @@
 //! Rollouts on links of limited rate. Time is simulated, so the durations do not depend on this machine.
 
+mod agents;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use cluster_sim::{

@@ -21,6 +21,8 @@ const LAYERS: &[(&str, u8, bool)] = &[
     ("flotilla-scanner", 4, false),
     ("flotilla-consensus", 5, false),
     ("flotilla-transfer", 5, false),
+    ("flotilla-fleet", 5, false),
+    ("flotilla-agent", 6, false),
     ("flotilla-service", 6, false),
     ("flotilla-admin", 7, false),
     ("flotilla-jobs", 8, false),
@@ -72,7 +74,8 @@ fn only_the_connector_opens_outgoing_connections() {
     for path in cluster_tests::process::files_below(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../node")) {
         let name = path.to_string_lossy().replace('\\', "/");
         let is_test = name.contains("/tests/") || name.ends_with("tests.rs") || name.contains("test_client");
-        if !name.ends_with(".rs") || is_test || name.contains("/node/cli/") {
+        // The client commands and the agent are no part of a node.
+        if !name.ends_with(".rs") || is_test || name.contains("/node/cli/") || name.contains("/node/agent/") {
             continue;
         }
         files += 1;

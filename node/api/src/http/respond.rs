@@ -1,11 +1,12 @@
 //! Validates a request, builds its [`RequestContext`], and adds the common headers to every response.
 
 use flotilla_base::RequestId;
+use flotilla_fleet::MIRROR_HEADER;
 use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, header};
 use hyper::body::Incoming;
 
 use super::{
-    Body, RequestContext, RequestHandler,
+    Body, ListenerKind, RequestContext, RequestHandler,
     ns::Ns,
     observe::{Observation, ObservedBody},
     proxy::forwarded::ClientInfo,
@@ -76,7 +77,11 @@ pub(super) async fn respond<A: RequestHandler>(
             return refuse("host", StatusCode::MISDIRECTED_REQUEST, text);
         }
     };
-    let listener_kind = settings.hosts.listener_kind(&host, peer.listener_kind);
+    let listener_kind = match settings.hosts.listener_kind(&host, peer.listener_kind) {
+        // Any client may ask for this, because a mirror serves less than the registry does.
+        ListenerKind::Registry if request.headers().contains_key(MIRROR_HEADER) => ListenerKind::Mirror,
+        kind => kind,
+    };
     let is_local = peer.local.ip().to_canonical().is_loopback() && sender.client.is_loopback();
     let public_url = settings.hosts.public_url(Some(&host), peer.local, sender.tls.unwrap_or(peer.tls), listener_kind);
     let context = RequestContext {

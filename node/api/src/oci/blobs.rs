@@ -4,7 +4,7 @@ use flotilla_oci::{
     range::{self, RangeRequest},
 };
 use flotilla_registry::cache_rule::Target;
-use flotilla_service::{Freshness, Lookup, Permit, ServiceError, Source};
+use flotilla_service::{Freshness, Lookup, Permit, ServedBlob, ServiceError, Source};
 use flotilla_transfer::Blob;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, Uri, header, response};
 
@@ -76,6 +76,19 @@ pub(super) async fn get(
         return Ok(reply::finish(response, Body::Empty));
     }
     let served = app.services.pull.blob(permit, target, digest).await?;
+    respond(app, context, target, digest, headers, served)
+}
+
+/// Answers with the blob, or with the ranges of it that `headers` name.
+pub(super) fn respond(
+    app: &AppState,
+    context: &RequestContext,
+    target: &Target,
+    digest: &Digest,
+    headers: &HeaderMap,
+    served: ServedBlob,
+) -> Result<Response<Body>, BlobFailure> {
+    let etag = ETag::new(digest);
     context.log.update(|fields| {
         fields.source = Some(served.source.as_str());
         fields.served_bytes = app.services.pull_counts.traffic.served_bytes(target);

@@ -10,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header, res
 use crate::http::Body;
 
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
-const CACHE_STATUS: HeaderName = HeaderName::from_static("x-flotilla-cache");
+pub(super) const CACHE_STATUS: HeaderName = HeaderName::from_static("x-flotilla-cache");
 /// Room for the headers of a manifest or blob, with those that every response gets.
 const USUAL_HEADERS: usize = 16;
 /// The length of a quoted SHA-512 digest.

@@ -81,6 +81,13 @@ impl DataKeys {
         Ok(key)
     }
 
+    /// Returns whether the repository has a key, or the blob is encrypted for other repositories' keys.
+    pub(crate) fn is_encrypted(&self, name: &Name, digest: &Digest) -> Result<bool, ServiceError> {
+        let view = self.view.load();
+        Ok(view.documents.uses_encryption()
+            && (self.key_of(&view, name)?.is_some() || matches!(view.protection(digest)?, Protection::Keys(_))))
+    }
+
     /// Checks that the repository's key, if it has one, allows pulls and pushes.
     ///
     /// # Errors

@@ -1,0 +1,150 @@
+//! Decides when a fill gives up its source. Nothing that a parent says about itself can keep its child waiting.
+//!
+//! A low rate alone does not show whether the upstream, an earlier agent, the parent or this machine is the limit. The
+//! fill therefore compares with its *alternative*, which is normally the parent's parent. If that one pulls ahead, a
+//! short download from it decides.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use flotilla_fleet::{Parent, SkipReason};
+use flotilla_runtime::ByteStream;
+use futures_util::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::{
+    Stop,
+    parents::{CONNECT_TIMEOUT, NoReply, Parents, Source},
+};
+use crate::{ParentReply, Purpose};
+
+const PERIOD: Duration = Duration::from_secs(1);
+/// The alternative must be at least this far ahead to be tested.
+const MIN_LEAD_BYTES: u64 = 256 << 10;
+/// At this rate of all fills together, in bytes per second, no parent is tested. This machine's processor may be the
+/// limit, and a test costs less of it than a fill.
+const FAST_ENOUGH: f64 = 100e6;
+const TEST_TIME: Duration = Duration::from_millis(400);
+/// A test must be this many times as fast as all of the agent's fills together.
+const MIN_SPEEDUP: f64 = 2.5;
+/// The pause after a test that found nothing. It doubles each time, because a test slows other agents down.
+const FIRST_TEST_PAUSE: Duration = Duration::from_secs(4);
+/// How long a parent that arrived later may need to reach this agent's offset. It outlasts a rollout's first wave.
+const CATCH_UP_TIME: Duration = Duration::from_secs(6);
+/// How long any source may send nothing of a piece that the nodes have, and how much longer for each agent of the
+/// rollout. This frees a fill whose parent and alternative both stall.
+const MAX_SILENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+
+/// Watches `source`, and returns once it should be left. Cancel safe.
+pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
+    if matches!(source, Source::NodesMeanwhile) && can_reach_any(parents).await {
+        parents.note_connected();
+        return Stop::Rejoin;
+    }
+    let (agent, fill, began) = (parents.agent, parents.fill, Instant::now());
+    let (mut last_byte, mut next_test, mut test_pause) = (began, began, FIRST_TEST_PAUSE);
+    // How far the alternative was ahead at the last look.
+    let mut last_lead = None;
+    loop {
+        let (since, offset, received) = (Instant::now(), fill.offset(), agent.metrics.received());
+        sleep(PERIOD).await;
+        let (gained, is_held_up) = (fill.offset() - offset, fill.is_held_up.load(Ordering::Relaxed));
+        let rate = (agent.metrics.received() - received) as f64 / since.elapsed().as_secs_f64();
+        if gained > 0 || is_held_up || fill.hashes.covered() <= offset {
+            last_byte = Instant::now();
+        }
+        let members = source.parent().and(parents.place.as_ref()).map_or(0, |place| place.members);
+        if last_byte.elapsed() > MAX_SILENCE.0 + MAX_SILENCE.1 * members {
+            return Stop::Skip(SkipReason::Gone);
+        }
+        let Some(parent) = source.parent().filter(|_| !is_held_up) else { continue };
+        if agent.avoided.get(&parent.id).is_some() {
+            return Stop::Skip(SkipReason::Gone);
+        }
+        if gained == 0 {
+            match parents.call(parent, Purpose::Status, CONNECT_TIMEOUT).await {
+                _ if fill.offset() > offset => continue,
+                Ok((ParentReply::Has(has), _)) if has <= offset && began.elapsed() < CATCH_UP_TIME => continue,
+                Ok((ParentReply::Has(_), _)) => {}
+                Ok(_) | Err(NoReply::Gone) => return Stop::Skip(SkipReason::Gone),
+                Err(NoReply::Unreachable | NoReply::Silent) => return Stop::Skip(SkipReason::Slow),
+            }
+        }
+        if rate >= FAST_ENOUGH || Instant::now() < next_test {
+            last_lead = None;
+            continue;
+        }
+        let Some(has) = alternative_has(parents, parent).await else { continue };
+        let lead = has.saturating_sub(fill.offset());
+        // An agent that merely arrived earlier keeps its lead, but does not extend it.
+        let is_pulling_ahead = last_lead.replace(lead).is_some_and(|last| has == fill.len.0 || lead >= last + gained);
+        if is_pulling_ahead && lead >= MIN_LEAD_BYTES.max(2 * gained).min(fill.len.0 - offset) {
+            // The test needs a ticket that has not expired. With another rank, the agent needs another parent too.
+            let rank = fill.rank();
+            parents.renew_place().await;
+            if fill.rank() != rank {
+                return Stop::Rejoin;
+            }
+            if test_alternative(parents, parent, lead).await.is_some_and(|tested| tested > rate * MIN_SPEEDUP) {
+                return Stop::Skip(SkipReason::Slow);
+            }
+            (next_test, test_pause) = (Instant::now() + test_pause, test_pause.saturating_mul(2).min(PERIOD * 3600));
+        }
+    }
+}
+
+/// Returns whether any possible parent's machine answers, and records it if none does.
+async fn can_reach_any(parents: &Parents<'_>) -> bool {
+    let mut attempts: FuturesUnordered<_> =
+        parents.candidates().map(|parent| parents.agent.network.connect(parent)).collect();
+    let is_reached = timeout(2 * CONNECT_TIMEOUT, attempts.next()).await.is_ok();
+    if !is_reached && !parents.agent.is_cut_off.swap(true, Ordering::Relaxed) {
+        tracing::warn!(
+            "other agents cannot be reached, so blobs come from the nodes; check the firewall for their port"
+        );
+    }
+    is_reached
+}
+
+enum Alternative {
+    Agent(Box<Parent>),
+    Nodes,
+}
+
+fn alternative(parents: &Parents<'_>, current: &Parent) -> Option<Alternative> {
+    let next = parents.candidates().skip_while(|parent| parent.id != current.id).nth(1);
+    let is_near_nodes = parents.place.as_ref()?.is_near_nodes;
+    let other = || parents.candidates().find(|parent| parent.id != current.id);
+    match next {
+        None if is_near_nodes => Some(Alternative::Nodes),
+        _ => next.or_else(other).map(|parent| Alternative::Agent(Box::new(parent.clone()))),
+    }
+}
+
+/// Returns how many bytes the alternative has.
+async fn alternative_has(parents: &Parents<'_>, current: &Parent) -> Option<u64> {
+    match alternative(parents, current)? {
+        Alternative::Agent(other) => match parents.call(&other, Purpose::Status, CONNECT_TIMEOUT).await {
+            Ok((ParentReply::Has(has), _)) => Some(has.min(parents.fill.len.0)),
+            _ => None,
+        },
+        Alternative::Nodes => {
+            parents.fill.hashes.refresh();
+            Some(parents.fill.hashes.covered())
+        }
+    }
+}
+
+/// Downloads at most `lead` bytes from the alternative for a moment, and returns their rate in bytes per second.
+async fn test_alternative(parents: &Parents<'_>, current: &Parent, lead: u64) -> Option<f64> {
+    let mut units: ByteStream = match alternative(parents, current)? {
+        Alternative::Agent(other) => parents.call(&other, Purpose::Test, CONNECT_TIMEOUT).await.ok()?.1,
+        Alternative::Nodes => parents.feed(false).await.ok()?,
+    };
+    let (began, mut bytes) = (Instant::now(), 0);
+    while bytes < lead
+        && let Ok(Some(Ok(chunk))) = timeout_at(began + TEST_TIME, units.chunk()).await
+    {
+        bytes += chunk.len() as u64;
+    }
+    Some(bytes as f64 / began.elapsed().as_secs_f64().max(0.001))
+}

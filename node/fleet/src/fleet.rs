@@ -1,0 +1,213 @@
+//! Answers agents' asks. Hashes and bytes come from this node's copy of the blob, and places from the blob's tracker.
+
+mod protocol;
+
+use std::{io, net::IpAddr, sync::Arc, time::Duration};
+
+use flotilla_base::{ByteLen, ByteRange, NodeId};
+use flotilla_oci::Digest;
+use flotilla_peer::{Health, Peers};
+use flotilla_placement::{MAX_OWNERS, RingKey};
+use flotilla_runtime::{ByteStream, Flight, Host, Published, SingleFlight, StreamError};
+use flotilla_state::View;
+use flotilla_storage::{BlobReader, PIECE_BYTES, Piece, UNIT_BYTES};
+use futures_util::{future::join_all, stream};
+use parking_lot::Mutex;
+use prometheus_client::{metrics::counter::Counter, registry::Registry};
+use tokio::time::timeout;
+
+use self::protocol::{AvoidMachine, CountAgent, PlaceAgent, TakeCensus};
+use crate::{
+    Answer, Ask, Contact, FleetOverview, Key, Place, Received,
+    census::{Census, Report},
+    messages::MAX_HASHES,
+    tracker::{Machine, PlaceRequest, Tracker},
+    unit_stream,
+    units::stream_len,
+};
+
+/// A blob up to this size is sent as to any client. A place and a handshake would cost a good part of that.
+const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
+/// How long an ask for hashes waits for the next piece, before it is answered without one.
+const HASH_WAIT: Duration = Duration::from_secs(10);
+
+/// The dependencies of a [`Fleet`].
+pub struct FleetParts {
+    pub node: NodeId,
+    pub host: Host,
+    pub peers: Peers,
+    pub view: Published<View>,
+    pub health: Published<Health>,
+}
+
+/// A blob that the agent's caller has just been allowed to read.
+pub struct AllowedBlob {
+    pub reader: BlobReader,
+    pub repository: String,
+    /// Whether the caller may get the blob's bytes from any source, and not only from the repository's origin.
+    pub is_proven: bool,
+    pub is_encrypted: bool,
+    pub client: IpAddr,
+    /// Returns whether this node is sending the blob to another node. It is kept for as long as the reply reads the
+    /// blob.
+    pub is_forwarding: Box<dyn Fn() -> bool + Send>,
+}
+
+pub enum Reply {
+    Answer(Answer),
+    /// The blob's [`unit_stream`].
+    Feed {
+        len: u64,
+        body: ByteStream,
+    },
+    /// The node declines to send the blob, or the ask needs no answer.
+    Empty,
+    /// The node sends the blob as to any client.
+    Plain,
+}
+
+/// One node's share of the work for all agents.
+pub struct Fleet {
+    parts: FleetParts,
+    tracker: Mutex<Tracker>,
+    census: Census,
+    /// The blobs that this node is sending to an agent.
+    feeds: SingleFlight<Digest, ()>,
+    fed_bytes: Counter,
+}
+
+impl Fleet {
+    pub fn new(parts: FleetParts, registry: &mut Registry) -> Arc<Self> {
+        let (census, fed_bytes) = (Census::new(registry), Counter::default());
+        registry.register("flotilla_agent_feed_bytes", "Bytes sent to agents for their rollouts", fed_bytes.clone());
+        Arc::new(Self { parts, tracker: Mutex::default(), census, feeds: SingleFlight::default(), fed_bytes })
+    }
+
+    /// Answers an ask about `blob`. Cancel safe.
+    pub async fn serve(&self, ask: Ask, blob: AllowedBlob) -> Reply {
+        let len = blob.reader.len();
+        let (from, placing) = match ask {
+            _ if len <= MAX_UNSHARED => return Reply::Plain,
+            Ask::Open { cache, .. } if len > cache => return Reply::Plain,
+            Ask::Open { contact, .. } => (Some(0), contact.map(|contact| (contact, false, Vec::new()))),
+            Ask::Place { contact, keeps_rank, skipped } => (None, Some((contact, keeps_rank, skipped))),
+            Ask::Hashes { from } => {
+                let end = Piece::containing((from as u64).saturating_mul(PIECE_BYTES).min(len.0 - 1), len).range.end;
+                // After an error, the agent's next ask opens the blob again.
+                let _ = timeout(HASH_WAIT, blob.reader.reopen().range(ByteRange { start: end - 1, end }).chunk()).await;
+                (Some(from), None)
+            }
+            Ask::Feed { from, insists } => return self.feed(blob, from, insists),
+            Ask::Done { .. } => return Reply::Empty,
+        };
+        let AllowedBlob { reader, repository, is_proven, is_encrypted, client, .. } = blob;
+        let unproven_for = (!is_proven).then(|| repository.clone());
+        let mut place = None;
+        if let Some((contact, keeps_rank, skipped)) = placing {
+            let digest = *reader.digest();
+            let request = PlaceRequest { digest, len, repository, is_proven, client, contact, keeps_rank, skipped };
+            place = Some(self.place(&request).await);
+        }
+        let all = from.map(|_| reader.readable_pieces()).unwrap_or_default();
+        let (earlier, later) = all.split_at(from.unwrap_or_default().min(all.len()));
+        let hashes = later.iter().take(MAX_HASHES).copied().map(Key).collect();
+        Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place })
+    }
+
+    /// Sends the blob, if this node's link is free for it. A node that sent it twice would halve the rate of a whole
+    /// chain, so the agent had better try another node.
+    fn feed(&self, blob: AllowedBlob, from: u64, insists: bool) -> Reply {
+        let AllowedBlob { reader, is_forwarding, .. } = blob;
+        let (len, flight) = (reader.len(), self.feeds.claim(*reader.digest()));
+        let is_taken = matches!(flight, Flight::Follow(_)) || is_forwarding();
+        if (is_taken && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
+            return Reply::Empty;
+        }
+        let mut units = unit_stream(move || reader.reopen(), from, Arc::new(|_| None), self.parts.host.blocking);
+        let fed_bytes = self.fed_bytes.clone();
+        let body = stream::poll_fn(move |cx| {
+            let _claimed = &flight;
+            units.poll_chunk(cx).map(|chunk| match chunk? {
+                Ok(_) if !insists && is_forwarding() => {
+                    Some(Err(StreamError(Box::new(io::Error::other("another node now needs this node's link")))))
+                }
+                chunk => Some(chunk.inspect(|chunk| _ = fed_bytes.inc_by(chunk.len() as u64))),
+            })
+        });
+        Reply::Feed { len: stream_len(from, len), body: ByteStream::new(body) }
+    }
+
+    /// Returns the first node that is not suspect among those that its region's ring names for `key`.
+    fn head(&self, key: RingKey) -> NodeId {
+        let FleetParts { node, view, health, .. } = &self.parts;
+        let (view, health) = (view.load(), health.load());
+        let map = &view.cluster.map;
+        let candidates = map.candidates(map.region_of(*node).unwrap_or_default(), key, MAX_OWNERS);
+        candidates.iter().find(|candidate| candidate == node || !health.is_suspect(*candidate)).unwrap_or(*node)
+    }
+
+    /// Returns the node that counts `machine`.
+    fn counter_of(&self, machine: &Machine) -> NodeId {
+        self.head(RingKey::of(machine.advertised.to_string().as_bytes()))
+    }
+
+    fn other_nodes(&self) -> Vec<NodeId> {
+        let view = self.parts.view.load();
+        view.cluster.map.nodes().iter().map(|node| node.id).filter(|node| *node != self.parts.node).collect()
+    }
+
+    async fn place(&self, request: &PlaceRequest) -> Place {
+        let tracker = self.head(RingKey::of(&request.digest.hash()));
+        if tracker != self.parts.node {
+            match self.parts.peers.call::<PlaceAgent>(tracker, request).await {
+                Ok(answer) => return answer.head,
+                Err(error) => {
+                    tracing::debug!(%tracker, %error, "the tracker did not answer, so this node places the agent");
+                }
+            }
+        }
+        self.place_here(request)
+    }
+
+    fn place_here(&self, request: &PlaceRequest) -> Place {
+        let (place, accused) = self.tracker.lock().place(request);
+        for machine in accused {
+            tracing::info!(agent = %machine.advertised, reported_by = %request.client, "avoiding a slow or lying agent");
+            let (peers, nodes, report) = (self.parts.peers.clone(), self.other_nodes(), (machine, request.client));
+            self.parts.host.tasks.spawn("avoid agent", async move {
+                // A node that misses this hears it from the next agent that meets the machine.
+                join_all(nodes.into_iter().map(|node| peers.call::<AvoidMachine>(node, &report))).await;
+            });
+        }
+        place
+    }
+
+    /// Counts a pull that an agent at the address `client` has finished. Cancel safe.
+    pub async fn count(&self, contact: Contact, client: IpAddr, received: Received) {
+        let machine = Machine { seen: client, advertised: contact.address };
+        let (node, report) =
+            (self.counter_of(&machine), Report { machine, zone: contact.zone, version: contact.version, received });
+        if node == self.parts.node || self.parts.peers.call::<CountAgent>(node, &report).await.is_err() {
+            self.census.record(report);
+        }
+    }
+
+    /// Returns this node's part of the overview, and updates its gauges.
+    pub fn count_here(&self) -> FleetOverview {
+        let avoided: Vec<Machine> = self.tracker.lock().avoided.machines().copied().collect();
+        self.census.take(|machine| self.counter_of(machine) == self.parts.node, &avoided)
+    }
+
+    /// Sums the parts of all nodes. Suspect nodes are not asked. Cancel safe.
+    pub async fn overview(&self) -> FleetOverview {
+        let (nodes, health) = (self.other_nodes(), self.parts.health.load());
+        let alive = nodes.iter().filter(|node| !health.is_suspect(**node));
+        let parts = join_all(alive.map(|node| self.parts.peers.call::<TakeCensus>(*node, &()))).await;
+        let mut sum = FleetOverview { silent_nodes: nodes.len() as u64, ..self.count_here() };
+        for part in parts.into_iter().flatten() {
+            sum.add(part.head);
+            sum.silent_nodes -= 1;
+        }
+        sum
+    }
+}

@@ -1,0 +1,23 @@
+//! What the nodes do for agents, and the messages that both sides use. See `docs/design/agents.md`.
+//!
+//! Start reading at [`Ask`], then at [`Fleet`]. The caller has already decided that the pull is allowed.
+//!
+//! Invariants:
+//! - Everything that a node knows about agents is in memory and bounded. None of it reaches Raft's log.
+//! - Nothing that an agent says can give it, or another agent, a blob that its caller may not read.
+
+mod census;
+mod fleet;
+mod messages;
+mod ticket;
+mod tracker;
+mod units;
+
+pub use census::FleetOverview;
+pub use fleet::{AllowedBlob, Fleet, FleetParts, Reply};
+pub use messages::{
+    ANSWER_TYPE, ASK_HEADER, Answer, Ask, Contact, FEED_TYPE, Key, MAX_ANSWER_BYTES, MAX_LABEL_BYTES, MAX_SKIPPED,
+    MIRROR_HEADER, Parent, Place, Received, Skip, SkipReason,
+};
+pub use ticket::{TICKET_LIFETIME, Terms, Ticket};
+pub use units::{KnownUnitHashes, unit_stream};

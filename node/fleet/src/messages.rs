@@ -1,0 +1,222 @@
+//! The messages between an agent and a node. They are JSON, and both sides ignore unknown members, so that either may
+//! be the newer one. A new member needs a default.
+
+use std::{fmt, net::SocketAddr};
+
+use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_placement::Rank;
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};
+
+use crate::Ticket;
+
+/// The header that adds an [`Ask`] to a request for a blob. A node that does not understand it sends the blob.
+pub const ASK_HEADER: &str = "flotilla-agent";
+/// The header that marks a request to an agent's mirror port. The node answers as its own mirror port would.
+pub const MIRROR_HEADER: &str = "flotilla-mirror";
+/// The media type of an [`Answer`].
+pub const ANSWER_TYPE: &str = "application/vnd.flotilla.agent.v1+json";
+/// The media type of a [`unit_stream`](crate::unit_stream).
+pub const FEED_TYPE: &str = "application/vnd.flotilla.units.v1";
+
+/// Maximum number of parents that an agent gives up for one blob, before it turns to the nodes.
+pub const MAX_SKIPPED: usize = 8;
+/// Maximum length of an agent's zone or version.
+pub const MAX_LABEL_BYTES: usize = 64;
+/// Maximum number of piece hashes in one answer.
+pub(crate) const MAX_HASHES: usize = 4_096;
+/// Maximum size of an encoded answer.
+pub const MAX_ANSWER_BYTES: usize = 512 << 10;
+
+/// What an agent wants to know about a blob. Every ask carries the credentials of the agent's caller.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Ask {
+    /// Begins a pull. Without a contact, the agent has a place already. A blob above `cache` is sent as to any client.
+    Open { contact: Option<Contact>, cache: ByteLen },
+    /// Asks for new parents. Unless `keeps_rank` is set, the agent moves to the end of the rollout.
+    Place { contact: Contact, keeps_rank: bool, skipped: Vec<Skip> },
+    /// Waits for the hashes from the piece `from` on.
+    Hashes { from: usize },
+    /// Asks for the bytes from the offset `from` on. A node that is sending the blob elsewhere declines, unless the
+    /// agent `insists`.
+    Feed { from: u64, insists: bool },
+    /// Reports where the bytes of a pull came from.
+    Done { contact: Contact, received: Received },
+}
+
+impl Ask {
+    /// Parses the value of [`ASK_HEADER`]. Returns `None` if it is malformed or exceeds a limit.
+    pub fn parse(header: &[u8]) -> Option<Self> {
+        let is_short = |contact: &Contact| contact.zone.len().max(contact.version.len()) <= MAX_LABEL_BYTES;
+        serde_json::from_slice(header).ok().filter(|ask| match ask {
+            Self::Open { contact, .. } => contact.as_ref().is_none_or(is_short),
+            Self::Place { contact, skipped, .. } => is_short(contact) && skipped.len() <= MAX_SKIPPED,
+            Self::Done { contact, .. } => is_short(contact),
+            Self::Hashes { .. } | Self::Feed { .. } => true,
+        })
+    }
+}
+
+/// What an agent says about itself.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Contact {
+    /// A random value for the life of the agent's process. Nodes make the tickets for this agent's children with it.
+    pub secret: Key,
+    pub address: SocketAddr,
+    /// The BLAKE3 hash of the agent's TLS certificate.
+    pub fingerprint: Key,
+    pub zone: String,
+    pub version: String,
+    /// The agent's own clock, in which its tickets expire. No two machines' clocks are ever compared.
+    pub uptime_ms: u64,
+}
+
+impl Contact {
+    /// Returns the agent's id in rollouts. It is derived from the secret, so that no agent can claim another's.
+    pub fn id(&self) -> NodeId {
+        let derived = blake3::derive_key("flotilla agent id", &self.secret.0);
+        NodeId(u64::from_le_bytes(std::array::from_fn(|at| derived[at])).max(1))
+    }
+}
+
+/// A parent that an agent has given up.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct Skip {
+    pub agent: NodeId,
+    pub reason: SkipReason,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum SkipReason {
+    /// The parent has stopped, or no longer has the blob. That is no reason to avoid its machine.
+    Gone,
+    /// The parent was silent, or slower than an earlier agent.
+    Slow,
+    /// The parent sent bytes that do not match their hashes.
+    Wrong,
+}
+
+/// Blob bytes, by where an agent got them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Received {
+    pub agents: u64,
+    pub nodes: u64,
+    pub cache: u64,
+}
+
+/// A node's answer to any ask but [`Ask::Feed`] and [`Ask::Done`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Answer {
+    pub len: ByteLen,
+    /// Whether the agent must encrypt its copy.
+    pub is_encrypted: bool,
+    /// The repository whose operator-added host is still sending the blob as its proof. The caller may then get only
+    /// bytes that came from that host (invariant 6).
+    pub unproven_for: Option<String>,
+    /// The hashes of the pieces that the node has, from the requested one on. The last piece's hash is included only
+    /// once the blob has matched its digest.
+    pub hashes: Vec<Key>,
+    /// The [`Key::of_all`] of the hashes before those. It differs if the node's download has started over.
+    pub earlier: Key,
+    pub place: Option<Place>,
+}
+
+/// An agent's place in a rollout.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Place {
+    pub rank: Rank,
+    /// The possible parents, best first.
+    pub parents: Vec<Parent>,
+    /// Whether the nodes come directly before the last of `parents`.
+    pub is_near_nodes: bool,
+    /// The size of the rollout, which bounds how long the first byte may take.
+    pub members: u32,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Parent {
+    pub id: NodeId,
+    pub address: SocketAddr,
+    pub fingerprint: Key,
+    pub ticket: Ticket,
+}
+
+/// A hash or a secret, encoded as Base64.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Key(pub [u8; 32]);
+
+impl Key {
+    pub fn of_all(hashes: &[[u8; 32]]) -> Self {
+        Self(blake3::hash(hashes.as_flattened()).into())
+    }
+}
+
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Key(..)")
+    }
+}
+
+impl Serialize for Key {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD_NO_PAD.encode(self.0))
+    }
+}
+
+impl<'de> Deserialize<'de> for Key {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let bytes = BASE64_STANDARD_NO_PAD.decode(String::deserialize(deserializer)?).ok();
+        bytes
+            .and_then(|bytes| bytes.try_into().ok())
+            .map(Self)
+            .ok_or_else(|| D::Error::custom("not 32 bytes in Base64"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "AQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQE";
+
+    fn contact(zone: &str) -> String {
+        let rest = r#""address":"10.0.0.7:5002","version":"0.3.0","uptime_ms":5"#;
+        format!(r#"{{"secret":"{KEY}","fingerprint":"{KEY}","zone":"{zone}",{rest},"later":true}}"#)
+    }
+
+    /// Released agents and nodes send these texts, so they must never change.
+    #[test]
+    fn the_first_format_is_understood_even_with_unknown_members() {
+        let contact = contact("a");
+        for ask in [
+            format!(r#"{{"open":{{"contact":{contact},"cache":100,"later":1}}}}"#),
+            format!(
+                r#"{{"place":{{"contact":{contact},"keeps_rank":true,"skipped":[{{"agent":7,"reason":"slow"}}]}}}}"#
+            ),
+            format!(r#"{{"done":{{"contact":{contact},"received":{{"agents":1,"nodes":2,"cache":3}}}}}}"#),
+            r#"{"hashes":{"from":3}}"#.to_owned(),
+            r#"{"feed":{"from":0,"insists":false}}"#.to_owned(),
+        ] {
+            assert!(Ask::parse(ask.as_bytes()).is_some(), "{ask}");
+        }
+        let rank = r#"{"is_background":false,"group":1,"ticket":2,"node":7}"#;
+        let ticket = format!(r#"{{"terms":"{{}}","seal":"{KEY}"}}"#);
+        let parent = format!(r#"{{"id":3,"address":"10.0.0.3:5002","fingerprint":"{KEY}","ticket":{ticket}}}"#);
+        let place = format!(r#"{{"rank":{rank},"parents":[{parent}],"is_near_nodes":true,"members":3}}"#);
+        let answer = format!(
+            r#"{{"len":9,"is_encrypted":false,"unproven_for":null,"hashes":["{KEY}"],"earlier":"{KEY}","place":{place}}}"#
+        );
+        let parsed: Answer = serde_json::from_str(&answer).unwrap();
+        assert_eq!(serde_json::to_string(&parsed).unwrap(), answer);
+    }
+
+    #[test]
+    fn an_unknown_or_oversized_ask_is_no_ask() {
+        let long = format!(r#"{{"open":{{"contact":{},"cache":100}}}}"#, contact(&"z".repeat(MAX_LABEL_BYTES + 1)));
+        for ask in [&long, r#"{"later":{}}"#, r#"{"feed":{"from":-1,"insists":false}}"#, ""] {
+            assert!(Ask::parse(ask.as_bytes()).is_none(), "{ask}");
+        }
+    }
+}

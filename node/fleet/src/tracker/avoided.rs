@@ -1,0 +1,43 @@
+//! Remembers the machines that agents have reported as slow or lying. Such a machine still gets its blobs, but last, so
+//! that no other agent depends on it.
+
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+
+use tokio::time::Instant;
+
+use super::Machine;
+
+const AVOIDED_FOR: Duration = Duration::from_secs(3600);
+const MAX_AVOIDED: usize = 4_096;
+/// Maximum number of machines that are avoided on the word of one address. A report cannot be checked, so a lying
+/// machine could otherwise get all others avoided.
+const MAX_PER_ACCUSER: usize = 4;
+
+/// Each avoided machine, with the time of the report and the address that it came from.
+#[derive(Default)]
+pub(crate) struct Avoided(BTreeMap<Machine, (Instant, IpAddr)>);
+
+impl Avoided {
+    pub(crate) fn contains(&self, machine: &Machine) -> bool {
+        self.0.get(machine).is_some_and(|(since, _)| since.elapsed() < AVOIDED_FOR)
+    }
+
+    pub(crate) fn machines(&self) -> impl Iterator<Item = &Machine> {
+        self.0.keys().filter(|machine| self.contains(machine))
+    }
+
+    /// Records a report. Returns `false` if the machine is avoided already, or too many are.
+    pub(crate) fn add(&mut self, machine: Machine, accuser: IpAddr) -> bool {
+        if self.contains(&machine) {
+            return false;
+        }
+        self.0.retain(|_, (since, _)| since.elapsed() < AVOIDED_FOR);
+        let earlier = || self.0.iter().filter(|(_, (_, by))| *by == accuser);
+        if earlier().count() >= MAX_PER_ACCUSER
+            && let Some((&oldest, _)) = earlier().min_by_key(|(_, (since, _))| *since)
+        {
+            self.0.remove(&oldest);
+        }
+        self.0.len() < MAX_AVOIDED && self.0.insert(machine, (Instant::now(), accuser)).is_none()
+    }
+}
