@@ -87,11 +87,13 @@ impl Kubernetes {
         command.args(&far.launcher[1..]).arg(program).current_dir(self.folder.path()).env_clear();
         command.env("PATH", &self.search_path).env("HOME", self.folder.path());
         command.env("KUBECONFIG", self.path("kubeconfig")).env("CHART", chart());
+        command.envs(self.daemon.as_ref().map(|daemon| ("MACHINE", daemon.pid().to_string())));
         command
     }
 
     /// Returns a command that runs a shell script in the cluster's folder, for at most nine minutes. Unlike the
-    /// machine, the script resolves names through the cluster's DNS. `$CHART` is the chart's folder.
+    /// machine, the script resolves names through the cluster's DNS. `$CHART` is the chart's folder, and `$MACHINE` is
+    /// a process in the machine's mount namespace.
     pub fn command(&self, script: &str) -> Command {
         let script = format!("mount --bind cluster-resolv.conf /etc/resolv.conf\n{script}");
         let mut command = self.on_network("timeout");

@@ -98,7 +98,7 @@ ingress:
 # Each list holds NetworkPolicy peers.
 networkPolicy:
   enabled: false
-  # Who may reach the registry. Default: everyone. Image pulls come from the machines' addresses, not from pods.
+  # Who may reach the registry. Default: everyone. Pulls and agents come from the machines' addresses, not from pods.
   clients: []
   # Who may read the metrics. Default: every pod.
   monitoring: []
@@ -127,6 +127,20 @@ mirror:
   loginSecret: ""
   nodeSelector: {}
   tolerations: [{operator: Exists}]
+
+# Runs `flotilla agent` on every machine, so that machines take blobs from each other. Its pods replace the mirror's,
+# use the machine's network, and follow the values of `mirror`, whether or not that is enabled.
+agent:
+  enabled: false
+  # The port on the machine's loopback address, for containerd.
+  port: 5000
+  # The TCP port on the machine's address, which the other machines must be able to reach.
+  peerPort: 5002
+  # A folder on the machine. It stays when the release is uninstalled.
+  cacheDir: /var/lib/flotilla-agent
+  cacheSize: 10GiB
+  resources:
+    requests: {cpu: 10m, memory: 64Mi}
 
 # The Jobs that apply the rules, and that drain and remove nodes.
 hooks:

@@ -70,6 +70,10 @@ fn wrong_values_are_refused_with_their_name() {
         ("ingress: {enabled: true, host: cache.example.com}", "set anonymousPull.networks"),
         ("{ingress: {enabled: true}, anonymousPull: {enabled: false}}", "needs ingress.host"),
         ("{mirror: {enabled: true}, anonymousPull: {enabled: false}}", "set mirror.loginSecret"),
+        ("{agent: {enabled: true}, anonymousPull: {enabled: false}}", "set mirror.loginSecret"),
+        ("agent: {cacheSize: 10Gi}", "/agent/cacheSize"),
+        ("agent: {cacheDir: /var}", "/agent/cacheDir"),
+        ("agent: {enabled: true, port: null}", "--reset-then-reuse-values"),
         ("region: {join: ['a.example.com:5100']}", "needs existingSecret"),
         ("region: {dr: true}", "needs region.join"),
     ] {
@@ -80,6 +84,20 @@ fn wrong_values_are_refused_with_their_name() {
     let home = TempDir::new().unwrap();
     let without_image = helm(&tool, "template", home.path()).output().unwrap();
     assert!(String::from_utf8_lossy(&without_image.stderr).contains("set image.repository"));
+}
+
+#[test]
+fn the_agents_take_the_place_of_the_mirror_in_one_daemon_set() {
+    let Some(tool) = required(installed("helm"), "helm") else { return };
+    let daemon_set = |values| rendered(&tool, values, "mirror.yaml");
+    // Values that are reused from chart 0.2.0 have no `agent`.
+    let mirror = daemon_set("{mirror: {enabled: true}, agent: null}");
+    let agent = daemon_set("agent: {enabled: true}");
+    assert_eq!(daemon_set("{agent: {enabled: true}, mirror: {enabled: true}}"), agent);
+    let identity = |text: &str| text.split_once("  template:").unwrap().0.to_owned();
+    assert_eq!(identity(&mirror), identity(&agent));
+    assert!(agent.contains("hostNetwork: true") && !mirror.contains("hostNetwork"));
+    assert!(!agent.contains("containerPort"), "a declared port would keep the new pod off the old one's machine");
 }
 
 #[test]
@@ -117,7 +135,7 @@ fn only_a_change_of_the_configuration_restarts_the_pods() {
     let Some(tool) = required(installed("helm"), "helm") else { return };
     let pod = |values| rendered(&tool, values, "statefulset.yaml").split_once("  template:").unwrap().1.to_owned();
     let default = pod("{}");
-    for values in ["replicas: 1", "replicas: 5", "rules: {quay: {offline: true}}"] {
+    for values in ["replicas: 1", "replicas: 5", "rules: {quay: {offline: true}}", "agent: {enabled: true}"] {
         assert_eq!(pod(values), default, "{values}");
     }
     assert_ne!(pod("config: {log: {level: debug}}"), default);

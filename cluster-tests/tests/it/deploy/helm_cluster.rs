@@ -1,9 +1,11 @@
 //! Installs the Helm chart on a real Kubernetes cluster, with the image from the real Dockerfile.
 
+mod agent;
+
 use std::{
     collections::BTreeSet,
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
@@ -115,6 +117,12 @@ impl Site {
 
     fn pod_ids(&self) -> String {
         self.sh("kubectl get pods flotilla-0 flotilla-1 flotilla-2 -o jsonpath='{.items[*].metadata.uid}'")
+    }
+
+    /// Returns the machine's files that the DaemonSet may change, with their content.
+    fn machine(&self) -> BTreeSet<(PathBuf, String)> {
+        let files = files_below(&self.kubernetes.path("certs.d")).into_iter().chain([self.kubernetes.path("hosts")]);
+        files.map(|file| (file.clone(), fs::read_to_string(file).unwrap_or_default())).collect()
     }
 
     /// Has kubelet pull an image. The generated images hold no program, so the pod never runs.
@@ -299,11 +307,7 @@ fn the_daemon_set_points_containerd_at_the_cache_and_restores_the_machine() {
         '{}' mirror containerd --endpoint https://old.example.com --ecr-hosts ecr.example.com --write certs.d",
         crate::FLOTILLA
     ));
-    let machine = || {
-        let files = files_below(&site.kubernetes.path("certs.d")).into_iter().chain([site.kubernetes.path("hosts")]);
-        files.map(|file| (fs::read_to_string(&file).unwrap(), file)).collect::<BTreeSet<_>>()
-    };
-    let original = machine();
+    let original = site.machine();
 
     site.install(r#"--set "mirror.enabled=true,mirror.hostsDir=$PWD/certs.d""#);
     site.sh("kubectl rollout status daemonset/flotilla-mirror");
@@ -328,7 +332,7 @@ fn the_daemon_set_points_containerd_at_the_cache_and_restores_the_machine() {
     site.sh(
         "helm uninstall flotilla; kubectl wait --for delete pod -l app.kubernetes.io/component=mirror --timeout 2m",
     );
-    assert_eq!(machine(), original);
+    assert_eq!(site.machine(), original);
 }
 
 #[test]

@@ -1,6 +1,9 @@
 #!/bin/sh
-# Points this machine's containerd at ENDPOINT for REGISTRIES, or for all registries, and undoes that when the pod
-# stops. The arguments are passed on to `flotilla mirror containerd`.
+# Points this machine's containerd at AGENT, if set, and at ENDPOINT, for REGISTRIES or for all registries. The
+# arguments are passed on to `flotilla mirror containerd`.
+#
+# An update starts the new pod before it stops the old one. The pod that started last owns the changes, and undoes them
+# when it stops. So they stay in place during an update, and go with the release.
 set -eu
 
 ca=/etc/flotilla/ca/ca.crt
@@ -9,6 +12,18 @@ ca_folder=$HOSTS_DIR/${ENDPOINT#https://}
 ca_copy=$ca_folder/flotilla-chart.crt
 hosts=/machine/hosts
 mark="# added by the Flotilla chart for ${SERVICE_NAME-}"
+name_line="${SERVICE_ADDRESS-} ${SERVICE_NAME-} $mark"
+owner_file=$HOSTS_DIR/flotilla-chart.owner
+claim=$POD_UID:${SERVICE_NAME-}
+folders=${REGISTRIES:-_default}
+
+has_name() {
+    [ -n "${SERVICE_NAME-}" ] || return 0
+    while IFS= read -r line; do
+        [ "$line" != "$name_line" ] || return 0
+    done <"$hosts"
+    return 1
+}
 
 # Removes this release's line from the machine's /etc/hosts. The file is a mount, so it must be changed in place.
 remove_name() {
@@ -26,19 +41,16 @@ remove_name() {
 
 # The machine can reach a Service's address, but does not use the cluster's DNS, and the certificate needs the name.
 add_name() {
-    [ -n "${SERVICE_NAME-}" ] || return 0
-    case $SERVICE_ADDRESS in *[!0-9a-f.:]*)
-        echo "the Service $SERVICE_NAME has no address yet" >&2
-        exit 1
-        ;;
-    esac
+    ! has_name || return 0
+    remove_name
     if [ -n "$(tail -c 1 "$hosts")" ]; then echo >>"$hosts"; fi
-    echo "$SERVICE_ADDRESS $SERVICE_NAME $mark" >>"$hosts"
+    echo "$name_line" >>"$hosts"
 }
 
 # `flotilla mirror --remove` would also remove what an operator has set up with that command. So this script moves the
 # files aside itself, and marks the folder. The marker comes last, so that `undo` never deletes an operator's file.
 claim_folder() {
+    [ ! -e "$1/flotilla-chart" ] || return 0
     mkdir -p "$1"
     for file in "$1/hosts.toml" "$1/hosts.toml.before-flotilla"; do
         if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "$file.before-chart"; fi
@@ -58,9 +70,10 @@ configure() {
     flotilla mirror containerd --endpoint "$ENDPOINT" --write "$HOSTS_DIR" "$@"
 }
 
-undo() {
-    rm -f /run/flotilla/ready
+# Restores the operator's files in every folder but those that the arguments name.
+release_folders_except() {
     for folder in "$HOSTS_DIR"/*; do
+        case " $* " in *" ${folder##*/} "*) continue ;; esac
         if [ -e "$folder/flotilla-chart" ]; then
             rm -f "$folder/hosts.toml" "$folder/hosts.toml.before-flotilla" "$folder/flotilla-chart"
             rmdir "$folder" 2>/dev/null || true
@@ -69,25 +82,88 @@ undo() {
             if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "${file%.before-chart}"; fi
         done
     done
-    rm -f "$ca_copy"
-    rmdir "$ca_folder" 2>/dev/null || true
-    remove_name
 }
 
-# A pod that was killed has left its changes behind, perhaps for other registries or another address.
-undo
+remove_ca_copies_except() {
+    for file in "$HOSTS_DIR"/*/flotilla-chart.crt; do
+        [ "$file" != "$1" ] || continue
+        rm -f "$file"
+        rmdir "${file%/*}" 2>/dev/null || true
+    done
+}
+
+# Replaces what an earlier pod has written, perhaps for other registries or another address, without a gap.
+# shellcheck disable=SC2086 # $folders is a list.
+take_over() {
+    echo "$claim" >"$owner_file.new"
+    mv "$owner_file.new" "$owner_file"
+    add_name
+    for folder in $folders; do claim_folder "$HOSTS_DIR/$folder"; done
+    configure "$@"
+    release_folders_except $folders
+    remove_ca_copies_except "$ca_copy"
+}
+
+has_successor() {
+    { read -r owner <"$owner_file"; } 2>/dev/null && [ "$owner" != "$claim" ]
+}
+
+is_intact() {
+    [ -e "$owner_file" ] && has_name || return 1
+    for folder in $folders; do
+        [ -e "$HOSTS_DIR/$folder/flotilla-chart" ] || return 1
+    done
+}
+
+undo() {
+    rm -f /run/flotilla/ready
+    if has_successor; then
+        # A successor with an endpoint of the user's choice cannot reach /etc/hosts.
+        [ "${owner#*:}" = "${SERVICE_NAME-}" ] || remove_name
+        return
+    fi
+    release_folders_except
+    remove_ca_copies_except ''
+    remove_name
+    rm -f "$owner_file"
+}
+
+# The shell handles a signal at once only while it is in `wait`.
+pause() {
+    sleep "$1" &
+    wait $!
+}
+
+for registry in ${REGISTRIES-}; do set -- "$@" --registry "$registry"; done
+if [ -n "${AGENT-}" ]; then
+    set -- "$@" --agent "$AGENT"
+    folders="$folders ${ca_folder##*/}"
+fi
+# A pod with wrong settings must fail before it takes the files from its predecessor.
+case ${SERVICE_ADDRESS-} in *[!0-9a-f.:]*)
+    echo "the Service $SERVICE_NAME has no address yet" >&2
+    exit 1
+    ;;
+esac
+output=$(flotilla mirror containerd --endpoint "$ENDPOINT" "$@" 2>&1) || { echo "$output" >&2; exit 1; }
+
 trap undo EXIT
 trap 'exit 0' TERM INT
-add_name
-for registry in ${REGISTRIES:-_default}; do
-    claim_folder "$HOSTS_DIR/$registry"
-    if [ "$registry" != _default ]; then set -- "$@" --registry "$registry"; fi
-done
-configure "$@"
+take_over "$@"
 : >/run/flotilla/ready
-# Follow changes of the CA and the login. The shell handles a signal at once only while it is in `wait`.
+round=0
 while true; do
-    sleep 60 &
-    wait $!
-    output=$(configure "$@" 2>&1) || echo "$output" >&2
+    pause 1
+    round=$((round + 1))
+    if has_successor; then
+        continue
+    elif ! is_intact; then
+        # Another pod is undoing the changes: a successor that has stopped, or a predecessor from chart 0.2.0. Let it
+        # finish.
+        pause 1
+        has_successor || take_over "$@"
+    elif [ $((round % 60)) = 0 ]; then
+        # Follow changes of the CA and the login.
+        output=$(configure "$@" 2>&1) || echo "$output" >&2
+    fi
 done

@@ -25,7 +25,11 @@
 {{- if and $values.region.dr (not $values.region.join) -}}
   {{- fail "region.dr needs region.join, because a disaster recovery region cannot create the cluster" -}}
 {{- end -}}
-{{- if and $values.mirror.enabled (not $values.anonymousPull.enabled) (not $values.mirror.loginSecret) -}}
+{{- $agent := $values.agent | default dict -}}
+{{- if and $agent.enabled (not (and $agent.port $agent.peerPort $agent.cacheDir $agent.cacheSize)) -}}
+  {{- fail "--reuse-values lacks the defaults of `agent`, which is new: upgrade with --reset-then-reuse-values" -}}
+{{- end -}}
+{{- if and (or $values.mirror.enabled $agent.enabled) (not $values.anonymousPull.enabled) (not $values.mirror.loginSecret) -}}
   {{- fail "the nodes would refuse the mirror's pulls: set mirror.loginSecret, or anonymousPull.enabled=true" -}}
 {{- end -}}
 {{- range $key, $instead := dict

@@ -1,5 +1,8 @@
-{{- if .Values.mirror.enabled }}
+{{- /* With agents, this stays the same DaemonSet, so that switching them on or off is a rolling update. */}}
+{{- $agent := .Values.agent | default dict }}
+{{- if or .Values.mirror.enabled $agent.enabled }}
 {{- $mirror := .Values.mirror }}
+{{- $endpoint := $mirror.endpoint | default (include "flotilla.serviceUrl" .) }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata:
@@ -9,7 +12,8 @@ spec:
     matchLabels:
       {{- include "flotilla.selector" (list . "mirror") | nindent 6 }}
   updateStrategy:
-    rollingUpdate: {maxUnavailable: 10%}
+    # The new pod takes over the machine's files while the old one still runs. See files/mirror.sh.
+    rollingUpdate: {maxSurge: 10%, maxUnavailable: 0}
   template:
     metadata:
       labels:
@@ -29,7 +33,19 @@ spec:
       {{- with .Values.priorityClassName }}
       priorityClassName: {{ quote . }}
       {{- end }}
+      {{- if $agent.enabled }}
+      # containerd reaches the agent on loopback, and the nodes and other agents see the machine's address.
+      hostNetwork: true
+      dnsPolicy: Default
+      # The agent finishes running responses for up to 30 s.
+      terminationGracePeriodSeconds: 40
+      initContainers:
+        {{- include "flotilla.agentCacheContainer" . | nindent 8 }}
+      {{- end }}
       containers:
+        {{- if $agent.enabled }}
+        {{- include "flotilla.agentContainer" (list . $endpoint) | nindent 8 }}
+        {{- end }}
         - name: mirror
           {{- include "flotilla.container" . | nindent 10 }}
           command: [sh, -c, {{ include "flotilla.literal" (.Files.Get "files/mirror.sh") }}, mirror.sh]
@@ -37,12 +53,18 @@ spec:
           args: [--authorization-file, /etc/flotilla/login/credentials]
           {{- end }}
           env:
+            - name: POD_UID
+              valueFrom: {fieldRef: {fieldPath: metadata.uid}}
+            {{- if $agent.enabled }}
+            - name: AGENT
+              value: http://127.0.0.1:{{ int $agent.port }}
+            {{- end }}
             - name: REGISTRIES
               value: {{ uniq $mirror.registries | join " " | quote }}
             - name: HOSTS_DIR
               value: {{ quote $mirror.hostsDir }}
             - name: ENDPOINT
-              value: {{ $mirror.endpoint | default (include "flotilla.serviceUrl" .) | quote }}
+              value: {{ quote $endpoint }}
             {{- if not $mirror.endpoint }}
             - name: SERVICE_NAME
               value: {{ include "flotilla.serviceHost" . | quote }}
@@ -75,7 +97,11 @@ spec:
         {{- include "flotilla.caVolume" . | nindent 8 }}
         - name: run
           emptyDir: {}
-        {{- if not $mirror.endpoint }}
+        {{- if $agent.enabled }}
+        - name: cache
+          hostPath: {path: {{ quote $agent.cacheDir }}, type: DirectoryOrCreate}
+        {{- end }}
+        {{- if or $agent.enabled (not $mirror.endpoint) }}
         - name: etc-hosts
           hostPath: {path: /etc/hosts, type: File}
         {{- end }}

@@ -30,6 +30,7 @@ networkPolicy:
   peers: [{ipBlock: {cidr: 10.2.0.0/16}}]
 monitoring: {serviceMonitor: true, prometheusRule: true, dashboard: true, labels: {release: prometheus}}
 mirror: {enabled: true, registries: [docker.io], loginSecret: robot, nodeSelector: {pool: workers}}
+agent: {enabled: true, port: 5005, cacheDir: /mnt/fast/flotilla, cacheSize: 50GiB}
 nodeSelector: {pool: storage}
 tolerations: [{key: storage, operator: Exists}]
 priorityClassName: important
