@@ -2,7 +2,7 @@
 //!
 //! The variable `FLOTILLA_RELEASE_PROGRAM` names a binary to install instead of the one under test.
 
-use std::{env, fs, path::PathBuf, process::Command};
+use std::{env, fs, net::TcpListener, path::PathBuf, process::Command};
 
 use cluster_tests::{
     Image, Upstream,
@@ -64,6 +64,28 @@ impl Machine {
             self.shell(&format!("cd /; exec setpriv --reuid {user} --regid {user} --init-groups {start}"));
         let is_ready = || self.shell("flotilla admin ready").output().unwrap().status.success();
         Daemon::start(&mut service, self.home.path(), is_ready)
+    }
+
+    /// Runs the `ExecStart` of the agent's unit with its `EnvironmentFile`, for the node at `address`. The user nobody
+    /// stands in for the dynamic one.
+    fn start_agent(&self, address: &str) -> Daemon {
+        let unit = self.run(
+            "systemd-analyze verify --man=no flotilla-agent.service
+            systemctl --root / enable flotilla-agent; cat /etc/systemd/system/*.wants/flotilla-agent.service",
+        );
+        let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+        let (settings, cache, start) = (value("EnvironmentFile="), value("CacheDirectory="), value("ExecStart="));
+        let listen = format!("127.0.0.1:{}", free_port());
+        let mut service = self.shell(&format!(
+            r#"sed -i -e 's|^#\(FLOTILLA_ENDPOINT=\).*|\1http://{address}|' {settings} \
+                -e 's|^#\(AGENT_OPTIONS=\).*|\1"--listen {listen} --peer-listen 127.0.0.1:0"|'
+            install -d -o nobody -m 0700 /var/cache/{cache}
+            set -a; . {settings}; cd /; exec setpriv --reuid nobody --regid nogroup --clear-groups {start}"#
+        ));
+        let ask = format!("curl --fail http://{listen}/readyz");
+        let folder = self.home.path().join("agent");
+        fs::create_dir_all(&folder).unwrap();
+        Daemon::start(&mut service, &folder, || self.shell(&ask).output().unwrap().status.success())
     }
 }
 
@@ -135,7 +157,7 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     machine.run("dpkg --no-triggers --install flotilla_*.deb");
     assert_eq!(machine.run("dpkg --verify flotilla; stat -c '%U %a' /var/lib/flotilla"), "flotilla 700\n");
     assert!(machine.run("dpkg-query --show --showformat '${Depends}' flotilla").contains("libc6 (>= 2."));
-    assert_eq!(machine.run("systemctl --root / is-enabled flotilla || true"), "disabled\n");
+    assert_eq!(machine.run("systemctl --root / is-enabled flotilla flotilla-agent || true"), "disabled\ndisabled\n");
     machine.run(
         "cd /usr/share; ls man/man1/flotilla-rule-add.1.gz bash-completion/completions/flotilla \
          zsh/vendor-completions/_flotilla fish/vendor_completions.d/flotilla.fish",
@@ -165,6 +187,7 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
         "401",
         "a pull without a login must be refused"
     );
+    drop(machine.start_agent(&address));
     drop(service);
 
     machine.run(
@@ -176,6 +199,7 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     assert_eq!(machine.run("cat /etc/flotilla/flotilla.toml"), edited, "a removal must keep the edited configuration");
     machine.run("dpkg --no-triggers --purge flotilla");
     assert_eq!(machine.run("find /etc -name '*flotilla*'"), "", "a purge must remove the configuration");
+    machine.run("test ! -e /var/cache/flotilla-agent");
 
     // The tarball, installed as the manual says, serves the data that the package left.
     machine.run(&block("docs/install.md", "tarball"));
@@ -183,4 +207,27 @@ fn the_package_runs_the_main_job_and_leaves_its_data_to_the_tarball() {
     let _service = machine.start_service();
     let images = machine.run("/usr/local/bin/flotilla admin image list my-docker-hub/library/nginx --json");
     assert!(images.contains(job.image.digest()), "{images}");
+    machine.run(&block("docs/install.md", "agent-settings"));
+    machine.start_agent(&address);
+}
+
+/// systemd stops restarting an agent only for the exit codes that its unit names.
+#[test]
+fn the_agents_unit_retries_everything_but_bad_settings() {
+    let unit = fs::read_to_string(source("deploy/systemd/flotilla-agent.service")).unwrap();
+    let value = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('=')).unwrap();
+    assert_eq!((value("StartLimitIntervalSec"), value("Restart")), ("0", "on-failure"));
+    let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+    let is_retried = |options: &str| {
+        let folder = TempDir::new().unwrap();
+        let mut agent = Command::new(crate::FLOTILLA);
+        agent.args(["agent", "--data", "data", "--peer-listen", "127.0.0.1:0", "--listen"]).current_dir(&folder);
+        agent.arg(taken.local_addr().unwrap().to_string()).args(options.split_whitespace());
+        let code = agent.env_remove("FLOTILLA_ENDPOINT").output().unwrap().status.code().unwrap();
+        assert_ne!(code, 0);
+        !value("RestartPreventExitStatus").split(' ').any(|listed| listed == code.to_string())
+    };
+    assert!(!is_retried(""), "the installed settings have no endpoint");
+    assert!(!is_retried("--endpoint no-url"));
+    assert!(is_retried(&format!("--endpoint http://127.0.0.1:{}", free_port())), "a taken port may become free");
 }
