@@ -18,6 +18,7 @@ const MAX_FROM_NODES: f64 = 3.0;
 const MAX_LATE_FROM_NODES: f64 = 0.05;
 /// The nodes' metrics that together count the content that they send to machines.
 const SENT_BY_NODES: [&str; 2] = ["flotilla_agent_feed_bytes_total", "flotilla_pull_bytes_total"];
+const SKIPPED_PARENTS: &str = "flotilla_agent_skipped_parents_total";
 
 pub fn add_crowd(fleet: &Fleet, title: &str, plan: &Plan, outcome: &Outcome, table: &mut Table) {
     let max_time = if has_fault(plan) { MAX_TIME_WITH_FAULTS } else { MAX_TIME };
@@ -29,9 +30,10 @@ pub fn add_crowd(fleet: &Fleet, title: &str, plan: &Plan, outcome: &Outcome, tab
     if !has_fault(plan) {
         row.check(from_nodes <= MAX_FROM_NODES, &format!("from nodes ≤ {MAX_FROM_NODES}"));
     }
-    if let Some(liar) = plan.liar {
-        let sent = outcome.counters.sum(liar..liar + 1, "flotilla_agent_sent_bytes_total", &[]);
-        row.check(sent > 0.0, &format!("the liar took part, with {:.0} KiB", sent / 1024.0));
+    if plan.liar.is_some() {
+        // Otherwise no agent asked the liar, or its binary cannot lie, and the run proves nothing about lies.
+        let is_noticed = outcome.counters.sum(fleet.agents(), SKIPPED_PARENTS, &["reason=\"wrong\""]) > 0.0;
+        row.check(is_noticed, "an agent met the liar");
     }
     finish_row(fleet, title, plan, outcome, row, table);
 }
@@ -80,7 +82,7 @@ fn add_traffic(fleet: &Fleet, plan: &Plan, counters: &Counters, row: &mut Row, t
 
 /// Returns how often the agents skipped a parent, by reason.
 fn skipped_parents(counters: &Counters) -> BTreeMap<&str, f64> {
-    let series = counters.metrics.values().flat_map(|metrics| metrics.series("flotilla_agent_skipped_parents_total"));
+    let series = counters.metrics.values().flat_map(|metrics| metrics.series(SKIPPED_PARENTS));
     let mut counts = BTreeMap::new();
     for (labels, count) in series.filter(|(_, count)| *count > 0.0) {
         *counts.entry(labels).or_default() += count;
