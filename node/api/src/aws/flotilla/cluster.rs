@@ -1,5 +1,6 @@
 //! Operations that administer the cluster: status, membership, keys, upgrades, backups and disaster recovery.
 
+mod agents;
 pub(super) mod backup;
 pub(super) mod joining;
 pub(super) mod nodes;

@@ -15,7 +15,7 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_service::Largest;
 use flotilla_upstream::Reachability;
 
-use super::{nodes::node_shape, scrub::integrity_shape};
+use super::{agents::agents_shape, nodes::node_shape, scrub::integrity_shape};
 use crate::aws::{Call, Failure, Handle, flotilla::scans};
 
 impl Handle for GetStatus {
@@ -28,8 +28,11 @@ impl Handle for GetStatus {
     async fn handle(call: Call<'_>, input: GetStatusInput) -> Result<GetStatusOutput, Failure> {
         let admin = call.admin();
         let status = admin.reports.status(call.permit)?;
-        let (overview, (conversions, silent_nodes)) =
-            tokio::join!(admin.reports.overview(call.permit), admin.reports.conversions(call.permit));
+        let (overview, (conversions, silent_nodes), agents) = tokio::join!(
+            admin.reports.overview(call.permit),
+            admin.reports.conversions(call.permit),
+            call.services().agents.overview(call.permit)
+        );
         let is_this_node = |node: &&NodeView| node.record.id == status.node.node;
         let role = overview.nodes.iter().find(is_this_node).map(|node| node.role);
         let state = match (status.raft.is_leader, status.raft.leader, role) {
@@ -98,7 +101,7 @@ impl Handle for GetStatus {
             integrity: overview.integrity.into_iter().map(integrity_shape).collect(),
             scanning: Some(scans::status_shape(scanning)),
             encryption: Some(EncryptionStatus { aes256: keys.aes256, keys: keys.keys, conversions }),
-            agents: None,
+            agents: Some(agents_shape(agents)),
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),
