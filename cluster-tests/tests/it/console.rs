@@ -5,7 +5,7 @@ mod browser;
 mod demo;
 mod fixture;
 mod refusals;
-mod sessions;
+pub(crate) mod sessions;
 
 use std::{
     env, fs,

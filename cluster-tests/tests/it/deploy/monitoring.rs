@@ -1,5 +1,6 @@
 //! Tests the metrics, and the alert rules and the dashboard in `deploy/monitoring`.
 
+mod agents;
 mod counters;
 mod dashboard;
 mod prometheus;
@@ -15,7 +16,10 @@ use cluster_tests::{
 };
 use serde_json::{Value, json};
 
-use self::{dashboard::Dashboard, prometheus::Prometheus};
+use self::{
+    dashboard::{Dashboard, Query},
+    prometheus::Prometheus,
+};
 use crate::{
     project::docs::{read, root},
     scanning::fixture::Fixture,
@@ -24,6 +28,8 @@ use crate::{
 
 const ALERTS: &str = "deploy/monitoring/alerts.yaml";
 const RUNBOOK: &str = "docs/troubleshooting.md";
+/// The only panel that has no data in a cluster without agents.
+const AGENTS_SHARE: &str = "Exchanged between agents";
 const RULE_TESTS: [&str; 2] = [
     "cluster-tests/tests/it/deploy/monitoring/alerts-minutes.yaml",
     "cluster-tests/tests/it/deploy/monitoring/alerts-days.yaml",
@@ -96,18 +102,22 @@ fn run_workload(fixture: &Fixture) {
 fn assert_every_panel_has_data(prometheus: &Prometheus, dashboard: &Dashboard<'_>) {
     let queries = dashboard.queries();
     assert!(queries.len() > 40, "{} queries", queries.len());
-    for query in queries {
-        let mut result = Vec::new();
-        wait_for(&format!("data in '{}': {}", query.panel, query.expression), WAIT_TIMEOUT, || {
-            result = prometheus.query(&query.expression);
-            !result.is_empty() && result.iter().all(|(_, value)| value.is_finite())
-        });
-        let labels = labels_in(&query.legend, "{{");
-        let legend = |series: &Value| labels.iter().map(|label| series[label].as_str().map(str::to_owned)).collect();
-        let legends: Option<BTreeSet<Vec<_>>> = result.iter().map(|(series, _)| legend(series)).collect();
-        assert_eq!(legends.map(|it| it.len()), Some(result.len()), "{} must name each of {result:?}", query.legend);
-        prometheus.assert_names_exist(&query.expression, labels);
+    for query in queries.iter().filter(|query| query.panel != AGENTS_SHARE) {
+        assert_has_data(prometheus, query);
     }
+}
+
+fn assert_has_data(prometheus: &Prometheus, query: &Query) {
+    let mut result = Vec::new();
+    wait_for(&format!("data in '{}': {}", query.panel, query.expression), WAIT_TIMEOUT, || {
+        result = prometheus.query(&query.expression);
+        !result.is_empty() && result.iter().all(|(_, value)| value.is_finite())
+    });
+    let labels = labels_in(&query.legend, "{{");
+    let legend = |series: &Value| labels.iter().map(|label| series[label].as_str().map(str::to_owned)).collect();
+    let legends: Option<BTreeSet<Vec<_>>> = result.iter().map(|(series, _)| legend(series)).collect();
+    assert_eq!(legends.map(|it| it.len()), Some(result.len()), "{} must name each of {result:?}", query.legend);
+    prometheus.assert_names_exist(&query.expression, labels);
 }
 
 fn wait_for_stat(dashboard: &Dashboard<'_>, panel: &str, is_expected: impl Fn(f64) -> bool) {

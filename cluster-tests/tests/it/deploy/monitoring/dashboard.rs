@@ -64,7 +64,7 @@ impl<'a> Dashboard<'a> {
         queries
     }
 
-    /// Returns the number that a panel of the top row shows, if any.
+    /// Returns the number that a panel's first query yields, if any.
     pub fn stat(&self, panel: &str) -> Option<f64> {
         let query = self.queries().into_iter().find(|query| query.panel == panel).unwrap();
         let result = self.prometheus.query(&query.expression);
