@@ -67,6 +67,8 @@ pub struct Agent {
 /// A local request for a blob that no node has answered yet.
 pub struct Opening {
     pub ask: Ask,
+    /// Whether the client wants only a range. A hit in the cache is then not reported.
+    pub is_part: bool,
     digest: Digest,
     lead: Option<Lead<Digest, ()>>,
 }
@@ -127,7 +129,7 @@ impl Agent {
         let lead = self.claim(digest);
         let needs_place = lead.is_some() && self.fill_of(&digest).is_none();
         let contact = if needs_place { Some(self.contact().await) } else { None };
-        Opening { ask: Ask::Open { contact, cache: self.cache.size }, digest, lead }
+        Opening { ask: Ask::Open { contact, cache: self.cache.size }, is_part: false, digest, lead }
     }
 
     fn claim(&self, digest: Digest) -> Option<Lead<Digest, ()>> {
@@ -157,7 +159,7 @@ impl Agent {
 
     async fn open_here(
         self: Arc<Self>,
-        Opening { digest, mut lead, .. }: Opening,
+        Opening { digest, is_part, mut lead, .. }: Opening,
         answer: Answer,
         nodes: Arc<dyn Nodes>,
     ) -> Result<Option<BlobReader>, StorageError> {
@@ -183,7 +185,9 @@ impl Agent {
             if answer.unproven_for.is_some() || reader.len() != answer.len {
                 return Ok(None);
             }
-            self.report(nodes, Received { cache: answer.len.0, ..Received::default() });
+            if !is_part {
+                self.report(nodes, Received { cache: answer.len.0, ..Received::default() });
+            }
             return Ok(Some(reader));
         }
         if self.fills.lock().len() >= MAX_FILLS {

@@ -17,7 +17,7 @@ use crate::ParentReply;
 const MAX_BLOBS: usize = 64;
 const MAX_REMEMBERED: usize = 1_024;
 /// The pause between two speed tests of one agent for one blob.
-const TEST_PAUSE: Duration = Duration::from_secs(3);
+const TEST_PAUSE: Duration = Duration::from_secs(2);
 /// Maximum number of times that one agent starts a download of one blob here, within a ticket's lifetime.
 const MAX_ADMISSIONS: u32 = 8;
 
@@ -81,7 +81,9 @@ impl Children {
             !is_replaced && child.rank.node != rank.node
         });
         children.sort_unstable_by_key(|child| child.rank);
-        if children.partition_point(|child| child.rank < rank) >= terms.fan_out {
+        // Avoided agents may share a parent with each other, but must not slow down any other child.
+        let is_in_the_way = rank.is_background && children.iter().any(|child| !child.rank.is_background);
+        if is_in_the_way || children.partition_point(|child| child.rank < rank) >= terms.fan_out {
             return Err(ParentReply::Busy);
         }
         children.truncate(terms.fan_out - 1);

@@ -3,6 +3,7 @@
 //! Three things run side by side: `hashes` gets piece hashes from the nodes, `copy` verifies and stores the bytes of
 //! one source, and `watch` decides when that source is given up. `parents` then finds the next.
 
+mod callers;
 mod copy;
 mod hashes;
 mod parents;
@@ -26,7 +27,7 @@ use flotilla_storage::{BlobReader, PartialWriter, StorageError};
 use parking_lot::Mutex;
 use tokio::sync::watch as channel;
 
-use self::{hashes::Hashes, parents::Parents};
+use self::{callers::Callers, hashes::Hashes, parents::Parents};
 use crate::{Agent, AskError, Nodes};
 
 /// Number of pieces whose unit hashes are kept for children. A child that is further behind costs a second hashing.
@@ -48,8 +49,7 @@ pub(crate) struct Fill {
     is_held_up: AtomicBool,
     hashes: Hashes,
     unit_hashes: Mutex<VecDeque<(usize, Bytes)>>,
-    /// The nodes, with the credentials of the latest client.
-    nodes: Mutex<Arc<dyn Nodes>>,
+    callers: Callers,
 }
 
 /// Why a source is left before the blob is complete.
@@ -81,7 +81,7 @@ impl Fill {
     pub(crate) fn join(&self, answer: &Answer, nodes: Arc<dyn Nodes>) -> Option<BlobReader> {
         let is_suitable = answer.unproven_for == self.unproven_for && answer.len == self.len;
         (is_suitable && (self.is_encrypted || !answer.is_encrypted)).then(|| {
-            *self.nodes.lock() = nodes;
+            self.callers.add(nodes);
             self.reader()
         })
     }
@@ -111,10 +111,6 @@ impl Fill {
         kept.push_back((piece, list));
     }
 
-    fn nodes(&self) -> Arc<dyn Nodes> {
-        self.nodes.lock().clone()
-    }
-
     /// Runs `work`, and meanwhile keeps the source from being blamed for the pause.
     async fn held_up_by<T>(&self, work: impl Future<Output = T>) -> T {
         self.is_held_up.store(true, Ordering::Relaxed);
@@ -142,7 +138,7 @@ pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer
         is_held_up: AtomicBool::new(false),
         hashes: Hashes::new(len, hashes),
         unit_hashes: Mutex::default(),
-        nodes: Mutex::new(nodes),
+        callers: Callers::new(nodes),
     });
     agent.fills.lock().insert(digest, fill.clone());
     agent.metrics.fills.inc();
@@ -162,7 +158,7 @@ pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer
         tracing::info!(%digest, from_agents = received.agents, from_nodes = received.nodes, "a fill has ended");
         agent.fills.lock().remove(&digest);
         agent.metrics.fills.dec();
-        agent.report(fill.nodes(), received);
+        agent.report(fill.callers.latest(), received);
     });
 }
 
@@ -213,12 +209,12 @@ async fn copy_all(
 
 /// Returns a task that tells the tracker when the rollout's first agent has an eighth of the blob.
 fn end_first_wave(agent: Arc<Agent>, fill: &Fill) -> impl Future<Output = ()> + use<> {
-    let (mut offset, eighth, nodes) = (fill.offset.subscribe(), fill.len.0 / 8, fill.nodes());
+    let (mut offset, eighth, callers) = (fill.offset.subscribe(), fill.len.0 / 8, fill.callers.clone());
     async move {
         if offset.wait_for(|offset| *offset >= eighth).await.is_ok() {
             let ask = Ask::Place { contact: agent.contact().await, keeps_rank: true, skipped: Vec::new() };
             // Without this ask, the wave ends after a fixed time.
-            let _ = nodes.ask(&ask, 0).await;
+            let _ = callers.ask(&ask, 0).await;
         }
     }
 }

@@ -74,13 +74,16 @@ struct Tracked {
 
 pub(crate) struct Tracker {
     agents: TtlCache<NodeId, Arc<KnownAgent>>,
+    /// The latest agent of each machine.
+    latest: TtlCache<Machine, NodeId>,
     rollouts: HashMap<RolloutKey, Tracked>,
     pub avoided: Avoided,
 }
 
 impl Default for Tracker {
     fn default() -> Self {
-        Self { agents: TtlCache::new(MAX_CONTACTS), rollouts: HashMap::new(), avoided: Avoided::default() }
+        let (agents, latest) = (TtlCache::new(MAX_CONTACTS), TtlCache::new(MAX_CONTACTS));
+        Self { agents, latest, rollouts: HashMap::new(), avoided: Avoided::default() }
     }
 }
 
@@ -89,6 +92,9 @@ impl Tracker {
     pub(crate) fn place(&mut self, request: &PlaceRequest) -> (Place, Vec<Machine>) {
         let (id, now) = (request.contact.id(), Instant::now());
         let machine = Machine { seen: request.client, advertised: request.contact.address };
+        // The agent has restarted, so its former self cannot be a parent.
+        self.latest.get(&machine).inspect(|former| self.agents.remove(former));
+        self.latest.put(machine, id, CONTACT_TTL);
         self.agents.put(
             id,
             Arc::new(KnownAgent { contact: request.contact.clone(), machine, asked_at: now }),

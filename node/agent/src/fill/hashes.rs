@@ -79,7 +79,7 @@ impl Hashes {
     async fn ask(&self, fill: &Fill, from: usize) -> Result<Vec<Key>, FillError> {
         let (began, mut failures) = (Instant::now(), 0);
         while began.elapsed() < MAX_SILENCE {
-            match fill.nodes().ask(&Ask::Hashes { from }, failures).await {
+            match fill.callers.ask(&Ask::Hashes { from }, failures).await {
                 Ok(NodeReply::Answer(answer)) if answer.hashes.is_empty() => {}
                 Ok(NodeReply::Answer(answer)) => {
                     let is_same = answer.len == self.len && answer.earlier == Key::of_all(&self.known.borrow());

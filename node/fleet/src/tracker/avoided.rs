@@ -1,7 +1,11 @@
 //! Remembers the machines that agents have reported as slow or lying. Such a machine still gets its blobs, but last, so
 //! that no other agent depends on it.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    time::Duration,
+};
 
 use tokio::time::Instant;
 
@@ -12,6 +16,9 @@ const MAX_AVOIDED: usize = 4_096;
 /// Maximum number of machines that are avoided on the word of one address. A report cannot be checked, so a lying
 /// machine could otherwise get all others avoided.
 const MAX_PER_ACCUSER: usize = 4;
+/// If this many machines that ask from one address are avoided, so are all others there. They are probably one machine
+/// under many names.
+const MAX_PER_ADDRESS: usize = 8;
 
 /// Each avoided machine, with the time of the report and the address that it came from.
 #[derive(Default)]
@@ -19,7 +26,15 @@ pub(crate) struct Avoided(BTreeMap<Machine, (Instant, IpAddr)>);
 
 impl Avoided {
     pub(crate) fn contains(&self, machine: &Machine) -> bool {
-        self.0.get(machine).is_some_and(|(since, _)| since.elapsed() < AVOIDED_FOR)
+        let first = Machine { seen: machine.seen, advertised: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0) };
+        let at_address = self.0.range(first..).take_while(|(other, _)| other.seen == machine.seen);
+        let avoided =
+            at_address.filter(|(_, (since, _))| since.elapsed() < AVOIDED_FOR).map(|(other, _)| other.advertised);
+        // Another port makes no other machine, except on loopback.
+        let is_same = |other: SocketAddr| {
+            other == machine.advertised || (other.ip() == machine.advertised.ip() && !other.ip().is_loopback())
+        };
+        (1..).zip(avoided).any(|(count, other)| count >= MAX_PER_ADDRESS || is_same(other))
     }
 
     pub(crate) fn machines(&self) -> impl Iterator<Item = &Machine> {

@@ -120,3 +120,26 @@ async fn the_least_recently_used_rollout_is_forgotten() {
     assert_eq!(parents(&mut tracker, &of(MAX_ROLLOUTS, 2)), [id(1)]);
     assert_eq!(parents(&mut tracker, &of(0, 2)), []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_agent_replaces_its_former_self() {
+    let mut tracker = chain(2);
+    let mut restarted = request(2, "a");
+    restarted.contact.secret.0[31] = 1;
+    assert_eq!(parents(&mut tracker, &restarted), [id(1)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_machine_that_keeps_changing_its_name_is_avoided_under_all_of_them() {
+    let mut tracker = chain(1);
+    let fake = |number| PlaceRequest { client: request(999, "a").client, ..request(number, "a") };
+    for round in 0..8 {
+        assert!(!tracker.place(&fake(100 + round)).0.rank.is_background);
+        tracker.place(&request(200 + round, "a"));
+        tracker.place(&reporting(200 + round, 100 + round, SkipReason::Slow));
+        let mut other_port = fake(100 + round);
+        other_port.contact.address.set_port(1);
+        assert!(tracker.place(&other_port).0.rank.is_background);
+    }
+    assert!(tracker.place(&fake(300)).0.rank.is_background);
+}

@@ -1,0 +1,48 @@
+//! Asks the nodes in the name of a fill's local clients. One that has lost its permission does not end the others' pulls.
+
+use std::sync::Arc;
+
+use flotilla_fleet::Ask;
+use parking_lot::Mutex;
+
+use crate::{AskError, NodeReply, Nodes};
+
+/// Maximum number of clients whose credentials are kept.
+const MAX_CALLERS: usize = 4;
+
+/// The nodes as each of the latest clients reaches them, oldest first. The list is never empty. Clones share it.
+#[derive(Clone)]
+pub(super) struct Callers(Arc<Mutex<Vec<Arc<dyn Nodes>>>>);
+
+impl Callers {
+    pub(super) fn new(first: Arc<dyn Nodes>) -> Self {
+        Self(Arc::new(Mutex::new(vec![first])))
+    }
+
+    pub(super) fn add(&self, caller: Arc<dyn Nodes>) {
+        let mut callers = self.0.lock();
+        if callers.len() >= MAX_CALLERS {
+            // The first client has waited longest, so its credentials stay.
+            callers.remove(1);
+        }
+        callers.push(caller);
+    }
+
+    pub(super) fn latest(&self) -> Arc<dyn Nodes> {
+        let callers = self.0.lock();
+        callers[callers.len() - 1].clone()
+    }
+
+    /// Sends an ask for the latest client that the cluster still allows. Cancel safe.
+    pub(super) async fn ask(&self, ask: &Ask, attempt: usize) -> Result<NodeReply, AskError> {
+        loop {
+            let caller = self.latest();
+            let reply = caller.ask(ask, attempt).await;
+            let mut callers = self.0.lock();
+            if !matches!(reply, Err(AskError::Refused(_))) || callers.iter().all(|other| Arc::ptr_eq(other, &caller)) {
+                return reply;
+            }
+            callers.retain(|other| !Arc::ptr_eq(other, &caller));
+        }
+    }
+}
