@@ -7,14 +7,10 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use prometheus_client::{
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
-    registry::Registry,
-};
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-use crate::{Received, tracker::Machine};
+use crate::{Received, metrics::Metrics, tracker::Machine};
 
 /// How long a machine is counted after its last pull.
 const COUNTED_FOR: Duration = Duration::from_secs(24 * 3600);
@@ -76,26 +72,17 @@ pub(crate) struct Report {
 
 pub(crate) struct Census {
     latest: Mutex<HashMap<Machine, (Report, Instant)>>,
-    agents: Gauge,
-    avoided: Gauge,
-    /// The reported bytes from agents, from nodes and from caches.
-    bytes: [Counter; 3],
+    metrics: Metrics,
 }
 
 impl Census {
-    pub(crate) fn new(registry: &mut Registry) -> Self {
-        let (agents, avoided) = (Gauge::default(), Gauge::default());
-        let bytes = Family::<[(&str, &str); 1], Counter>::default();
-        registry.register("flotilla_agents", "Agents that pulled a blob in the last 24 hours", agents.clone());
-        registry.register("flotilla_agents_avoided", "Agents that were reported as slow or lying", avoided.clone());
-        registry.register("flotilla_agent_bytes", "Blob bytes that agents have reported, by source", bytes.clone());
-        let bytes = ["agents", "nodes", "cache"].map(|source| bytes.get_or_create(&[("source", source)]).clone());
-        Self { latest: Mutex::default(), agents, avoided, bytes }
+    pub(crate) fn new(metrics: Metrics) -> Self {
+        Self { latest: Mutex::default(), metrics }
     }
 
     pub(crate) fn record(&self, report: Report) {
         let Received { agents, nodes, cache } = report.received;
-        for (counter, bytes) in self.bytes.iter().zip([agents, nodes, cache]) {
+        for (counter, bytes) in self.metrics.bytes.iter().zip([agents, nodes, cache]) {
             counter.inc_by(bytes.min(MAX_REPORTED_BYTES));
         }
         let mut latest = self.latest.lock();
@@ -110,7 +97,8 @@ impl Census {
     /// Returns this node's part of the overview, and updates the gauges. It covers the machines for which `is_own`
     /// holds, because another node may have counted the others since.
     pub(crate) fn take(&self, is_own: impl Fn(&Machine) -> bool, avoided: &[Machine]) -> FleetOverview {
-        let [bytes_from_agents, bytes_from_nodes, bytes_from_cache] = self.bytes.each_ref().map(Counter::get);
+        let [bytes_from_agents, bytes_from_nodes, bytes_from_cache] =
+            self.metrics.bytes.each_ref().map(|bytes| bytes.get());
         let mut part = FleetOverview { bytes_from_agents, bytes_from_nodes, bytes_from_cache, ..Default::default() };
         let mut latest = self.latest.lock();
         latest.retain(|_, (_, at)| at.elapsed() < COUNTED_FOR);
@@ -120,8 +108,8 @@ impl Census {
             count(&mut part.versions, &report.version, 1);
         }
         part.avoided = avoided.iter().filter(|machine| is_own(machine)).count() as u64;
-        self.agents.set(part.agents as i64);
-        self.avoided.set(part.avoided as i64);
+        self.metrics.agents.set(part.agents as i64);
+        self.metrics.avoided.set(part.avoided as i64);
         part
     }
 }

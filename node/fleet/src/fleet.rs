@@ -1,4 +1,4 @@
-//! Answers agents' asks. Hashes and bytes come from this node's copy of the blob, and places from the blob's tracker.
+//! Answers agents' asks. Bytes come from this node's copy of the blob, and places from the blob's tracker.
 
 mod protocol;
 
@@ -8,7 +8,7 @@ use flotilla_base::{ByteLen, ByteRange, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peers};
 use flotilla_placement::{MAX_OWNERS, RingKey};
-use flotilla_runtime::{ByteStream, Flight, Host, Published, SingleFlight, StreamError};
+use flotilla_runtime::{BoxFuture, ByteStream, Flight, Host, Published, SingleFlight, StreamError};
 use flotilla_state::View;
 use flotilla_storage::{BlobReader, PIECE_BYTES, Piece, UNIT_BYTES};
 use futures_util::{future::join_all, stream};
@@ -21,6 +21,7 @@ use crate::{
     Answer, Ask, Contact, FleetOverview, Key, Place, Received,
     census::{Census, Report},
     messages::MAX_HASHES,
+    metrics::Metrics,
     tracker::{Machine, PlaceRequest, Tracker},
     unit_stream,
     units::stream_len,
@@ -28,8 +29,8 @@ use crate::{
 
 /// A blob up to this size is sent as to any client. A place and a handshake would cost a good part of that.
 const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
-/// How long an ask for hashes waits for the next piece, before it is answered without one.
-const HASH_WAIT: Duration = Duration::from_secs(10);
+/// Maximum time that an ask waits for a piece.
+const MAX_WAIT: Duration = Duration::from_secs(10);
 
 /// The dependencies of a [`Fleet`].
 pub struct FleetParts {
@@ -39,6 +40,8 @@ pub struct FleetParts {
     pub view: Published<View>,
     pub health: Published<Health>,
 }
+
+type PieceHashes = BoxFuture<'static, Vec<[u8; 32]>>;
 
 /// A blob that the agent's caller has just been allowed to read.
 pub struct AllowedBlob {
@@ -51,6 +54,8 @@ pub struct AllowedBlob {
     /// Returns whether this node is sending the blob to another node. It is kept for as long as the reply reads the
     /// blob.
     pub is_forwarding: Box<dyn Fn() -> bool + Send>,
+    /// Returns the hashes of the first pieces, once there are that many or the blob has failed.
+    pub piece_hashes: Box<dyn Fn(usize) -> PieceHashes + Send>,
 }
 
 pub enum Reply {
@@ -78,8 +83,8 @@ pub struct Fleet {
 
 impl Fleet {
     pub fn new(parts: FleetParts, registry: &mut Registry) -> Arc<Self> {
-        let (census, fed_bytes) = (Census::new(registry), Counter::default());
-        registry.register("flotilla_agent_feed_bytes", "Bytes sent to agents for their rollouts", fed_bytes.clone());
+        let metrics = Metrics::register(registry);
+        let (census, fed_bytes) = (Census::new(metrics.clone()), metrics.fed_bytes);
         Arc::new(Self { parts, tracker: Mutex::default(), census, feeds: SingleFlight::default(), fed_bytes })
     }
 
@@ -92,15 +97,17 @@ impl Fleet {
             Ask::Open { contact, .. } => (Some(0), contact.map(|contact| (contact, false, Vec::new()))),
             Ask::Place { contact, keeps_rank, skipped } => (None, Some((contact, keeps_rank, skipped))),
             Ask::Hashes { from } => {
-                let end = Piece::containing((from as u64).saturating_mul(PIECE_BYTES).min(len.0 - 1), len).range.end;
-                // After an error, the agent's next ask opens the blob again.
-                let _ = timeout(HASH_WAIT, blob.reader.reopen().range(ByteRange { start: end - 1, end }).chunk()).await;
+                let pieces = len.0.div_ceil(PIECE_BYTES) as usize;
+                let _ = timeout(MAX_WAIT, (blob.piece_hashes)(from.saturating_add(1).min(pieces))).await;
                 (Some(from), None)
             }
-            Ask::Feed { from, insists } => return self.feed(blob, from, insists),
+            Ask::Feed { from, insists, wait_ms } => {
+                return self.feed(blob, from, insists, Duration::from_millis(wait_ms).min(MAX_WAIT)).await;
+            }
+            Ask::Pass {} => return Reply::Plain,
             Ask::Done { .. } => return Reply::Empty,
         };
-        let AllowedBlob { reader, repository, is_proven, is_encrypted, client, .. } = blob;
+        let AllowedBlob { reader, repository, is_proven, is_encrypted, client, piece_hashes, .. } = blob;
         let unproven_for = (!is_proven).then(|| repository.clone());
         let mut place = None;
         if let Some((contact, keeps_rank, skipped)) = placing {
@@ -108,20 +115,27 @@ impl Fleet {
             let request = PlaceRequest { digest, len, repository, is_proven, client, contact, keeps_rank, skipped };
             place = Some(self.place(&request).await);
         }
-        let all = from.map(|_| reader.readable_pieces()).unwrap_or_default();
+        let all = if from.is_some() { piece_hashes(0).await } else { Vec::new() };
         let (earlier, later) = all.split_at(from.unwrap_or_default().min(all.len()));
         let hashes = later.iter().take(MAX_HASHES).copied().map(Key).collect();
         Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place })
     }
 
-    /// Sends the blob, if this node's link is free for it. A node that sent it twice would halve the rate of a whole
-    /// chain, so the agent had better try another node.
-    fn feed(&self, blob: AllowedBlob, from: u64, insists: bool) -> Reply {
+    /// Sends the blob, if this node's link is free for it and its copy is far enough. A node that sent it twice would
+    /// halve the rate of a whole chain, so the agent had better try another node.
+    async fn feed(&self, blob: AllowedBlob, from: u64, insists: bool, wait: Duration) -> Reply {
         let AllowedBlob { reader, is_forwarding, .. } = blob;
         let (len, flight) = (reader.len(), self.feeds.claim(*reader.digest()));
         let is_taken = matches!(flight, Flight::Follow(_)) || is_forwarding();
         if (is_taken && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
             return Reply::Empty;
+        }
+        let end = Piece::containing(from, len).range.end;
+        if reader.readable().0 < end {
+            let mut last_byte = reader.reopen().range(ByteRange { start: end - 1, end });
+            if !matches!(timeout(wait, last_byte.chunk()).await, Ok(Some(Ok(_)))) {
+                return Reply::Empty;
+            }
         }
         let mut units = unit_stream(move || reader.reopen(), from, Arc::new(|_| None), self.parts.host.blocking);
         let fed_bytes = self.fed_bytes.clone();

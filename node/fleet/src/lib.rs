@@ -9,6 +9,7 @@
 mod census;
 mod fleet;
 mod messages;
+mod metrics;
 mod ticket;
 mod tracker;
 mod units;

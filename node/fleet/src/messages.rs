@@ -38,9 +38,11 @@ pub enum Ask {
     Place { contact: Contact, keeps_rank: bool, skipped: Vec<Skip> },
     /// Waits for the hashes from the piece `from` on.
     Hashes { from: usize },
-    /// Asks for the bytes from the offset `from` on. A node that is sending the blob elsewhere declines, unless the
-    /// agent `insists`.
-    Feed { from: u64, insists: bool },
+    /// Asks for the bytes from the offset `from` on. The node declines unless it has their piece within `wait_ms`. It
+    /// also declines while it sends the blob elsewhere, unless the agent `insists`.
+    Feed { from: u64, insists: bool, wait_ms: u64 },
+    /// Asks for the blob as any client gets it, after an `Open` that has already counted the request.
+    Pass {},
     /// Reports where the bytes of a pull came from.
     Done { contact: Contact, received: Received },
 }
@@ -53,7 +55,7 @@ impl Ask {
             Self::Open { contact, .. } => contact.as_ref().is_none_or(is_short),
             Self::Place { contact, skipped, .. } => is_short(contact) && skipped.len() <= MAX_SKIPPED,
             Self::Done { contact, .. } => is_short(contact),
-            Self::Hashes { .. } | Self::Feed { .. } => true,
+            Self::Hashes { .. } | Self::Feed { .. } | Self::Pass {} => true,
         })
     }
 }
@@ -197,7 +199,8 @@ mod tests {
             ),
             format!(r#"{{"done":{{"contact":{contact},"received":{{"agents":1,"nodes":2,"cache":3}}}}}}"#),
             r#"{"hashes":{"from":3}}"#.to_owned(),
-            r#"{"feed":{"from":0,"insists":false}}"#.to_owned(),
+            r#"{"pass":{}}"#.to_owned(),
+            r#"{"feed":{"from":0,"insists":false,"wait_ms":0}}"#.to_owned(),
         ] {
             assert!(Ask::parse(ask.as_bytes()).is_some(), "{ask}");
         }
@@ -215,7 +218,7 @@ mod tests {
     #[test]
     fn an_unknown_or_oversized_ask_is_no_ask() {
         let long = format!(r#"{{"open":{{"contact":{},"cache":100}}}}"#, contact(&"z".repeat(MAX_LABEL_BYTES + 1)));
-        for ask in [&long, r#"{"later":{}}"#, r#"{"feed":{"from":-1,"insists":false}}"#, ""] {
+        for ask in [&long, r#"{"later":{}}"#, r#"{"feed":{"from":-1,"insists":false,"wait_ms":0}}"#, ""] {
             assert!(Ask::parse(ask.as_bytes()).is_none(), "{ask}");
         }
     }

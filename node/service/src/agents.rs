@@ -56,7 +56,7 @@ impl Agents {
         };
         let Blob::Local(follower) = &served.blob else { return Ok((Reply::Plain, Some(served))) };
         let Some(reader) = follower.stored() else { return Ok((Reply::Plain, Some(served))) };
-        let (transfer, follower) = (self.transfer.clone(), follower.reopen());
+        let (transfer, follower, hashed) = (self.transfer.clone(), follower.reopen(), follower.reopen());
         let blob = AllowedBlob {
             is_proven: is_proven || reader.is_verified(),
             is_encrypted: self.keys.is_encrypted(&target.repository, digest)?,
@@ -65,6 +65,7 @@ impl Agents {
             client,
             // The follower keeps the blob's fill running.
             is_forwarding: Box::new(move || transfer.is_forwarding(follower.digest())),
+            piece_hashes: Box::new(move |count| hashed.piece_hashes(count)),
         };
         Ok((self.fleet.serve(ask, blob).await, Some(served)))
     }

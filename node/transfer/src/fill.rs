@@ -19,7 +19,10 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use self::{plan::Origins, urgency::Urgency};
-use crate::{Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache};
+use crate::{
+    Supplier, TransferError, metrics::PassThroughReason, origins::failure_cache::FailureCache,
+    reader::piece_hashes::HeadHashes,
+};
 
 /// How long a request from another node waits for a fill to record its outcome.
 const END_TIMEOUT: Duration = Duration::from_secs(1);
@@ -64,6 +67,7 @@ pub(crate) struct Fill {
     offers: Mutex<Vec<(NodeId, u64)>>,
     /// The upstream's unread response, if the store has no room. One follower of that origin can pass it through.
     unstored_download: Mutex<Option<(Origin, Download)>>,
+    pub head_hashes: HeadHashes,
     shared: Mutex<FillState>,
 }
 
@@ -137,6 +141,7 @@ impl Fill {
             lease_status: watch::Sender::new(FillLeaseStatus::Undecided),
             offers: Mutex::default(),
             unstored_download: Mutex::default(),
+            head_hashes: HeadHashes::default(),
             shared: Mutex::new(FillState {
                 sources: Vec::new(),
                 supplier: Supplier::default(),

@@ -1,4 +1,5 @@
 mod ahead;
+pub(crate) mod piece_hashes;
 pub(crate) mod resume;
 pub(crate) mod verified_stream;
 

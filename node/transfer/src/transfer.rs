@@ -33,7 +33,7 @@ use crate::{
         limits::{FillQuotas, PassThroughLimiter},
     },
     ranges::{Ranges, ReadRange},
-    reader::ReadFallback,
+    reader::{ReadFallback, piece_hashes::ReadPieceHashes},
     replicas::{
         census::Lengths,
         handover::{Verifier, Verify},
@@ -183,7 +183,7 @@ impl Transfer {
         let cluster = Arc::new(self.core.cluster.clone());
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
-        let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self);
+        let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self).mount::<ReadPieceHashes>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 

@@ -48,10 +48,12 @@ pub enum MachineFault {
     CutOff,
 }
 
+type Machine = (Arc<Agent>, Tasks, TaskGate);
+
 /// The machines around a [`Crowd`] of nodes. Each reaches a random node, as through a load balancer.
 pub struct Machines {
     pub crowd: Crowd,
-    agents: Mutex<BTreeMap<NodeId, (Arc<Agent>, Tasks, TaskGate)>>,
+    agents: Mutex<BTreeMap<NodeId, Machine>>,
     faults: Mutex<BTreeMap<NodeId, MachineFault>>,
     rng: SeededRng,
 }
@@ -182,10 +184,19 @@ impl Pull {
             }
             let Ok(Blob::Local(follower)) = Box::pin(transfer.open(&blob)).await else { return };
             let Some(reader) = follower.stored() else { return };
+            let hashed = follower.reopen();
+            let piece_hashes = Box::new(move |count| hashed.piece_hashes(count));
             let is_forwarding = Box::new(move || transfer.is_forwarding(follower.digest()));
             let repository = "app".to_owned();
-            let allowed =
-                AllowedBlob { reader, repository, is_proven: true, is_encrypted: false, client, is_forwarding };
+            let allowed = AllowedBlob {
+                reader,
+                repository,
+                is_proven: true,
+                is_encrypted: false,
+                client,
+                is_forwarding,
+                piece_hashes,
+            };
             drop(sender.send(fleet.serve(ask, allowed).await));
         });
         let (reply, len) = match receiver.await.ok()? {

@@ -5,6 +5,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 use flotilla_base::NodeId;
 use flotilla_fleet::{Ask, MAX_SKIPPED, Parent, Place, Skip, SkipReason, TICKET_LIFETIME};
 use flotilla_runtime::ByteStream;
+use flotilla_storage::Piece;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{Fill, FillError, Stop};
@@ -25,8 +26,12 @@ const MAX_ASKS: usize = 256;
 /// Number of times that the same parent may be busy or end its stream, before it is skipped.
 const MAX_SETBACKS: u32 = 4;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
-/// Number of nodes that may decline, before the agent insists. A load balancer picks them at random.
+/// Number of nodes that may decline, before the agent asks for less. A load balancer picks them at random.
 const MAX_DECLINED: usize = 8;
+/// How long a node with a free link may need to get a piece that another node has.
+const FREE_LINK_WAIT: Duration = Duration::from_millis(700);
+/// The same, once no node that the agent reaches has the piece.
+const ANY_NODE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of requests to nodes that fail, and of their streams in a row that end without a byte.
 const MAX_NODE_FAILURES: usize = 8;
 const NODE_PAUSE: Duration = Duration::from_millis(100);
@@ -73,6 +78,8 @@ pub(super) struct Parents<'a> {
     setbacks: (NodeId, u32),
     /// Number of streams from nodes that have ended early, and of those in a row that brought no byte.
     node_cuts: (usize, usize),
+    /// Whether the agent has found no node that is ahead of its source, and so stays with a slow one.
+    pub waits_for_node: bool,
 }
 
 impl<'a> Parents<'a> {
@@ -89,6 +96,7 @@ impl<'a> Parents<'a> {
             silent: 0,
             setbacks: Default::default(),
             node_cuts: (0, 0),
+            waits_for_node: false,
         }
     }
 
@@ -195,7 +203,7 @@ impl<'a> Parents<'a> {
         let (contact, skipped) = (self.agent.contact().await, self.skipped.clone());
         let ask = Ask::Place { contact, keeps_rank: self.keeps_rank, skipped };
         for attempt in 0..2 {
-            if let Ok(NodeReply::Answer(answer)) = self.fill.nodes().ask(&ask, attempt).await
+            if let Ok(NodeReply::Answer(answer)) = self.fill.callers.ask(&ask, attempt).await
                 && let Some(place) = answer.place
             {
                 *self.fill.rank.lock() = Some(place.rank);
@@ -206,14 +214,32 @@ impl<'a> Parents<'a> {
         }
     }
 
-    /// Returns the stream of a node whose link is free, or of any node if there is none or the agent `insists`.
-    pub(super) async fn feed(&self, insists: bool) -> Result<ByteStream, FillError> {
-        let mut failures = 0;
+    /// Returns a node's stream. The best node has the next piece and a free link, and the next best only has the piece.
+    /// An agent that `insists` does not look for a free link.
+    pub(super) async fn feed(&mut self, insists: bool) -> Result<ByteStream, FillError> {
+        let from = self.fill.offset();
+        // Once the hash is known, some node has the piece.
+        self.fill.hashes.of(Piece::containing(from, self.fill.len).number).await;
+        let (began, mut failures, mut declined) = (Instant::now(), 0, if insists { MAX_DECLINED } else { 0 });
         for attempt in 0.. {
-            let insists = insists || attempt >= MAX_DECLINED;
-            match self.fill.nodes().ask(&Ask::Feed { from: self.fill.offset(), insists }, attempt).await {
-                Ok(NodeReply::Feed(units)) => return Ok(units),
-                Ok(_) if !insists => continue,
+            if began.elapsed() >= FREE_LINK_WAIT {
+                declined = declined.max(MAX_DECLINED);
+            }
+            let (insists, wait) = match declined / MAX_DECLINED {
+                0 => (false, FREE_LINK_WAIT),
+                1 if !self.waits_for_node => (true, Duration::ZERO),
+                _ => (true, ANY_NODE_WAIT),
+            };
+            let ask = Ask::Feed { from, insists, wait_ms: wait.as_millis() as u64 };
+            match self.fill.callers.ask(&ask, attempt).await {
+                Ok(NodeReply::Feed(units)) => {
+                    self.waits_for_node = wait == ANY_NODE_WAIT;
+                    return Ok(units);
+                }
+                Ok(_) if wait != ANY_NODE_WAIT => {
+                    declined += 1;
+                    continue;
+                }
                 Err(error @ AskError::Refused(_)) => return Err(error.into()),
                 Err(error) if failures >= MAX_NODE_FAILURES => return Err(error.into()),
                 Ok(_) if failures >= MAX_NODE_FAILURES => break,

@@ -8,6 +8,7 @@ use std::{sync::atomic::Ordering, time::Duration};
 
 use flotilla_fleet::{Parent, SkipReason};
 use flotilla_runtime::ByteStream;
+use flotilla_storage::PIECE_BYTES;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
@@ -20,12 +21,16 @@ use crate::{ParentReply, Purpose};
 const PERIOD: Duration = Duration::from_secs(1);
 /// The alternative must be at least this far ahead to be tested.
 const MIN_LEAD_BYTES: u64 = 256 << 10;
+/// It must also be this many periods ahead, at the fill's rate.
+const MIN_LEAD_PERIODS: u64 = 4;
 /// At this rate of all fills together, in bytes per second, no parent is tested. This machine's processor may be the
 /// limit, and a test costs less of it than a fill.
 const FAST_ENOUGH: f64 = 100e6;
 const TEST_TIME: Duration = Duration::from_millis(400);
 /// A test must be this many times as fast as all of the agent's fills together.
-const MIN_SPEEDUP: f64 = 2.5;
+const MIN_SPEEDUP: f64 = 3.0;
+/// A parent that sends anything must lose two tests, this far apart. Streams that share a link take turns unevenly.
+const SECOND_TEST_PAUSE: Duration = Duration::from_secs(2);
 /// The pause after a test that found nothing. It doubles each time, because a test slows other agents down.
 const FIRST_TEST_PAUSE: Duration = Duration::from_secs(4);
 /// How long a parent that arrived later may need to reach this agent's offset. It outlasts a rollout's first wave.
@@ -44,13 +49,19 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
     let (mut last_byte, mut next_test, mut test_pause) = (began, began, FIRST_TEST_PAUSE);
     // How far the alternative was ahead at the last look.
     let mut last_lead = None;
+    let mut has_lost_test = false;
     loop {
         let (since, offset, received) = (Instant::now(), fill.offset(), agent.metrics.received());
+        let do_nodes_have_more = fill.hashes.covered() > offset;
         sleep(PERIOD).await;
         let (gained, is_held_up) = (fill.offset() - offset, fill.is_held_up.load(Ordering::Relaxed));
         let rate = (agent.metrics.received() - received) as f64 / since.elapsed().as_secs_f64();
-        if gained > 0 || is_held_up || fill.hashes.covered() <= offset {
+        if gained > 0 || is_held_up || !do_nodes_have_more {
             last_byte = Instant::now();
+        }
+        if source.parent().is_none() && last_byte <= since && !parents.waits_for_node {
+            // This node's copy is behind another's.
+            return Stop::Cut;
         }
         let members = source.parent().and(parents.place.as_ref()).map_or(0, |place| place.members);
         if last_byte.elapsed() > MAX_SILENCE.0 + MAX_SILENCE.1 * members {
@@ -70,24 +81,30 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
             }
         }
         if rate >= FAST_ENOUGH || Instant::now() < next_test {
-            last_lead = None;
             continue;
         }
         let Some(has) = alternative_has(parents, parent).await else { continue };
         let lead = has.saturating_sub(fill.offset());
         // An agent that merely arrived earlier keeps its lead, but does not extend it.
         let is_pulling_ahead = last_lead.replace(lead).is_some_and(|last| has == fill.len.0 || lead >= last + gained);
-        if is_pulling_ahead && lead >= MIN_LEAD_BYTES.max(2 * gained).min(fill.len.0 - offset) {
+        if is_pulling_ahead && lead >= MIN_LEAD_BYTES.max(MIN_LEAD_PERIODS * gained).min(fill.len.0 - offset) {
             // The test needs a ticket that has not expired. With another rank, the agent needs another parent too.
             let rank = fill.rank();
             parents.renew_place().await;
             if fill.rank() != rank {
                 return Stop::Rejoin;
             }
-            if test_alternative(parents, parent, lead).await.is_some_and(|tested| tested > rate * MIN_SPEEDUP) {
+            let is_slow = test_alternative(parents, parent, lead).await.is_some_and(|test| test > rate * MIN_SPEEDUP);
+            if is_slow && (has_lost_test || gained == 0) {
                 return Stop::Skip(SkipReason::Slow);
             }
-            (next_test, test_pause) = (Instant::now() + test_pause, test_pause.saturating_mul(2).min(PERIOD * 3600));
+            has_lost_test = is_slow;
+            next_test = Instant::now() + if is_slow { SECOND_TEST_PAUSE } else { test_pause };
+            if !is_slow {
+                (last_lead, test_pause) = (None, test_pause.saturating_mul(2).min(PERIOD * 3600));
+            }
+        } else {
+            has_lost_test = false;
         }
     }
 }
@@ -99,6 +116,7 @@ async fn can_reach_any(parents: &Parents<'_>) -> bool {
     let is_reached = timeout(2 * CONNECT_TIMEOUT, attempts.next()).await.is_ok();
     if !is_reached && !parents.agent.is_cut_off.swap(true, Ordering::Relaxed) {
         tracing::warn!(
+            tried = ?Vec::from_iter(parents.candidates().map(|parent| parent.address)),
             "other agents cannot be reached, so blobs come from the nodes; check the firewall for their port"
         );
     }
@@ -129,13 +147,15 @@ async fn alternative_has(parents: &Parents<'_>, current: &Parent) -> Option<u64>
         },
         Alternative::Nodes => {
             parents.fill.hashes.refresh();
-            Some(parents.fill.hashes.covered())
+            // The node that feeds the parent may be a piece behind the one that answered.
+            let covered = parents.fill.hashes.covered();
+            Some(if covered == parents.fill.len.0 { covered } else { covered.saturating_sub(PIECE_BYTES) })
         }
     }
 }
 
 /// Downloads at most `lead` bytes from the alternative for a moment, and returns their rate in bytes per second.
-async fn test_alternative(parents: &Parents<'_>, current: &Parent, lead: u64) -> Option<f64> {
+async fn test_alternative(parents: &mut Parents<'_>, current: &Parent, lead: u64) -> Option<f64> {
     let mut units: ByteStream = match alternative(parents, current)? {
         Alternative::Agent(other) => parents.call(&other, Purpose::Test, CONNECT_TIMEOUT).await.ok()?.1,
         Alternative::Nodes => parents.feed(false).await.ok()?,

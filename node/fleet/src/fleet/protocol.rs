@@ -12,16 +12,16 @@ use crate::{
     tracker::{Machine, PlaceRequest},
 };
 
-/// Declares a protocol that a node answers from memory, with the function that answers it.
+/// Declares a protocol that a node answers from memory, with its deadline in seconds and the function that answers it.
 macro_rules! protocol {
-    ($(#[$doc:meta])* $name:ident = $kind:literal, $request:ty => $response:ty, $answer:expr) => {
+    ($(#[$doc:meta])* $name:ident = $kind:literal, $seconds:literal, $request:ty => $response:ty, $answer:expr) => {
         $(#[$doc])*
         pub(super) struct $name;
 
         impl Protocol for $name {
             const KIND: Kind = Kind($kind);
             const CLASS: Class = Class::Control;
-            const DEADLINE: Duration = Duration::from_secs(2);
+            const DEADLINE: Duration = Duration::from_secs($seconds);
             const AFTER_SEEN: bool = false;
             type Request = $request;
             type Response = $response;
@@ -38,19 +38,19 @@ macro_rules! protocol {
 
 protocol!(
     /// Asks a blob's tracker to place an agent.
-    PlaceAgent = 0x0501, PlaceRequest => Place, |fleet, request| fleet.place_here(&request)
+    PlaceAgent = 0x0501, 3, PlaceRequest => Place, |fleet, request| fleet.place_here(&request)
 );
 protocol!(
     /// Tells the trackers of other blobs about a reported machine, and the address that reported it.
-    AvoidMachine = 0x0502, (Machine, IpAddr) => bool, |fleet, (machine, by)| fleet.tracker.lock().avoided.add(machine, by)
+    AvoidMachine = 0x0502, 3, (Machine, IpAddr) => bool, |fleet, (machine, by)| fleet.tracker.lock().avoided.add(machine, by)
 );
 protocol!(
     /// Passes an agent's report to the node that counts its machine.
-    CountAgent = 0x0503, Report => (), |fleet, report| fleet.census.record(report)
+    CountAgent = 0x0503, 3, Report => (), |fleet, report| fleet.census.record(report)
 );
 protocol!(
     /// Asks for a node's part of the overview.
-    TakeCensus = 0x0504, () => FleetOverview, |fleet, ()| fleet.count_here()
+    TakeCensus = 0x0504, 1, () => FleetOverview, |fleet, ()| fleet.count_here()
 );
 
 impl Fleet {
