@@ -72,6 +72,14 @@ impl Cache {
         let public_key = public_key_of(private_key.expose()).expect("any 32 bytes are a key");
         let keys = Arc::new(ProcessKey { private_key, public_key, wanted: Mutex::default() });
         store.use_keys(keys.clone());
+        // Damaged files count against the cache's size, and only this task deletes them.
+        let (watched, drain) = (store.clone(), host.tasks.drain());
+        host.tasks.spawn("quarantine", async move {
+            tokio::select! {
+                () = drain.begun() => {}
+                () = watched.watch_quarantine() => {}
+            }
+        });
         Ok(Self { store, keys, size })
     }
 

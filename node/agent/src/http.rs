@@ -20,7 +20,8 @@ use self::endpoints::Forwarded;
 pub(crate) use self::{endpoints::Endpoints, server::accept};
 use crate::Agent;
 
-type Body = UnsyncBoxBody<Bytes, Box<dyn Error + Send + Sync>>;
+type BodyError = Box<dyn Error + Send + Sync>;
+type Body = UnsyncBoxBody<Bytes, BodyError>;
 
 /// The request headers that reach the nodes. Others could make a client pass for another machine.
 const FORWARDED_HEADERS: [&str; 8] =

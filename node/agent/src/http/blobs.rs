@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bytes::{Buf, Bytes};
 use flotilla_base::{ByteRange, causes};
 use flotilla_fleet::{ANSWER_TYPE, ASK_HEADER, Answer, Ask, FEED_TYPE, MAX_ANSWER_BYTES};
 use flotilla_oci::{
@@ -16,11 +17,14 @@ use http_body_util::{BodyExt, Limited, StreamBody};
 use hyper::body::{Frame, Incoming};
 use tokio::time::{Duration, timeout};
 
-use super::{Body, Endpoints, endpoints::Forwarded, relayed};
+use super::{Body, BodyError, Endpoints, endpoints::Forwarded, relayed};
 use crate::{Agent, AskError, NodeReply, Nodes};
 
 /// Time limit for an ask. A node answers one for hashes within ten seconds.
 const ASK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Time limit for opening a blob in the cache, whose disk may hang. containerd waits 30 s for a response to begin.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+const WHOLE_RANGE: &str = "bytes=0-";
 
 /// Returns the blob that `request` is for, if the cache should serve it. A request for a part of a blob starts no fill,
 /// because lazy pulls read only a little of each layer.
@@ -29,7 +33,7 @@ pub(super) fn shared_blob(agent: &Agent, request: &Forwarded) -> Option<Digest> 
     let headers = &request.headers;
     let is_plain = !headers.contains_key(header::IF_NONE_MATCH) && !headers.contains_key(header::IF_RANGE);
     let is_suitable =
-        |range: &HeaderValue| range == "bytes=0-" || (agent.has(&digest) && !range.as_bytes().contains(&b','));
+        |range: &HeaderValue| range == WHOLE_RANGE || (agent.has(&digest) && !range.as_bytes().contains(&b','));
     (request.method == Method::GET && is_plain && headers.get(header::RANGE).is_none_or(is_suitable)).then_some(digest)
 }
 
@@ -43,7 +47,8 @@ pub(super) async fn get(
     request: Forwarded,
     digest: Digest,
 ) -> Result<Response<Body>, String> {
-    let opening = agent.prepare(digest).await;
+    let mut opening = agent.prepare(digest).await;
+    opening.is_part = request.headers.get(header::RANGE).is_some_and(|range| range != WHOLE_RANGE);
     let response = endpoints.send(&with_ask(&request, &opening.ask)).await?;
     // A refusal, a small blob and an older node's reply all go to the client as they are.
     if !has_type(&response, ANSWER_TYPE) {
@@ -52,19 +57,19 @@ pub(super) async fn get(
     let (head, body) = response.into_parts();
     let pull = Arc::new(Pull { endpoints: endpoints.clone(), request });
     let opened = match timeout(ASK_TIMEOUT, read_answer(body)).await {
-        Ok(Ok(answer)) => agent.open(opening, answer, pull.clone()).await,
+        Ok(Ok(answer)) => timeout(OPEN_TIMEOUT, agent.open(opening, answer, pull.clone())).await.unwrap_or_default(),
         _ => None,
     };
-    match opened.and_then(|reader| respond(reader, &pull.request, head.headers)) {
+    match opened.and_then(|reader| respond(reader, &pull, head.headers)) {
         Some(response) => Ok(response),
-        None => endpoints.send(&pull.request).await.map(relayed),
+        None => pull.pass_through().await.map(relayed),
     }
 }
 
 /// Builds the response that a node would give, on top of the `headers` of its answer. Returns `None` for a range that
 /// only a node handles.
-fn respond(reader: BlobReader, request: &Forwarded, mut headers: HeaderMap) -> Option<Response<Body>> {
-    let (len, digest) = (reader.len().0, *reader.digest());
+fn respond(reader: BlobReader, pull: &Arc<Pull>, mut headers: HeaderMap) -> Option<Response<Body>> {
+    let (len, digest, request) = (reader.len().0, *reader.digest(), &pull.request);
     let wanted = request.headers.get(header::RANGE).and_then(|text| text.to_str().ok());
     let (status, part, extra) = match wanted.map_or(RangeRequest::FullBody, |text| range::parse(text, len)) {
         // Ollama needs the location, as `with_location` in `flotilla-api` explains.
@@ -79,6 +84,7 @@ fn respond(reader: BlobReader, request: &Forwarded, mut headers: HeaderMap) -> O
         RangeRequest::Unsatisfiable | RangeRequest::TooMany => return None,
     };
     headers.remove(header::CACHE_CONTROL);
+    headers.remove(header::LOCATION);
     for (name, value) in [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, part.len().to_string()),
@@ -89,11 +95,54 @@ fn respond(reader: BlobReader, request: &Forwarded, mut headers: HeaderMap) -> O
     ] {
         headers.insert(name, value.try_into().ok()?);
     }
-    let mut reader = reader.range(part);
-    let chunks = stream::poll_fn(move |cx| reader.poll_chunk(cx)).map_ok(Frame::data).map_err(Into::into);
+    let content = Content { reader: reader.range(part), pull: pull.clone(), status, sent: 0, replacement: None };
+    let chunks = stream::try_unfold(Box::new(content), |mut content| async move {
+        Ok::<_, BodyError>(content.chunk().await?.map(|bytes| (Frame::data(bytes), content)))
+    });
     let mut response = Response::new(StreamBody::new(chunks).boxed_unsync());
     (*response.status_mut(), *response.headers_mut()) = (status, headers);
     Some(response)
+}
+
+/// The body of a response from the cache. If the cached file turns out to be damaged, the rest comes from a node.
+struct Content {
+    reader: BlobReader,
+    pull: Arc<Pull>,
+    status: StatusCode,
+    /// Number of bytes that the client has got from the cache, and that the replacement has not yet passed.
+    sent: u64,
+    /// A node's response to the same request. It starts over, so that the node verifies it as it would any other.
+    replacement: Option<Incoming>,
+}
+
+impl Content {
+    async fn chunk(&mut self) -> Result<Option<Bytes>, BodyError> {
+        let body = match &mut self.replacement {
+            Some(body) => body,
+            None => match self.reader.chunk().await.transpose() {
+                // The bytes of a failed fill may have been wrong, and must not be completed.
+                Err(error) if self.reader.is_verified() => {
+                    tracing::warn!(error = causes(&error), "cannot read a cached blob, so the rest comes from a node");
+                    let response = self.pull.pass_through().await?;
+                    if response.status() != self.status {
+                        return Err(error.into());
+                    }
+                    self.replacement.insert(response.into_body())
+                }
+                chunk => return Ok(chunk?.inspect(|bytes| self.sent += bytes.len() as u64)),
+            },
+        };
+        while let Some(frame) = body.frame().await {
+            let mut bytes = frame?.into_data().unwrap_or_default();
+            let passed = self.sent.min(bytes.len() as u64);
+            self.sent -= passed;
+            bytes.advance(passed as usize);
+            if !bytes.is_empty() {
+                return Ok(Some(bytes));
+            }
+        }
+        Ok(None)
+    }
 }
 
 fn with_ask(request: &Forwarded, ask: &Ask) -> Forwarded {
@@ -122,6 +171,13 @@ async fn read_answer(body: Incoming) -> Result<Answer, AskError> {
 struct Pull {
     endpoints: Arc<Endpoints>,
     request: Forwarded,
+}
+
+impl Pull {
+    /// Gets the response from a node after all, which does not count the pull again.
+    async fn pass_through(&self) -> Result<Response<Incoming>, String> {
+        self.endpoints.send(&with_ask(&self.request, &Ask::Pass {})).await
+    }
 }
 
 impl Nodes for Pull {

@@ -1,7 +1,11 @@
 //! Answers a request for a blob that carries an agent's ask.
 
+use flotilla_base::ByteRange;
 use flotilla_fleet::{ANSWER_TYPE, ASK_HEADER, Ask, FEED_TYPE, Reply};
-use flotilla_oci::Digest;
+use flotilla_oci::{
+    Digest,
+    range::{self, RangeRequest},
+};
 use flotilla_registry::cache_rule::Target;
 use flotilla_service::Permit;
 use http::{HeaderMap, Response, StatusCode, header};
@@ -29,18 +33,24 @@ pub(super) async fn get(
     headers: &HeaderMap,
     ask: Ask,
 ) -> Result<Response<Body>, BlobFailure> {
-    let begins_pull = matches!(ask, Ask::Open { .. });
+    let (begins_pull, repeats_pull) = (matches!(ask, Ask::Open { .. }), matches!(ask, Ask::Pass {}));
     // A proxy must not give one agent's tickets to another.
     let response = Response::builder().header(header::CACHE_CONTROL, "no-store");
     Ok(match app.services.agents.serve(permit, target, digest, ask).await? {
         (Reply::Plain, Some(served)) if begins_pull => blobs::respond(app, context, target, digest, headers, served)?,
+        (Reply::Plain, Some(served)) if repeats_pull => {
+            let response = blobs::respond(app, context, target, digest, headers, served)?;
+            // The history has counted these bytes when the pull began.
+            context.log.update(|fields| fields.served_bytes = None);
+            response
+        }
         (Reply::Answer(answer), served) => {
             let mut response = response.header(header::CONTENT_TYPE, ANSWER_TYPE);
             if let Some(served) = served.filter(|_| begins_pull) {
                 context.log.update(|fields| fields.source = Some("agent"));
                 // The history counts what clients received, whichever machine sent it.
                 if let Some(counter) = app.services.pull_counts.traffic.served_bytes(target) {
-                    counter.inc_by(answer.len.0);
+                    counter.inc_by(wanted_bytes(headers, answer.len.0));
                 }
                 response = response.header(reply::CACHE_STATUS, reply::cache_status(served.freshness));
             }
@@ -53,4 +63,14 @@ pub(super) async fn get(
         }
         (Reply::Empty | Reply::Plain, _) => reply::finish(response.status(StatusCode::NO_CONTENT), Body::Empty),
     })
+}
+
+/// Returns how many bytes of a blob of `len` bytes the agent's client has requested.
+fn wanted_bytes(headers: &HeaderMap, len: u64) -> u64 {
+    let wanted = headers.get(header::RANGE).and_then(|text| text.to_str().ok());
+    match wanted.map_or(RangeRequest::FullBody, |text| range::parse(text, len)) {
+        RangeRequest::FullBody => len,
+        RangeRequest::Ranges(ranges) => ranges.iter().map(ByteRange::len).sum(),
+        RangeRequest::Unsatisfiable | RangeRequest::TooMany => 0,
+    }
 }
