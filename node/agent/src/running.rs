@@ -96,7 +96,7 @@ impl RunningAgent {
         let serve = async |address: SocketAddr, is_mirror| {
             let (listener, bound) = bind(address).await?;
             if !bound.ip().to_canonical().is_loopback() {
-                tracing::warn!(address = %bound, "whoever reaches this port may pull what this machine may pull anonymously");
+                tracing::warn!(address = %bound, "anyone who reaches this port can pull anonymously as this machine");
             }
             clients.spawn("clients", http::accept(listener, proxy.clone(), is_mirror, clients.drain()));
             Ok::<_, AgentError>(bound)

@@ -22,7 +22,7 @@ use hyper_util::{
 };
 use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::AgentError;
 
@@ -31,6 +31,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const DEAD_AFTER: Duration = Duration::from_secs(10);
 /// How long a node may take to begin its response. A manifest may wait for its upstream, and then for a scan.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a response may be pending before its node is checked, and how long the node then has to answer.
+const CHECK_PAUSE: Duration = Duration::from_secs(4);
 /// Nodes close idle connections after a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CA_FILE_LIMIT: ByteLen = ByteLen::mib(4);
@@ -60,7 +62,7 @@ pub(crate) struct Endpoints {
 
 impl Endpoints {
     pub(crate) fn new(urls: &[String], ca_file: Option<PathBuf>, blocking: Blocking) -> Result<Self, AgentError> {
-        let urls = urls.iter().map(|url| parse(url).ok_or_else(|| AgentError::Endpoint(url.clone())));
+        let urls = urls.iter().map(|url| parse(url).ok_or_else(|| AgentError::Endpoint(without_login(url))));
         let urls = urls.collect::<Result<Vec<Uri>, _>>()?;
         if urls.is_empty() {
             return Err(AgentError::NoEndpoint);
@@ -98,13 +100,16 @@ impl Endpoints {
 
     async fn send_to(&self, number: usize, request: &Forwarded, is_fresh: bool) -> Result<Response<Incoming>, String> {
         let url = &self.urls[number % self.urls.len()];
-        let mut uri = url.clone().into_parts();
-        uri.path_and_query = Some(request.target.clone());
         let mut sent = Request::new(Full::new(request.body.clone()));
-        *sent.uri_mut() = Uri::from_parts(uri).map_err(|error| error.to_string())?;
+        *sent.uri_mut() = with_target(url, request.target.clone())?;
         (*sent.method_mut(), *sent.headers_mut()) = (request.method.clone(), request.headers.clone());
         let response = self.clients.lock().0[usize::from(is_fresh)].request(sent);
-        match timeout(HEAD_TIMEOUT, response).await {
+        let response = tokio::select! {
+            biased;
+            response = timeout(HEAD_TIMEOUT, response) => response,
+            () = self.wait_until_frozen(url), if self.urls.len() > 1 => return Err(format!("{url} answers nothing")),
+        };
+        match response {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => {
                 if error.is_connect() {
@@ -113,6 +118,19 @@ impl Endpoints {
                 Err(format!("cannot reach {url}: {}", causes(&error)))
             }
             Err(_) => Err(format!("{url} did not answer within {} s", HEAD_TIMEOUT.as_secs())),
+        }
+    }
+
+    /// Returns once the node leaves even a health check unanswered. Its machine still acknowledges packets, and clients
+    /// give up before [`HEAD_TIMEOUT`], so the agent would otherwise stay with it forever. Cancel safe.
+    async fn wait_until_frozen(&self, url: &Uri) {
+        loop {
+            sleep(CHECK_PAUSE).await;
+            let Ok(health) = with_target(url, PathAndQuery::from_static("/healthz")) else { continue };
+            let check = self.clients.lock().0[0].get(health);
+            if timeout(CHECK_PAUSE, check).await.is_err() {
+                return;
+            }
         }
     }
 
@@ -154,10 +172,21 @@ impl Endpoints {
     }
 }
 
+fn with_target(url: &Uri, target: PathAndQuery) -> Result<Uri, String> {
+    let mut parts = url.clone().into_parts();
+    parts.path_and_query = Some(target);
+    Uri::from_parts(parts).map_err(|error| error.to_string())
+}
+
 fn parse(url: &str) -> Option<Uri> {
     let url: Uri = url.trim().parse().ok()?;
     let is_bare = !url.authority()?.as_str().contains('@') && url.path() == "/" && url.query().is_none();
     (is_bare && matches!(url.scheme_str(), Some("http" | "https"))).then_some(url)
+}
+
+/// Returns `url` for a message, which must not show a password.
+fn without_login(url: &str) -> String {
+    url.rsplit_once('@').map_or_else(|| url.to_owned(), |(_, rest)| format!("...@{rest}"))
 }
 
 fn clients(urls: &[Uri], ca_file: Option<&Path>) -> Result<[HttpClient; 2], AgentError> {
