@@ -6,7 +6,7 @@ mod blobs;
 mod clients;
 mod conversion;
 mod external;
-mod fixture;
+pub(crate) mod fixture;
 mod key_service;
 mod sharing;
 mod void_keys;

@@ -1,6 +1,7 @@
 //! Tests that run real processes, in one binary with a folder for each topic. `support` has the shared fixtures.
 
 mod access;
+mod agents;
 mod api;
 mod clients;
 mod cluster;
