@@ -21,14 +21,17 @@ use super::{
 };
 use crate::support::common::{blob_path, manifest_path};
 
-/// Compares all that a user sees through one node: the keys, the lists of images, and every pull.
+/// Compares all that a user sees through one node: the keys, the lists of images, and every pull. Each pull is
+/// repeated through the node's agent.
 pub fn answers(site: &Site<'_>, node: &Node, model: &Model<'_>) -> Attempt {
     for (key, expected) in site.keys.iter().zip(model.state.keys) {
         let found = key_state(node, key)?;
         ensure(found == expected, || format!("{key} is {found:?}, not {expected:?}"))?;
     }
     (0..REPOSITORIES.len()).try_for_each(|repository| listing(node, model, repository))?;
-    model.state.held().try_for_each(|(repository, item)| pull(node, model, repository, item))
+    [node, &site.through_agent(node)]
+        .into_iter()
+        .try_for_each(|via| model.state.held().try_for_each(|(repository, item)| pull(via, model, repository, item)))
 }
 
 pub fn key_state(node: &Node, key: &str) -> Attempt<KeyState> {

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cluster_tests::{
-    Flotilla, Upstream,
+    Agent, Flotilla, Upstream,
     aws::Aws,
     clients::{Tool, Trivy, find, is_root, required},
     ports, process,
@@ -79,6 +79,8 @@ impl Machine {
 pub struct Site<'a> {
     pub tools: &'a Tools,
     pub machines: Vec<Machine>,
+    /// One agent for each node, with that node as its only endpoint.
+    agents: Vec<Agent>,
     /// The public upstream and the private one.
     pub upstreams: [Upstream; 2],
     /// The ARNs of the KMS keys.
@@ -119,9 +121,12 @@ impl<'a> Site<'a> {
             peer: ports::free(),
         };
         let [user, password] = LOGIN.map(str::to_owned);
+        let machines: Vec<Machine> = (0..plan.layout.nodes()).map(machine).collect();
+        let agent = |of: &Machine| Agent::start(crate::FLOTILLA.as_ref(), &[format!("http://{}", of.http)], &[]);
         let mut site = Self {
             tools,
-            machines: (0..plan.layout.nodes()).map(machine).collect(),
+            agents: machines.iter().map(agent).collect(),
+            machines,
             upstreams: [Upstream::start(), Upstream::with_auth(Auth::Basic { user, password })],
             keys: Vec::new(),
             restores: 0,
@@ -150,6 +155,13 @@ impl<'a> Site<'a> {
         let client = cluster_tests::Client::new(&format!("http://{}", self.machines[node].http));
         let aws = Aws { client, ..self.root.clone().unwrap() };
         Node { aws, credentials: self.path("credentials"), patience: PATIENCE }
+    }
+
+    /// Returns a connection that reaches `node` through its agent. It serves only pulls.
+    pub fn through_agent(&self, node: &Node) -> Node {
+        let index = self.machines.iter().position(|machine| machine.http == node.aws.client.address()).unwrap();
+        let client = cluster_tests::Client::new(self.agents[index].url());
+        Node { aws: Aws { client, ..node.aws.clone() }, ..node.clone() }
     }
 
     pub fn all_nodes(&self) -> Vec<usize> {
