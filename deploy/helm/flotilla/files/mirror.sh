@@ -9,12 +9,12 @@ set -eu
 ca=/etc/flotilla/ca/ca.crt
 # containerd trusts the certificates in a registry's folder, so images that name the endpoint can be pulled too.
 ca_folder=$HOSTS_DIR/${ENDPOINT#https://}
-ca_copy=$ca_folder/flotilla-chart.crt
+ca_copy=$ca_folder/flotilla-chart-ca.crt
 hosts=/machine/hosts
 mark="# added by the Flotilla chart for ${SERVICE_NAME-}"
-name_line="${SERVICE_ADDRESS-} ${SERVICE_NAME-} $mark"
+name_line="${SERVICE_ADDRESS-} ${SERVICE_NAME-} $mark."
 owner_file=$HOSTS_DIR/flotilla-chart.owner
-claim=$POD_UID:${SERVICE_NAME-}
+identity=$POD_UID:${SERVICE_NAME-}
 folders=${REGISTRIES:-_default}
 
 has_name() {
@@ -25,16 +25,17 @@ has_name() {
     return 1
 }
 
-# Removes this release's line from the machine's /etc/hosts. The file is a mount, so it must be changed in place.
-remove_name() {
+# Removes this release's other lines from the machine's /etc/hosts. The file is a mount, so it must be changed in place.
+remove_names_except() {
     [ -n "${SERVICE_NAME-}" ] || return 0
     kept='' is_found=false
     while IFS= read -r line || [ -n "$line" ]; do
         case $line in
-        *"$mark") is_found=true ;;
-        *) kept="$kept$line
-" ;;
+        "$1") ;;
+        *"$mark" | *"$mark.") is_found=true && continue ;;
         esac
+        kept="$kept$line
+"
     done <"$hosts"
     if $is_found; then printf '%s' "$kept" >"$hosts"; fi
 }
@@ -42,20 +43,31 @@ remove_name() {
 # The machine can reach a Service's address, but does not use the cluster's DNS, and the certificate needs the name.
 add_name() {
     ! has_name || return 0
-    remove_name
     if [ -n "$(tail -c 1 "$hosts")" ]; then echo >>"$hosts"; fi
     echo "$name_line" >>"$hosts"
+    remove_names_except "$name_line"
+}
+
+# A pod of chart 0.2.0 undoes whatever has its names, even if it has a successor. So the markers, the backups, the CA's
+# copy and the end of the line in /etc/hosts all differ from that chart's.
+rename_files_of_0_2_0() {
+    for file in "$HOSTS_DIR"/*/*.before-chart; do
+        if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "${file%-chart}-claim"; fi
+    done
+    for file in "$HOSTS_DIR"/*/flotilla-chart; do
+        if [ -e "$file" ]; then mv "$file" "$file.claim"; fi
+    done
 }
 
 # `flotilla mirror --remove` would also remove what an operator has set up with that command. So this script moves the
 # files aside itself, and marks the folder. The marker comes last, so that `undo` never deletes an operator's file.
 claim_folder() {
-    [ ! -e "$1/flotilla-chart" ] || return 0
+    [ ! -e "$1/flotilla-chart.claim" ] || return 0
     mkdir -p "$1"
     for file in "$1/hosts.toml" "$1/hosts.toml.before-flotilla"; do
-        if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "$file.before-chart"; fi
+        if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "$file.before-claim"; fi
     done
-    : >"$1/flotilla-chart"
+    : >"$1/flotilla-chart.claim"
 }
 
 configure() {
@@ -74,18 +86,18 @@ configure() {
 release_folders_except() {
     for folder in "$HOSTS_DIR"/*; do
         case " $* " in *" ${folder##*/} "*) continue ;; esac
-        if [ -e "$folder/flotilla-chart" ]; then
-            rm -f "$folder/hosts.toml" "$folder/hosts.toml.before-flotilla" "$folder/flotilla-chart"
+        if [ -e "$folder/flotilla-chart.claim" ]; then
+            rm -f "$folder/hosts.toml" "$folder/hosts.toml.before-flotilla" "$folder/flotilla-chart.claim"
             rmdir "$folder" 2>/dev/null || true
         fi
-        for file in "$folder"/*.before-chart; do
-            if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "${file%.before-chart}"; fi
+        for file in "$folder"/*.before-claim; do
+            if [ -e "$file" ] || [ -L "$file" ]; then mv "$file" "${file%.before-claim}"; fi
         done
     done
 }
 
 remove_ca_copies_except() {
-    for file in "$HOSTS_DIR"/*/flotilla-chart.crt; do
+    for file in "$HOSTS_DIR"/*/flotilla-chart*.crt; do
         [ "$file" != "$1" ] || continue
         rm -f "$file"
         rmdir "${file%/*}" 2>/dev/null || true
@@ -95,8 +107,9 @@ remove_ca_copies_except() {
 # Replaces what an earlier pod has written, perhaps for other registries or another address, without a gap.
 # shellcheck disable=SC2086 # $folders is a list.
 take_over() {
-    echo "$claim" >"$owner_file.new"
+    echo "$identity" >"$owner_file.new"
     mv "$owner_file.new" "$owner_file"
+    rename_files_of_0_2_0
     add_name
     for folder in $folders; do claim_folder "$HOSTS_DIR/$folder"; done
     configure "$@"
@@ -105,13 +118,13 @@ take_over() {
 }
 
 has_successor() {
-    { read -r owner <"$owner_file"; } 2>/dev/null && [ "$owner" != "$claim" ]
+    { read -r owner <"$owner_file"; } 2>/dev/null && [ "$owner" != "$identity" ]
 }
 
 is_intact() {
     [ -e "$owner_file" ] && has_name || return 1
     for folder in $folders; do
-        [ -e "$HOSTS_DIR/$folder/flotilla-chart" ] || return 1
+        [ -e "$HOSTS_DIR/$folder/flotilla-chart.claim" ] || return 1
     done
 }
 
@@ -119,12 +132,12 @@ undo() {
     rm -f /run/flotilla/ready
     if has_successor; then
         # A successor with an endpoint of the user's choice cannot reach /etc/hosts.
-        [ "${owner#*:}" = "${SERVICE_NAME-}" ] || remove_name
+        [ "${owner#*:}" = "${SERVICE_NAME-}" ] || remove_names_except ''
         return
     fi
     release_folders_except
     remove_ca_copies_except ''
-    remove_name
+    remove_names_except ''
     rm -f "$owner_file"
 }
 
@@ -158,12 +171,10 @@ while true; do
     if has_successor; then
         continue
     elif ! is_intact; then
-        # Another pod is undoing the changes: a successor that has stopped, or a predecessor from chart 0.2.0. Let it
-        # finish.
-        pause 1
-        has_successor || take_over "$@"
-    elif [ $((round % 60)) = 0 ]; then
-        # Follow changes of the CA and the login.
+        # A successor has stopped first, or a predecessor with another HOSTS_DIR has removed the name.
+        take_over "$@"
+    elif [ $round -le 15 ] || [ $((round % 60)) = 0 ]; then
+        # Overwrite what a predecessor wrote last, and later follow changes of the CA and the login.
         output=$(configure "$@" 2>&1) || echo "$output" >&2
     fi
 done

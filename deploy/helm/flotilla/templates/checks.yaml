@@ -29,7 +29,8 @@
 {{- if and $agent.enabled (not (and $agent.port $agent.peerPort $agent.cacheDir $agent.cacheSize)) -}}
   {{- fail "--reuse-values lacks the defaults of `agent`, which is new: upgrade with --reset-then-reuse-values" -}}
 {{- end -}}
-{{- if and (or $values.mirror.enabled $agent.enabled) (not $values.anonymousPull.enabled) (not $values.mirror.loginSecret) -}}
+{{- $hasDaemonSet := or $values.mirror.enabled $agent.enabled -}}
+{{- if and $hasDaemonSet (not $values.anonymousPull.enabled) (not $values.mirror.loginSecret) -}}
   {{- fail "the nodes would refuse the mirror's pulls: set mirror.loginSecret, or anonymousPull.enabled=true" -}}
 {{- end -}}
 {{- range $key, $instead := dict

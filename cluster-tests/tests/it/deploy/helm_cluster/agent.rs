@@ -108,14 +108,16 @@ fn a_pod_starts_through_the_agent_and_an_upgrade_fails_no_pull() {
 }
 
 #[test]
-#[ignore = "takes over a minute"]
+#[ignore = "takes about a minute"]
 fn switching_between_mirror_and_agent_and_a_broken_agent_fail_no_pull() {
     let Some(site) = Site::start() else { return };
-    site.sh("for host in _default quay.io flotilla.default.svc:5000; do
+    site.sh("for host in _default quay.io; do
             mkdir certs.d/$host; echo '# written by an operator' >certs.d/$host/hosts.toml
-        done
-        printf 'ca = \"flotilla-chart.crt\"\\n[host]\\n' >>certs.d/flotilla.default.svc:5000/hosts.toml");
+        done");
     let original = site.machine();
+    // A killed pod of chart 0.2.0 has left its changes behind.
+    site.sh("echo '10.96.0.9 flotilla.default.svc # added by the Flotilla chart for flotilla.default.svc' >>hosts
+        cd certs.d/quay.io; mv hosts.toml hosts.toml.before-chart; touch hosts.toml flotilla-chart");
     site.install_one_node("--set mirror.enabled=true");
 
     site.upgrade_while_pulling("--set 'agent.enabled=true,mirror.registries={docker.io,quay.io}'");
@@ -123,7 +125,7 @@ fn switching_between_mirror_and_agent_and_a_broken_agent_fail_no_pull() {
     let default = fs::read_to_string(site.kubernetes.path("certs.d/_default/hosts.toml")).unwrap();
     assert_eq!(default, "# written by an operator\n", "a folder that the values no longer name must be restored");
 
-    // A pod of chart 0.2.0 removes the files and the name when it stops, even if it has a successor.
+    // A successor that stops first, as in a rollback, removes the files and the name.
     let configured = site.machine();
     site.sh("rm -r certs.d/docker.io; echo '127.0.0.1 localhost node' >hosts");
     wait_for("the pod to restore its changes", DEADLINE, || site.machine() == configured);
