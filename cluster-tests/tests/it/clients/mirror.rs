@@ -1,6 +1,8 @@
 //! Tests that real container engines, configured only by `flotilla mirror`, pull unprefixed image names through the
 //! node. When the node is down, they must fall back or fail, as configured.
 
+mod agent;
+
 use std::{fs, path::Path, process::Command};
 
 use cluster_tests::{

@@ -128,7 +128,8 @@ pub(super) fn plan(config: &MirrorConfig, engine: Engine, routes: &[Route]) -> M
         notes.push(format!("a login is kept in auth.json: `podman login {}`", hosts.join(" ")));
     }
     if let Some(agent) = config.agent() {
-        notes.push(format!("images that need a login bypass the agent until `podman login {}`", registry_host(agent)));
+        let login = format!("podman login --tls-verify=false {}", registry_host(agent));
+        notes.push(format!("images that need a login bypass the agent until you run `{login}`"));
     }
     if engine == Engine::Crio {
         notes.push("`systemctl reload crio` makes CRI-O read it".to_owned());
