@@ -105,8 +105,13 @@ async fn run(process: &Process, request: &PullRequest, flaw: Option<Flaw>) -> Pu
         return PullResult::Refused("no quorum".into());
     }
     let len = request.is_len_known.then_some(ByteLen(request.expected.len() as u64));
-    let wanted =
-        BlobRequest { digest: request.digest, len, origin: request.origin.clone(), priority: Priority::Authenticated };
+    let wanted = BlobRequest {
+        digest: request.digest,
+        len,
+        origin: request.origin.clone(),
+        priority: Priority::Authenticated,
+        is_for_agent: false,
+    };
     let opened = match (request.link_state, &request.origin) {
         (LinkState::Unproven, Some(origin)) => open_with_proof(&process.transfer, &wanted, origin, flaw).await,
         _ => process.transfer.open(&wanted).await,

@@ -123,7 +123,13 @@ impl Crowd {
     /// length have the same content.
     pub fn add_blob(&self, len: usize, rule: &str) -> BlobRequest {
         let digest = self.blobs.add(self.pattern.slice(..len));
-        BlobRequest { digest, len: None, origin: Some(origin(rule)), priority: Priority::Authenticated }
+        BlobRequest {
+            digest,
+            len: None,
+            origin: Some(origin(rule)),
+            priority: Priority::Authenticated,
+            is_for_agent: false,
+        }
     }
 
     /// Returns the two nodes of `region` that must keep the blob. The first one fetches it.

@@ -203,7 +203,13 @@ impl Backups {
         let Some(record) = self.view.load().tables().blob(digest)?.filter(|record| record.is_referenced()) else {
             return Ok(BackupBlob::Gone);
         };
-        let wanted = BlobRequest { digest: *digest, len: record.size, origin: None, priority: Priority::Authenticated };
+        let wanted = BlobRequest {
+            digest: *digest,
+            len: record.size,
+            origin: None,
+            priority: Priority::Authenticated,
+            is_for_agent: false,
+        };
         match self.transfer.open(&wanted).await {
             Ok(Blob::Local(reader)) => stored(reader),
             Ok(Blob::PassThrough { .. }) => {

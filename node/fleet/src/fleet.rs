@@ -8,9 +8,10 @@ use flotilla_base::{ByteLen, ByteRange, NodeId};
 use flotilla_oci::Digest;
 use flotilla_peer::{Health, Peers};
 use flotilla_placement::{MAX_OWNERS, RingKey};
-use flotilla_runtime::{BoxFuture, ByteStream, Flight, Host, Published, SingleFlight, StreamError};
+use flotilla_runtime::{ByteStream, Flight, Host, Published, SingleFlight, StreamError};
 use flotilla_state::View;
-use flotilla_storage::{BlobReader, PIECE_BYTES, Piece, UNIT_BYTES};
+use flotilla_storage::{PIECE_BYTES, Piece, UNIT_BYTES};
+use flotilla_transfer::Reader;
 use futures_util::{future::join_all, stream};
 use parking_lot::Mutex;
 use prometheus_client::{metrics::counter::Counter, registry::Registry};
@@ -41,21 +42,14 @@ pub struct FleetParts {
     pub health: Published<Health>,
 }
 
-type PieceHashes = BoxFuture<'static, Vec<[u8; 32]>>;
-
 /// A blob that the agent's caller has just been allowed to read.
 pub struct AllowedBlob {
-    pub reader: BlobReader,
+    pub reader: Reader,
     pub repository: String,
     /// Whether the caller may get the blob's bytes from any source, and not only from the repository's origin.
     pub is_proven: bool,
     pub is_encrypted: bool,
     pub client: IpAddr,
-    /// Returns whether this node is sending the blob to another node. It is kept for as long as the reply reads the
-    /// blob.
-    pub is_forwarding: Box<dyn Fn() -> bool + Send>,
-    /// Returns the hashes of the first pieces, once there are that many or the blob has failed.
-    pub piece_hashes: Box<dyn Fn(usize) -> PieceHashes + Send>,
 }
 
 pub enum Reply {
@@ -90,24 +84,29 @@ impl Fleet {
 
     /// Answers an ask about `blob`. Cancel safe.
     pub async fn serve(&self, ask: Ask, blob: AllowedBlob) -> Reply {
-        let len = blob.reader.len();
+        let AllowedBlob { reader, repository, is_proven, is_encrypted, client } = blob;
+        let len = reader.len();
+        let plain = |reader: Reader| {
+            reader.hurry();
+            Reply::Plain
+        };
+        let Some(stored) = reader.stored().filter(|_| len > MAX_UNSHARED) else { return plain(reader) };
         let (from, placing) = match ask {
-            _ if len <= MAX_UNSHARED => return Reply::Plain,
-            Ask::Open { cache, .. } if len > cache => return Reply::Plain,
+            Ask::Open { cache, .. } if len > cache => return plain(reader),
             Ask::Open { contact, .. } => (Some(0), contact.map(|contact| (contact, false, Vec::new()))),
             Ask::Place { contact, keeps_rank, skipped } => (None, Some((contact, keeps_rank, skipped))),
             Ask::Hashes { from } => {
                 let pieces = len.0.div_ceil(PIECE_BYTES) as usize;
-                let _ = timeout(MAX_WAIT, (blob.piece_hashes)(from.saturating_add(1).min(pieces))).await;
+                let _ = timeout(MAX_WAIT, reader.piece_hashes(from.saturating_add(1).min(pieces))).await;
                 (Some(from), None)
             }
             Ask::Feed { from, insists, wait_ms } => {
-                return self.feed(blob, from, insists, Duration::from_millis(wait_ms).min(MAX_WAIT)).await;
+                return self.feed(reader, from, insists, Duration::from_millis(wait_ms).min(MAX_WAIT)).await;
             }
-            Ask::Pass {} => return Reply::Plain,
+            Ask::Pass {} => return plain(reader),
             Ask::Done { .. } => return Reply::Empty,
         };
-        let AllowedBlob { reader, repository, is_proven, is_encrypted, client, piece_hashes, .. } = blob;
+        let is_proven = is_proven || stored.is_verified();
         let unproven_for = (!is_proven).then(|| repository.clone());
         let mut place = None;
         if let Some((contact, keeps_rank, skipped)) = placing {
@@ -115,7 +114,7 @@ impl Fleet {
             let request = PlaceRequest { digest, len, repository, is_proven, client, contact, keeps_rank, skipped };
             place = Some(self.place(&request).await);
         }
-        let all = if from.is_some() { piece_hashes(0).await } else { Vec::new() };
+        let all = if from.is_some() { reader.piece_hashes(0).await } else { Vec::new() };
         let (earlier, later) = all.split_at(from.unwrap_or_default().min(all.len()));
         let hashes = later.iter().take(MAX_HASHES).copied().map(Key).collect();
         Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place })
@@ -123,26 +122,33 @@ impl Fleet {
 
     /// Sends the blob, if this node's link is free for it and its copy is far enough. A node that sent it twice would
     /// halve the rate of a whole chain, so the agent had better try another node.
-    async fn feed(&self, blob: AllowedBlob, from: u64, insists: bool, wait: Duration) -> Reply {
-        let AllowedBlob { reader, is_forwarding, .. } = blob;
+    async fn feed(&self, reader: Reader, from: u64, insists: bool, wait: Duration) -> Reply {
         let (len, flight) = (reader.len(), self.feeds.claim(*reader.digest()));
-        let is_taken = matches!(flight, Flight::Follow(_)) || is_forwarding();
+        let Some(stored) = reader.stored() else { return Reply::Empty };
+        // A background copy of a complete blob has already handed megabytes to the transport, and cannot give way.
+        let is_taken = matches!(flight, Flight::Follow(_)) || reader.is_forwarding(stored.is_verified());
         if (is_taken && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
             return Reply::Empty;
         }
         let end = Piece::containing(from, len).range.end;
-        if reader.readable().0 < end {
-            let mut last_byte = reader.reopen().range(ByteRange { start: end - 1, end });
+        if stored.readable().0 < end {
+            if wait.is_zero() {
+                return Reply::Empty;
+            }
+            reader.hurry();
+            let mut last_byte = stored.reopen().range(ByteRange { start: end - 1, end });
             if !matches!(timeout(wait, last_byte.chunk()).await, Ok(Some(Ok(_)))) {
                 return Reply::Empty;
             }
         }
-        let mut units = unit_stream(move || reader.reopen(), from, Arc::new(|_| None), self.parts.host.blocking);
+        reader.hurry();
+        let held = (flight, reader.begin_feeding());
+        let mut units = unit_stream(move || stored.reopen(), from, Arc::new(|_| None), self.parts.host.blocking);
         let fed_bytes = self.fed_bytes.clone();
         let body = stream::poll_fn(move |cx| {
-            let _claimed = &flight;
+            let _held = &held;
             units.poll_chunk(cx).map(|chunk| match chunk? {
-                Ok(_) if !insists && is_forwarding() => {
+                Ok(_) if !insists && reader.is_forwarding(false) => {
                     Some(Err(StreamError(Box::new(io::Error::other("another node now needs this node's link")))))
                 }
                 chunk => Some(chunk.inspect(|chunk| _ = fed_bytes.inc_by(chunk.len() as u64))),

@@ -51,23 +51,16 @@ impl Agents {
                 self.fleet.count(contact, client, received).await;
                 return Ok((Reply::Empty, None));
             }
-            Ask::Open { .. } => self.pull.blob(permit, target, digest).await?,
-            _ => self.pull.open_blob(permit, target, digest).await?,
+            Ask::Open { .. } => {
+                self.pull.count_blob(target, self.pull.open_blob(permit, target, digest, true).await)?
+            }
+            _ => self.pull.open_blob(permit, target, digest, true).await?,
         };
-        let Blob::Local(follower) = &served.blob else { return Ok((Reply::Plain, Some(served))) };
-        let Some(reader) = follower.stored() else { return Ok((Reply::Plain, Some(served))) };
-        let (transfer, follower, hashed) = (self.transfer.clone(), follower.reopen(), follower.reopen());
-        let blob = AllowedBlob {
-            is_proven: is_proven || reader.is_verified(),
-            is_encrypted: self.keys.is_encrypted(&target.repository, digest)?,
-            reader,
-            repository: target.repository.to_string(),
-            client,
-            // The follower keeps the blob's fill running.
-            is_forwarding: Box::new(move || transfer.is_forwarding(follower.digest())),
-            piece_hashes: Box::new(move |count| hashed.piece_hashes(count)),
-        };
-        Ok((self.fleet.serve(ask, blob).await, Some(served)))
+        let Blob::Local(reader) = &served.blob else { return Ok((Reply::Plain, Some(served))) };
+        let is_encrypted = self.keys.is_encrypted(&target.repository, digest)?;
+        let (reader, repository) = (reader.reopen(), target.repository.to_string());
+        let blob = AllowedBlob { reader, repository, is_proven, is_encrypted, client };
+        Ok((Box::pin(self.fleet.serve(ask, blob)).await, Some(served)))
     }
 
     /// Returns the agents of all nodes. Cancel safe.

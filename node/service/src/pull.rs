@@ -320,20 +320,29 @@ impl Pull {
     /// `NoBlob` if there is neither a link nor a proof. An outdated local state never causes this error: the node first
     /// asks the upstream or catches up with the leader (invariant 13 in `docs/invariants.md`).
     pub async fn blob(&self, permit: Permit<'_>, target: &Target, digest: &Digest) -> Result<ServedBlob, ServiceError> {
-        let served = self.open_blob(permit, target, digest).await;
+        self.count_blob(target, self.open_blob(permit, target, digest, false).await)
+    }
+
+    /// Counts a request for a blob, and returns its result.
+    pub(crate) fn count_blob(
+        &self,
+        target: &Target,
+        served: Result<ServedBlob, ServiceError>,
+    ) -> Result<ServedBlob, ServiceError> {
         self.context.metrics.pulled(Kind::Blob, served.as_ref().map(|served| served.freshness));
         served.inspect(|blob| self.counter.traffic.count_request(target, blob.freshness))
     }
 
-    /// Like [`Pull::blob`], but counts no request.
+    /// Like [`Pull::blob`], but counts no request. [`flotilla_transfer::BlobRequest`] explains `is_for_agent`.
     pub(crate) async fn open_blob(
         &self,
         permit: Permit<'_>,
         target: &Target,
         digest: &Digest,
+        is_for_agent: bool,
     ) -> Result<ServedBlob, ServiceError> {
         let alias = self.admit(target, RequestedContent::Blob(digest)).await?;
-        let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest);
+        let serve = |target| self.blobs.serve_blob(permit.caller(), target, digest, is_for_agent);
         let served = match &alias {
             None => serve(target).await,
             Some(alias) => Box::pin(self.own_or_alias(target, serve(target), serve(alias))).await,

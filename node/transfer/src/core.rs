@@ -41,6 +41,8 @@ pub(crate) struct Core {
     pub all_fills: FillCount,
     /// The fills for which a client waits.
     pub client_fills: FillCount,
+    /// The streams that this node is sending to agents.
+    pub feeds: FillCount,
     pub failures: FailureCache,
     /// The proofs that have just been completed on this node. Other nodes can rely on them in the moment until the
     /// replicated state has recorded them.

@@ -47,7 +47,7 @@ pub use lease::{HeldBy, Lease, LeaseGuard, LeaseKey};
 pub use origins::{
     OriginError, Origins, ResolvedOrigin, credentials::CredentialError, fetch::Fetch, limits::UpstreamHost,
 };
-pub use reader::{FillCompletion, Reader};
+pub use reader::{FillCompletion, Reader, feeding::Feeding};
 pub use records::{NoRecords, Records};
 pub use replicas::{
     eviction_policy::EvictionPolicy, handover::Handovers, holdings::Holdings, write_quorum::StoreOutcome,

@@ -1,4 +1,5 @@
 mod ahead;
+pub(crate) mod feeding;
 pub(crate) mod piece_hashes;
 pub(crate) mod resume;
 pub(crate) mod verified_stream;
@@ -347,7 +348,13 @@ impl ReadFallback {
     /// where the reader `damaged` stopped, and ends at `end`.
     fn resume(&self, damaged: &BlobReader, end: u64) -> ByteStream {
         let (digest, len) = (*damaged.digest(), damaged.len());
-        let wanted = BlobRequest { digest, len: Some(len), origin: self.origin.clone(), priority: self.priority };
+        let wanted = BlobRequest {
+            digest,
+            len: Some(len),
+            origin: self.origin.clone(),
+            priority: self.priority,
+            is_for_agent: false,
+        };
         let (hashes, start) = (damaged.pieces().unwrap_or_default().to_vec(), damaged.position());
         tracing::debug!(%digest, at = start, "the local copy is damaged, continuing the read from another copy");
         ResumedRead::new(self.core.clone(), wanted, len, hashes, ByteRange { start, end }).into_stream()
@@ -359,7 +366,7 @@ impl ReadFallback {
         let (origin, Self { core, priority, reason, .. }) = (origin.clone(), self.clone());
         core.metrics.duplicates.inc();
         ReadSource::Opening(Box::pin(async move {
-            let wanted = BlobRequest { digest, len: Some(len), origin: None, priority };
+            let wanted = BlobRequest { digest, len: Some(len), origin: None, priority, is_for_agent: false };
             let passing = core.pass_through(&wanted, &origin, reason, None, Box::new(|_| ())).await;
             passing.map(|(_, body)| match unverified {
                 Some(unverified) => unverified.check(digest, body),

@@ -39,6 +39,7 @@ fn wanted(bytes: &Bytes, rule: &str) -> BlobRequest {
         len: None,
         origin: Some(origin(rule)),
         priority: Priority::Authenticated,
+        is_for_agent: false,
     }
 }
 

@@ -164,6 +164,7 @@ impl Transfer {
             fills,
             all_fills: FillCount::default(),
             client_fills: FillCount::default(),
+            feeds: FillCount::default(),
             failures,
             delivered,
             stored_deliveries: TtlCache::new(MAX_DELIVERED),
@@ -323,7 +324,13 @@ impl Transfer {
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
     pub async fn open_local(&self, digest: &Digest) -> Result<Option<Reader>, TransferError> {
-        let wanted = BlobRequest { digest: *digest, len: None, origin: None, priority: Priority::Authenticated };
+        let wanted = BlobRequest {
+            digest: *digest,
+            len: None,
+            origin: None,
+            priority: Priority::Authenticated,
+            is_for_agent: false,
+        };
         match self.core.blobs.peek(digest).await? {
             BlobLookup::Complete(reader) => Ok(Some(self.reader(reader, &wanted, None))),
             BlobLookup::Partial(_) | BlobLookup::Absent => Ok(None),
@@ -370,11 +377,6 @@ impl Transfer {
     /// Meanwhile it starts no fills. Running fills continue for a while if they have followers.
     pub async fn wait_until_idle(&self) {
         self.core.cluster.wait_for_shutdown_guards().await;
-    }
-
-    /// Returns whether this node is sending the blob to another node of a rollout.
-    pub fn is_forwarding(&self, digest: &Digest) -> bool {
-        self.core.cluster.children.has_any(digest)
     }
 
     /// Returns the number of running fills.

@@ -182,22 +182,11 @@ impl Pull {
                 fleet.count(contact, client, received).await;
                 return drop(sender.send(Reply::Empty));
             }
-            let Ok(Blob::Local(follower)) = Box::pin(transfer.open(&blob)).await else { return };
-            let Some(reader) = follower.stored() else { return };
-            let hashed = follower.reopen();
-            let piece_hashes = Box::new(move |count| hashed.piece_hashes(count));
-            let is_forwarding = Box::new(move || transfer.is_forwarding(follower.digest()));
-            let repository = "app".to_owned();
-            let allowed = AllowedBlob {
-                reader,
-                repository,
-                is_proven: true,
-                is_encrypted: false,
-                client,
-                is_forwarding,
-                piece_hashes,
-            };
-            drop(sender.send(fleet.serve(ask, allowed).await));
+            let blob = BlobRequest { is_for_agent: true, ..blob };
+            let Ok(Blob::Local(reader)) = Box::pin(transfer.open(&blob)).await else { return };
+            let allowed =
+                AllowedBlob { reader, repository: "app".to_owned(), is_proven: true, is_encrypted: false, client };
+            drop(sender.send(Box::pin(fleet.serve(ask, allowed)).await));
         });
         let (reply, len) = match receiver.await.ok()? {
             Reply::Answer(answer) => {

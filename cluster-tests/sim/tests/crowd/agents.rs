@@ -101,12 +101,13 @@ async fn a_stored_blob_leaves_the_nodes_once_and_a_late_machine_gets_it_in_its_z
 
 #[tokio::test(start_paused = true)]
 async fn an_image_reaches_machines_that_arrive_one_after_another() {
-    let kib = [2_900, 40, 1_800, 50, 900, 700, 60, 600, 500, 400, 200, 100];
-    let (all, _) = start(MACHINES).await;
+    let (kib, rate) = ([7_168, 36, 12_288, 512, 40, 4_096, 2_048, 64, 5_120, 1_024, 300, 128], 1_250_000);
+    let crowd = Crowd::start(Layout { regions: &[REGION], nodes: 3 }, rate, 12 << 20).await;
+    let all = Machines::start(crowd, MACHINES, rate, seed()).await;
     let layers = kib.map(|kib| all.crowd.add_blob(kib << 10, "hub"));
     all.crowd.prefetch(NodeId(1), &layers);
-    let pulls = pull_on(&all, &all.ids(), &layers, Duration::from_millis(100));
-    finish(&all.crowd, pulls, kib.iter().sum::<usize>() << 10, RATE).await.assert_shared_within(1.5, 3.0);
+    let pulls = pull_on(&all, &all.ids(), &layers, Duration::from_secs(5) / MACHINES as u32);
+    finish(&all.crowd, pulls, kib.iter().sum::<usize>() << 10, rate).await.assert_shared_within(1.5, 3.0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -28,9 +28,7 @@ const MAX_SETBACKS: u32 = 4;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// Number of nodes that may decline, before the agent asks for less. A load balancer picks them at random.
 const MAX_DECLINED: usize = 8;
-/// How long a node with a free link may need to get a piece that another node has.
-const FREE_LINK_WAIT: Duration = Duration::from_millis(700);
-/// The same, once no node that the agent reaches has the piece.
+/// How long a node may need to get a piece, once no node that the agent reaches has it.
 const ANY_NODE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of requests to nodes that fail, and of their streams in a row that end without a byte.
 const MAX_NODE_FAILURES: usize = 8;
@@ -220,13 +218,10 @@ impl<'a> Parents<'a> {
         let from = self.fill.offset();
         // Once the hash is known, some node has the piece.
         self.fill.hashes.of(Piece::containing(from, self.fill.len).number).await;
-        let (began, mut failures, mut declined) = (Instant::now(), 0, if insists { MAX_DECLINED } else { 0 });
+        let (mut failures, mut declined) = (0, if insists { MAX_DECLINED } else { 0 });
         for attempt in 0.. {
-            if began.elapsed() >= FREE_LINK_WAIT {
-                declined = declined.max(MAX_DECLINED);
-            }
             let (insists, wait) = match declined / MAX_DECLINED {
-                0 => (false, FREE_LINK_WAIT),
+                0 => (false, Duration::ZERO),
                 1 if !self.waits_for_node => (true, Duration::ZERO),
                 _ => (true, ANY_NODE_WAIT),
             };

@@ -287,7 +287,13 @@ async fn a_pull_finds_a_durable_blob_on_a_node_outside_the_ring() {
     fleet.run(fleet.link("a", digest, &[N1]));
     assert!(fleet.view().tables().blob(&digest).unwrap().unwrap().is_durable());
 
-    let wanted = BlobRequest { digest, len: Some(ByteLen(LEN)), origin: None, priority: Priority::default() };
+    let wanted = BlobRequest {
+        digest,
+        len: Some(ByteLen(LEN)),
+        origin: None,
+        priority: Priority::default(),
+        is_for_agent: false,
+    };
     let mut body = fleet.node(N1).transfer.open(&wanted).await.unwrap().into_stream();
     let mut read = Vec::new();
     while let Some(chunk) = body.chunk().await {

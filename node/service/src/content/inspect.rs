@@ -171,7 +171,13 @@ impl Inspector {
 
     /// Reads a blob from this node or another. The request has no origin, so it cannot reach an upstream.
     async fn read(&self, digest: &Digest, len: ByteLen) -> Option<Vec<u8>> {
-        let wanted = BlobRequest { digest: *digest, len: Some(len), origin: None, priority: Priority::Authenticated };
+        let wanted = BlobRequest {
+            digest: *digest,
+            len: Some(len),
+            origin: None,
+            priority: Priority::Authenticated,
+            is_for_agent: false,
+        };
         // Unlike `open`, `open_local` does not count as a use that protects the blob from eviction.
         let blob = match self.transfer.open_local(digest).await.ok()? {
             Some(reader) => Blob::Local(reader),

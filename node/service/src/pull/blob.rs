@@ -120,10 +120,13 @@ impl BlobProver {
         caller: &Caller,
         target: &Target,
         digest: &Digest,
+        is_for_agent: bool,
     ) -> Result<ServedBlob, ServiceError> {
         self.context.check_isolated()?;
         self.context.servable.blocks.check_blob(&target.repository, digest)?;
-        let blob = self.find_blob(caller, caller.priority(), target, digest).await;
+        let (origin, priority) = (target.origin.clone(), caller.priority());
+        let blob =
+            self.find(caller, target, BlobRequest { digest: *digest, len: None, origin, priority, is_for_agent }).await;
         blob.map(|blob| served(self.charge_ranges(caller, blob))).map_err(|failure| {
             self.context.refine_not_found(target, failure.into_blob_error(&target.repository, digest))
         })
@@ -136,7 +139,18 @@ impl BlobProver {
         target: &Target,
         digest: &Digest,
     ) -> Result<Blob, Failure> {
-        let mut wanted = BlobRequest { digest: *digest, len: None, origin: target.origin.clone(), priority };
+        let origin = target.origin.clone();
+        self.find(caller, target, BlobRequest { digest: *digest, len: None, origin, priority, is_for_agent: false })
+            .await
+    }
+
+    async fn find(
+        self: &Arc<Self>,
+        caller: &Caller,
+        target: &Target,
+        mut wanted: BlobRequest,
+    ) -> Result<Blob, Failure> {
+        let digest = &{ wanted.digest };
         for _ in 0..MAX_ATTEMPTS {
             if let Some(size) = self.context.servable.link(&target.repository, digest)? {
                 wanted.len = Some(size);

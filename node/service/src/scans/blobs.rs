@@ -140,8 +140,13 @@ impl ScanBlobs {
 
     /// Returns a blob as it is stored, from this node or another.
     pub(super) async fn read(&self, blob: &ScanBlob) -> Result<Vec<u8>, ServiceError> {
-        let wanted =
-            BlobRequest { digest: blob.digest, len: Some(blob.len), origin: None, priority: Priority::Authenticated };
+        let wanted = BlobRequest {
+            digest: blob.digest,
+            len: Some(blob.len),
+            origin: None,
+            priority: Priority::Authenticated,
+            is_for_agent: false,
+        };
         let unavailable = || ServiceError::Unavailable { retry_after: READ_TIMEOUT };
         let read = async {
             let mut stream = self.transfer.open(&wanted).await.map_err(ServiceError::Transfer)?.into_stream();

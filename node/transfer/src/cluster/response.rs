@@ -21,7 +21,10 @@ use super::{
     protocol::{WantMode, WantRequest},
     relay::{Place, children::Slot},
 };
-use crate::fill::{Fill, FillLeaseStatus, FillStage, Follower};
+use crate::{
+    fill::{Fill, FillLeaseStatus, FillStage, Follower},
+    reader::feeding::Trickle,
+};
 
 /// The interval between keep-alive frames.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,6 +41,8 @@ pub(super) struct OpenedBlob {
     pub until: Option<u64>,
     /// The rate limit, if the requester asked for one.
     pub throttle: Option<Throttle>,
+    /// Set for a background copy.
+    pub trickle: Option<Trickle>,
     pub origins: Vec<Origin>,
     /// The requester's place in the blob's rollout, if it has asked for one. If it gets no `slot` with it, the response
     /// redirects it to its best parent instead of sending the blob.
@@ -114,7 +119,7 @@ impl Response {
                 ResponseState::Open(opened) => tokio::select! {
                     biased;
                     () = dismissed(&mut self.slot) => break,
-                    chunk = next_chunk(&mut opened.reader, opened.throttle.as_ref()) => match chunk {
+                    chunk = next_chunk(&mut opened.reader, opened.throttle.as_ref(), &mut opened.trickle) => match chunk {
                         Some(Ok(bytes)) => frames::data(bytes, &mut self.ready),
                         Some(Err(_)) => self.state = ResponseState::Failing(opened.end_after_error()),
                         None => {
@@ -162,7 +167,18 @@ impl OpenedBlob {
             _ => None,
         };
         let (reader, origins) = (reader.range(range), request.origins);
-        Self { reader, head, follow: None, lease_watch: None, until: None, throttle, origins, place: None, slot: None }
+        Self {
+            reader,
+            head,
+            follow: None,
+            lease_watch: None,
+            until: None,
+            throttle,
+            trickle: None,
+            origins,
+            place: None,
+            slot: None,
+        }
     }
 
     /// Returns the end frame for a response whose bytes have all been read.
@@ -197,12 +213,21 @@ async fn dismissed(slot: &mut Option<Slot>) {
 
 /// Waits for the rate limit, and then returns the next chunk. Cancel safe, so the caller can interrupt the wait to send
 /// a keep-alive message.
-async fn next_chunk(reader: &mut BlobReader, throttle: Option<&Throttle>) -> Option<Result<Bytes, StorageError>> {
-    let Some(throttle) = throttle else { return reader.chunk().await };
-    throttle.wait_until_free().await;
+async fn next_chunk(
+    reader: &mut BlobReader,
+    throttle: Option<&Throttle>,
+    trickle: &mut Option<Trickle>,
+) -> Option<Result<Bytes, StorageError>> {
+    if let Some(throttle) = throttle {
+        throttle.wait_until_free().await;
+    }
+    if let Some(trickle) = trickle {
+        trickle.wait().await;
+    }
     let chunk = reader.chunk().await;
     if let Some(Ok(bytes)) = &chunk {
-        throttle.spend(bytes.len() as u64);
+        throttle.inspect(|throttle| throttle.spend(bytes.len() as u64));
+        trickle.iter_mut().for_each(|trickle| trickle.record(bytes.len()));
     }
     chunk
 }

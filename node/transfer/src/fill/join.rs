@@ -55,13 +55,17 @@ impl Transfer {
         proof_origin: Option<&Origin>,
         shared_priority: Option<&SharedPriority>,
     ) -> Result<Option<JoinedFill>, TransferError> {
+        let can_wait = wanted.is_for_agent
+            && proof_origin.is_none()
+            && self.core.cluster.region_head(&wanted.digest, &[]).is_some();
+        let priority = shared_priority.map_or(wanted.priority, SharedPriority::priority);
         let request = FillRequest {
             digest: wanted.digest,
             len: wanted.len,
             origins: wanted.origin.as_slice(),
             priority: wanted.priority,
             proof_origin,
-            urgency: Urgency::of_pull(shared_priority.map_or(wanted.priority, SharedPriority::priority)),
+            urgency: if can_wait { Urgency::Nobody } else { Urgency::of_pull(priority) },
             role: FillRole::Requester,
             rate_limit: None,
         };

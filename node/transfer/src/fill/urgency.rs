@@ -22,7 +22,7 @@ pub(crate) const MAX_OWNER_DELAY: Duration = Duration::from_secs(1);
 /// work. For a pull, it follows from the priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Urgency {
-    /// The fill is a prefetch, or an owner's copy of a blob that another node is fetching.
+    /// The fill is a prefetch, was opened for an agent's ask, or is an owner's copy of a blob that another node is fetching.
     Nobody,
     /// Repair or a push waits for it, or another node has asked this one to fetch it.
     Cluster,

@@ -14,7 +14,11 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::Reader;
-use crate::{Transfer, core::Core, fill::Fill};
+use crate::{
+    Transfer,
+    core::Core,
+    fill::{Fill, urgency::Urgency},
+};
 
 type Hash = [u8; 32];
 
@@ -78,10 +82,18 @@ impl Reader {
         let fill = self.follow.as_ref().map(|follow| follow.fill().clone());
         Box::pin(async move {
             let Some(reader) = reader else { return Vec::new() };
+            let from_head = async {
+                let fill = fill.as_deref()?;
+                let known = ask_head(&core, fill, count).await;
+                if known.is_none() {
+                    fill.raise_urgency(Urgency::Client);
+                }
+                known
+            };
             tokio::select! {
                 biased;
                 () = wait_for_pieces(reader.reopen(), count) => {}
-                Some(()) = async { ask_head(&core, fill.as_deref()?, count).await } => {}
+                Some(()) = from_head => {}
             }
             let own = reader.readable_pieces();
             let known = fill.as_ref().map(|fill| fill.head_hashes.known.lock());

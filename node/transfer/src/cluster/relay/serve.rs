@@ -23,6 +23,7 @@ use crate::{
         serve::{check_source, malformed, open, proof_origin},
     },
     fill::{Fill, Follower, urgency::Urgency},
+    reader::feeding::Trickle,
 };
 
 /// A guest gets a smaller blob straight from the source. Finding a parent takes round trips between the regions, which
@@ -86,6 +87,13 @@ async fn open_for_relay(
             opened.reader = opened.reader.range(ByteRange { start: offset, end: offset + lead / PROBE_LEAD_FACTOR });
         }
         Step::Probe { .. } => return Err(End::NotHere),
+    }
+    let rank = match options.step {
+        Step::Attach(rank) => Some(rank),
+        _ => opened.place.as_ref().map(|place| place.rank),
+    };
+    if rank.is_some_and(|rank| rank.is_background && !rank.is_guest()) {
+        opened.trickle = Some(Trickle::new(transfer.core.feeds.clone()));
     }
     Ok(opened)
 }

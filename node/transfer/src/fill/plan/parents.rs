@@ -97,7 +97,7 @@ impl Parents {
         Some((source, self.join(facts.is_background)?))
     }
 
-    fn is_background(&self) -> bool {
+    pub(crate) fn is_background(&self) -> bool {
         self.rank.is_some_and(|rank| rank.is_background && !rank.is_guest())
     }
 

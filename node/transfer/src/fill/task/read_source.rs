@@ -28,6 +28,7 @@ use crate::{
         urgency::{MIN_DEFERRED_LEN, Urgency},
     },
     metrics::PassThroughReason,
+    reader::feeding::TRICKLE_TIMEOUT,
 };
 
 /// The least that an origin must send within [`PROGRESS_WINDOW`], which includes the wait for its headers. If it is
@@ -203,6 +204,14 @@ impl FillTask<'_> {
             }
         });
         let has_background_parent = self.plan.parents().may_pause(source);
+        let is_background = self.plan.parents().is_background();
+        // The source itself slows a background copy only while it feeds an agent, which shows as silence.
+        let needs_better_rank = || async {
+            fill.wait_for_urgency(Urgency::Cluster).await;
+            if !has_background_parent {
+                tokio::time::sleep(TRICKLE_TIMEOUT).await;
+            }
+        };
         let may_defer = read.rollout.is_some() && len >= MIN_DEFERRED_LEN && self.plan.may_defer();
         let mut body = download.into_body();
         let reason = loop {
@@ -223,9 +232,7 @@ impl FillTask<'_> {
                     window_from = partial.resume_at();
                     continue;
                 }
-                () = fill.wait_for_urgency(Urgency::Cluster), if has_background_parent => {
-                    break Interruption::BecameUrgent;
-                }
+                () = needs_better_rank(), if is_background => break Interruption::BecameUrgent,
                 () = core.client_fills.wait_until_any(true), if may_defer && fill.urgency() == Urgency::Nobody => {
                     break Interruption::Deferred;
                 }
