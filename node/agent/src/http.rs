@@ -15,6 +15,7 @@ use hyper::body::Incoming;
 use prometheus_client::registry::Registry;
 use serde_json::json;
 use tokio::time::timeout;
+use url::form_urlencoded;
 
 use self::endpoints::Forwarded;
 pub(crate) use self::{endpoints::Endpoints, server::accept};
@@ -69,7 +70,7 @@ impl Proxy {
             }
             _ => {}
         }
-        let Some(request) = forwarded(client, request).await else {
+        let Some(request) = forwarded(client, &self.endpoints, request).await else {
             return refusal(StatusCode::BAD_REQUEST, "the request is malformed or too long");
         };
         let response = match blobs::shared_blob(&self.agent, &request) {
@@ -102,7 +103,7 @@ fn is_local_name(host: &Authority) -> bool {
     is_localhost || name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
 }
 
-async fn forwarded(client: Client, request: Request<Incoming>) -> Option<Forwarded> {
+async fn forwarded(client: Client, endpoints: &Endpoints, request: Request<Incoming>) -> Option<Forwarded> {
     let (head, body) = request.into_parts();
     let mut target = head.uri.path_and_query()?.clone();
     let kept = head.headers.iter().filter(|(name, _)| FORWARDED_HEADERS.contains(&name.as_str()));
@@ -114,6 +115,14 @@ async fn forwarded(client: Client, request: Request<Incoming>) -> Option<Forward
             let separator = if target.query().is_some() { '&' } else { '?' };
             target = format!("{target}{separator}ns={MIRRORED}").parse().ok()?;
         }
+    } else if let Some(query) = target.query() {
+        // An image may be named after one endpoint, while another answers that does not know that name as its own.
+        let is_own = |pair: &&str| {
+            form_urlencoded::parse(pair.as_bytes()).any(|(name, host)| name == "ns" && endpoints.has(&host))
+        };
+        let kept: Vec<&str> = query.split('&').filter(|pair| !is_own(pair)).collect();
+        let separator = if kept.is_empty() { "" } else { "?" };
+        target = format!("{}{separator}{}", target.path(), kept.join("&")).parse().ok()?;
     }
     let body = timeout(FORM_LIMITS.1, Limited::new(body, FORM_LIMITS.0).collect()).await.ok()?.ok()?.to_bytes();
     Some(Forwarded { method: head.method, target, headers, body })

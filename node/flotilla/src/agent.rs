@@ -71,7 +71,8 @@ pub fn run(arguments: AgentArguments, client: ClientOptions) -> Result<(), NodeE
 #[expect(clippy::print_stdout, reason = "prints the lines that scripts wait for")]
 async fn serve(config: AgentConfig) -> Result<(), NodeError> {
     let mut signals = Signals::listen(true).map_err(NodeError::Signals)?;
-    let agent = RunningAgent::start(config, Host::system()).await.map_err(|error| match error {
+    let host = Host::system();
+    let agent = RunningAgent::start(config, host.clone()).await.map_err(|error| match error {
         AgentError::NoEndpoint | AgentError::Endpoint(_) | AgentError::Zone => NodeError::Usage(error.to_string()),
         error => NodeError::Unusable(flotilla_base::causes(&error)),
     })?;
@@ -79,6 +80,7 @@ async fn serve(config: AgentConfig) -> Result<(), NodeError> {
     agent.mirror_address.inspect(|address| println!("mirror http://{address}"));
     println!("ready http://{}", agent.address);
     systemd::ready();
+    systemd::start_watchdog(&host);
     let signal = signals.next_stop().await;
     tracing::info!(signal, "stopping");
     systemd::stopping();
