@@ -48,7 +48,7 @@ pub(crate) struct Fill {
     /// Whether the copy is waiting for this machine's disk or for a node, and not for its source.
     is_held_up: AtomicBool,
     hashes: Hashes,
-    unit_hashes: Mutex<VecDeque<(usize, Bytes)>>,
+    unit_hashes: channel::Sender<VecDeque<(usize, Bytes)>>,
     callers: Callers,
 }
 
@@ -99,16 +99,20 @@ impl Fill {
         *self.offset.borrow()
     }
 
-    pub(crate) fn unit_hashes(&self, piece: usize) -> Option<Bytes> {
-        self.unit_hashes.lock().iter().rfind(|(number, _)| *number == piece).map(|(_, list)| list.clone())
+    /// Waits until the fill has reached `piece`, and returns that piece's unit hashes if they are still kept.
+    pub(crate) async fn unit_hashes(&self, piece: usize) -> Option<Bytes> {
+        let mut kept = self.unit_hashes.subscribe();
+        let kept = kept.wait_for(|kept| kept.back().is_some_and(|(last, _)| *last >= piece)).await.ok()?;
+        kept.iter().rfind(|(number, _)| *number == piece).map(|(_, list)| list.clone())
     }
 
     fn keep_unit_hashes(&self, piece: usize, list: Bytes) {
-        let mut kept = self.unit_hashes.lock();
-        if kept.len() >= KEPT_UNIT_HASHES {
-            kept.pop_front();
-        }
-        kept.push_back((piece, list));
+        self.unit_hashes.send_modify(|kept| {
+            if kept.len() >= KEPT_UNIT_HASHES {
+                kept.pop_front();
+            }
+            kept.push_back((piece, list));
+        });
     }
 
     /// Runs `work`, and meanwhile keeps the source from being blamed for the pause.
@@ -123,7 +127,7 @@ impl Fill {
 /// Starts the fill of the blob that `writer` is for. It runs to its end even without local clients, because children
 /// may depend on it.
 pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer, nodes: Arc<dyn Nodes>) {
-    let Answer { len, is_encrypted, unproven_for, hashes, place, .. } = answer;
+    let Answer { len, is_encrypted, unproven_for, hashes, place, is_busy, .. } = answer;
     writer.expect_root();
     let reader = writer.reader();
     let digest = *reader.digest();
@@ -136,8 +140,8 @@ pub(crate) fn start(agent: Arc<Agent>, mut writer: PartialWriter, answer: Answer
         rank: Mutex::new(place.as_ref().map(|place| place.rank)),
         offset: channel::Sender::new(0),
         is_held_up: AtomicBool::new(false),
-        hashes: Hashes::new(len, hashes),
-        unit_hashes: Mutex::default(),
+        hashes: Hashes::new(len, hashes, is_busy),
+        unit_hashes: channel::Sender::default(),
         callers: Callers::new(nodes),
     });
     agent.fills.lock().insert(digest, fill.clone());

@@ -24,5 +24,5 @@ mod running;
 mod serve;
 
 pub use agent::{Agent, AgentParts, Opening};
-pub use network::{AskError, Connection, Network, NodeReply, Nodes, ParentReply, Purpose, Request};
+pub use network::{AskError, Connection, KEPT_WAYS, Network, NodeReply, Nodes, ParentReply, Purpose, Request};
 pub use running::{AgentConfig, AgentError, DEFAULT_PEER_PORT, RunningAgent};

@@ -6,6 +6,9 @@ use flotilla_fleet::{Answer, Ask, Key, Parent, Ticket};
 use flotilla_runtime::{BoxFuture, ByteStream};
 use serde::{Deserialize, Serialize};
 
+/// Number of attempts, from the first on, whose connections are kept. Each of those reaches the same node every time.
+pub const KEPT_WAYS: usize = 3;
+
 /// The nodes, as one caller's pull of one blob reaches them.
 pub trait Nodes: Send + Sync + 'static {
     /// Sends an ask with the caller's credentials. Each further `attempt` should reach another node.

@@ -42,7 +42,10 @@ impl Agent {
                 Box::pin(self.children.admit(digest, &terms, own_rank)?.map(drop))
             }
         };
-        let known: KnownUnitHashes = Arc::new(move |piece| fill.as_ref()?.unit_hashes(piece));
+        let known: KnownUnitHashes = Arc::new(move |piece| {
+            let fill = fill.clone();
+            Box::pin(async move { fill?.unit_hashes(piece).await })
+        });
         // The child checks every unit, so the last piece need not wait for the end of this agent's fill.
         let mut units = unit_stream(move || reader.reopen().with_unverified_end(), from, known, self.host.blocking);
         let sent = self.metrics.sent.clone();

@@ -30,6 +30,8 @@ use crate::{
 
 /// A blob up to this size is sent as to any client. A place and a handshake would cost a good part of that.
 const MAX_UNSHARED: ByteLen = ByteLen::kib(32);
+/// From this many agents on, their hashes would take a noticeable part of the link that feeds the first of them.
+const MANY_AGENTS: usize = 32;
 /// Maximum time that an ask waits for a piece.
 const MAX_WAIT: Duration = Duration::from_secs(10);
 
@@ -114,10 +116,12 @@ impl Fleet {
             let request = PlaceRequest { digest, len, repository, is_proven, client, contact, keeps_rank, skipped };
             place = Some(self.place(&request).await);
         }
+        let is_head = self.head(RingKey::of(&reader.digest().hash())) == self.parts.node;
+        let is_busy = is_head && self.tracker.lock().known_agents() > MANY_AGENTS;
         let all = if from.is_some() { reader.piece_hashes(0).await } else { Vec::new() };
         let (earlier, later) = all.split_at(from.unwrap_or_default().min(all.len()));
         let hashes = later.iter().take(MAX_HASHES).copied().map(Key).collect();
-        Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place })
+        Reply::Answer(Answer { len, is_encrypted, unproven_for, hashes, earlier: Key::of_all(earlier), place, is_busy })
     }
 
     /// Sends the blob, if this node's link is free for it and its copy is far enough. A node that sent it twice would
@@ -143,7 +147,12 @@ impl Fleet {
         }
         reader.hurry();
         let held = (flight, reader.begin_feeding());
-        let mut units = unit_stream(move || stored.reopen(), from, Arc::new(|_| None), self.parts.host.blocking);
+        let mut units = unit_stream(
+            move || stored.reopen(),
+            from,
+            Arc::new(|_| Box::pin(async { None })),
+            self.parts.host.blocking,
+        );
         let fed_bytes = self.fed_bytes.clone();
         let body = stream::poll_fn(move |cx| {
             let _held = &held;

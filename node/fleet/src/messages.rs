@@ -123,6 +123,8 @@ pub struct Answer {
     /// The [`Key::of_all`] of the hashes before those. It differs if the node's download has started over.
     pub earlier: Key,
     pub place: Option<Place>,
+    /// Whether the agent should ask another node for further hashes.
+    pub is_busy: bool,
 }
 
 /// An agent's place in a rollout.
@@ -208,8 +210,9 @@ mod tests {
         let ticket = format!(r#"{{"terms":"{{}}","seal":"{KEY}"}}"#);
         let parent = format!(r#"{{"id":3,"address":"10.0.0.3:5002","fingerprint":"{KEY}","ticket":{ticket}}}"#);
         let place = format!(r#"{{"rank":{rank},"parents":[{parent}],"is_near_nodes":true,"members":3}}"#);
+        let rest = format!(r#""place":{place},"is_busy":false"#);
         let answer = format!(
-            r#"{{"len":9,"is_encrypted":false,"unproven_for":null,"hashes":["{KEY}"],"earlier":"{KEY}","place":{place}}}"#
+            r#"{{"len":9,"is_encrypted":false,"unproven_for":null,"hashes":["{KEY}"],"earlier":"{KEY}",{rest}}}"#
         );
         let parsed: Answer = serde_json::from_str(&answer).unwrap();
         assert_eq!(serde_json::to_string(&parsed).unwrap(), answer);

@@ -33,6 +33,9 @@ const MAX_ROLLOUTS: usize = 4_096;
 const MAX_MEMBERS: usize = 131_072;
 /// A rollout's first wave lasts until its first agent has made progress, but at most this long.
 const MAX_FIRST_WAVE: Duration = Duration::from_secs(4);
+/// An agent counts as this many nodes in the choice between a chain and a tree. A blob then forms a tree, which takes
+/// twice one link's time, about where a chain would take longer.
+const CHAIN_WEIGHT: usize = 3;
 /// Number of agents of the same zone that are offered before one of another zone.
 const SPARES_IN_ZONE: usize = 2;
 
@@ -135,6 +138,10 @@ impl Tracker {
         (Offer { agents: &self.agents, avoided: &self.avoided, rollout, request, rank }.place(), accused)
     }
 
+    pub(crate) fn known_agents(&self) -> usize {
+        self.agents.len()
+    }
+
     /// Returns the rollout for `request`. One that began as a proof goes on once the proof is complete.
     fn key_of(&self, request: &PlaceRequest) -> RolloutKey {
         let of_proof = (request.digest, Some(request.repository.clone()));
@@ -169,7 +176,7 @@ impl Offer<'_> {
 
     fn place(&self) -> Place {
         let Self { rollout, rank, request, .. } = *self;
-        let fan_out = fan_out(request.len.0, self.agents.len());
+        let fan_out = fan_out(request.len.0, self.agents.len() * CHAIN_WEIGHT);
         let mut before = rollout.predecessors(rank, |id| self.is_usable(id));
         before.truncate(2);
         // Checking every member of the zone would take too long. If the best one is not usable, the next are.

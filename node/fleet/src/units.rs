@@ -5,12 +5,12 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use flotilla_base::{ByteLen, ByteRange};
-use flotilla_runtime::{Blocking, ByteStream, StreamError};
+use flotilla_runtime::{Blocking, BoxFuture, ByteStream, StreamError};
 use flotilla_storage::{BlobReader, PIECE_BYTES, Piece, StorageError};
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-/// Returns a piece's list of unit hashes by its number, if the list is at hand.
-pub type KnownUnitHashes = Arc<dyn Fn(usize) -> Option<Bytes> + Send + Sync>;
+/// Returns a piece's list of unit hashes by its number, once the list has arrived, or `None` if it is not kept.
+pub type KnownUnitHashes = Arc<dyn Fn(usize) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
 
 fn pieces_from(from: u64, len: ByteLen) -> impl Iterator<Item = Piece> {
     (from / PIECE_BYTES..len.0.div_ceil(PIECE_BYTES)).map(move |number| Piece::containing(number * PIECE_BYTES, len))
@@ -33,13 +33,13 @@ pub fn unit_stream(
         let range = ByteRange { start: from.max(piece.range.start), end: piece.range.end };
         let (mut rest, whole, known) = (reopen().range(range), reopen().range(piece.range), known.clone());
         async move {
-            // A relaying agent has a piece's list before its first byte.
-            let first = rest.chunk().await.transpose()?;
-            let (list, ready, rest) = match known(piece.number) {
-                Some(list) => (list, Vec::from_iter(first), Some(rest)),
-                None => {
+            // The reader is awaited too, because it ends the wait if the blob fails.
+            let (list, ready, rest) = tokio::select! {
+                biased;
+                Some(list) = known(piece.number) => (list, Vec::new(), Some(rest)),
+                first = rest.chunk() => {
                     let content: Vec<Bytes> = match range == piece.range {
-                        true => stream::iter(first.map(Ok)).chain(chunks(rest)).try_collect().await?,
+                        true => stream::iter(first).chain(chunks(rest)).try_collect().await?,
                         false => chunks(whole).try_collect().await?,
                     };
                     let (list, content) = blocking.run(move || (piece.hash_units(&content), content)).await;

@@ -12,12 +12,14 @@ use tokio::{
 };
 
 use super::{Fill, FillError};
-use crate::{AskError, NodeReply};
+use crate::{AskError, KEPT_WAYS, NodeReply};
 
 /// How long the nodes may have no new piece. They give up a silent upstream sooner.
 const MAX_SILENCE: Duration = Duration::from_secs(300);
-/// Maximum number of asks in a row that fail.
+/// Maximum number of asks in a row that get no hashes, as from an older node.
 const MAX_FAILURES: usize = 10;
+/// The same for errors. Each may have cost the node a new attempt at the upstream.
+const MAX_ERRORS: usize = 3;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Hashes {
@@ -25,12 +27,19 @@ pub(super) struct Hashes {
     known: watch::Sender<Vec<[u8; 32]>>,
     /// Number of hashes that should be known by now.
     wanted: watch::Sender<usize>,
+    is_first_node_busy: bool,
+}
+
+/// Which node is asked first. After a failure, that is the agent's usual one, even if it is busy.
+struct NodeChoice {
+    attempt: usize,
+    has_failed: bool,
 }
 
 impl Hashes {
-    pub(super) fn new(len: ByteLen, first: Vec<Key>) -> Self {
+    pub(super) fn new(len: ByteLen, first: Vec<Key>, is_first_node_busy: bool) -> Self {
         let known = watch::Sender::new(first.into_iter().map(|hash| hash.0).collect());
-        Self { len, known, wanted: watch::Sender::new(1) }
+        Self { len, known, wanted: watch::Sender::new(1), is_first_node_busy }
     }
 
     fn count(&self) -> usize {
@@ -65,10 +74,11 @@ impl Hashes {
 
     /// Fetches hashes whenever they are wanted. Returns only if that fails for good.
     pub(super) async fn fetch(&self, fill: &Fill) -> FillError {
+        let mut node = NodeChoice { attempt: usize::from(self.is_first_node_busy), has_failed: false };
         while self.covered() < self.len.0 {
             let from = self.count();
             let _ = self.wanted.subscribe().wait_for(|wanted| *wanted > from).await;
-            match self.ask(fill, from).await {
+            match self.ask(fill, from, &mut node).await {
                 Ok(more) => self.known.send_modify(|known| known.extend(more.iter().map(|hash| hash.0))),
                 Err(error) => return error,
             }
@@ -76,18 +86,21 @@ impl Hashes {
         std::future::pending().await
     }
 
-    async fn ask(&self, fill: &Fill, from: usize) -> Result<Vec<Key>, FillError> {
+    async fn ask(&self, fill: &Fill, from: usize, node: &mut NodeChoice) -> Result<Vec<Key>, FillError> {
         let (began, mut failures) = (Instant::now(), 0);
         while began.elapsed() < MAX_SILENCE {
-            match fill.callers.ask(&Ask::Hashes { from }, failures).await {
+            match fill.callers.ask(&Ask::Hashes { from }, if failures == 0 { node.attempt } else { failures - 1 }).await
+            {
                 Ok(NodeReply::Answer(answer)) if answer.hashes.is_empty() => {}
                 Ok(NodeReply::Answer(answer)) => {
+                    node.attempt += usize::from(answer.is_busy && !node.has_failed && node.attempt + 1 < KEPT_WAYS);
                     let is_same = answer.len == self.len && answer.earlier == Key::of_all(&self.known.borrow());
                     return if is_same { Ok(answer.hashes) } else { Err(FillError::Restarted) };
                 }
                 Err(error @ AskError::Refused(_)) => return Err(error.into()),
-                failed if failures >= MAX_FAILURES => return Err(failed.err().map_or(FillError::Stalled, Into::into)),
-                _ => failures += 1,
+                Err(error) if failures >= MAX_ERRORS => return Err(error.into()),
+                _ if failures >= MAX_FAILURES => break,
+                _ => (failures, *node) = (failures + 1, NodeChoice { attempt: 0, has_failed: true }),
             }
             sleep(RETRY_PAUSE * failures.max(1) as u32).await;
         }

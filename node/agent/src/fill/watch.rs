@@ -87,7 +87,7 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
         let lead = has.saturating_sub(fill.offset());
         // An agent that merely arrived earlier keeps its lead, but does not extend it.
         let is_pulling_ahead = last_lead.replace(lead).is_some_and(|last| has == fill.len.0 || lead >= last + gained);
-        if is_pulling_ahead && lead >= MIN_LEAD_BYTES.max(MIN_LEAD_PERIODS * gained).min(fill.len.0 - offset) {
+        if is_pulling_ahead && lead >= MIN_LEAD_BYTES.min(fill.len.0 - offset).max(MIN_LEAD_PERIODS * gained) {
             // The test needs a ticket that has not expired. With another rank, the agent needs another parent too.
             let rank = fill.rank();
             parents.renew_place().await;

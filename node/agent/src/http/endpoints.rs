@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::AgentError;
+use crate::{AgentError, KEPT_WAYS};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a node's machine may leave packets unacknowledged.
@@ -35,6 +35,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(180);
 const CHECK_PAUSE: Duration = Duration::from_secs(4);
 /// Nodes close idle connections after a minute.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_IDLE_CONNECTIONS: usize = 4;
 const CA_FILE_LIMIT: ByteLen = ByteLen::mib(4);
 /// The least time between two readings of the trusted certificates, and between two lookups of the route to the nodes.
 const REFRESH_PAUSE: Duration = Duration::from_secs(10);
@@ -55,8 +56,8 @@ pub(crate) struct Endpoints {
     ca_file: Option<PathBuf>,
     blocking: Blocking,
     current: AtomicUsize,
-    /// A client that keeps its connections and one that does not, and when they were made.
-    clients: Mutex<([HttpClient; 2], Instant)>,
+    /// A client for each kept way, then one that keeps no connections, and when they were made.
+    clients: Mutex<([HttpClient; KEPT_WAYS + 1], Instant)>,
     local_address: TtlCache<(), Option<IpAddr>>,
 }
 
@@ -71,6 +72,11 @@ impl Endpoints {
         Ok(Self { urls, ca_file, blocking, current: AtomicUsize::new(0), clients, local_address: TtlCache::new(1) })
     }
 
+    /// Returns whether `host`, with its port if it has one, is one of the endpoints.
+    pub(crate) fn has(&self, host: &str) -> bool {
+        self.urls.iter().filter_map(Uri::authority).any(|own| own == host)
+    }
+
     /// Sends `request` to the first node that answers.
     ///
     /// # Errors
@@ -78,7 +84,7 @@ impl Endpoints {
     pub(crate) async fn send(&self, request: &Forwarded) -> Result<Response<Incoming>, String> {
         let (first, mut attempt) = (self.current.load(Ordering::Relaxed), 0);
         loop {
-            match self.send_to(first + attempt, request, attempt > 0).await {
+            match self.send_to(first + attempt, request, if attempt == 0 { 0 } else { KEPT_WAYS }).await {
                 Ok(response) => {
                     self.current.store((first + attempt) % self.urls.len(), Ordering::Relaxed);
                     return Ok(response);
@@ -89,21 +95,21 @@ impl Endpoints {
         }
     }
 
-    /// Sends `request` to another node than the usual one, as far as a new connection achieves that.
+    /// Sends `request` to another node than the usual one, as far as another connection achieves that.
     pub(crate) async fn send_elsewhere(
         &self,
         request: &Forwarded,
         attempt: usize,
     ) -> Result<Response<Incoming>, String> {
-        self.send_to(self.current.load(Ordering::Relaxed) + attempt, request, true).await
+        self.send_to(self.current.load(Ordering::Relaxed) + attempt, request, attempt.min(KEPT_WAYS)).await
     }
 
-    async fn send_to(&self, number: usize, request: &Forwarded, is_fresh: bool) -> Result<Response<Incoming>, String> {
+    async fn send_to(&self, number: usize, request: &Forwarded, way: usize) -> Result<Response<Incoming>, String> {
         let url = &self.urls[number % self.urls.len()];
         let mut sent = Request::new(Full::new(request.body.clone()));
         *sent.uri_mut() = with_target(url, request.target.clone())?;
         (*sent.method_mut(), *sent.headers_mut()) = (request.method.clone(), request.headers.clone());
-        let response = self.clients.lock().0[usize::from(is_fresh)].request(sent);
+        let response = self.clients.lock().0[way].request(sent);
         let response = tokio::select! {
             biased;
             response = timeout(HEAD_TIMEOUT, response) => response,
@@ -189,7 +195,7 @@ fn without_login(url: &str) -> String {
     url.rsplit_once('@').map_or_else(|| url.to_owned(), |(_, rest)| format!("...@{rest}"))
 }
 
-fn clients(urls: &[Uri], ca_file: Option<&Path>) -> Result<[HttpClient; 2], AgentError> {
+fn clients(urls: &[Uri], ca_file: Option<&Path>) -> Result<[HttpClient; KEPT_WAYS + 1], AgentError> {
     let mut roots = TrustStore::default();
     if urls.iter().any(|url| url.scheme_str() == Some("https")) {
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -210,7 +216,8 @@ fn clients(urls: &[Uri], ca_file: Option<&Path>) -> Result<[HttpClient; 2], Agen
     tcp.set_tcp_user_timeout(Some(DEAD_AFTER));
     let tls = HttpsConnectorBuilder::new().with_tls_config(roots.into_client_config()?);
     let connector = tls.https_or_http().enable_http1().wrap_connector(tcp);
-    Ok([8, 0].map(|kept| {
+    Ok(std::array::from_fn(|way| {
+        let kept = if way < KEPT_WAYS { MAX_IDLE_CONNECTIONS } else { 0 };
         let mut builder = Client::builder(TokioExecutor::new());
         builder.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_TIMEOUT).pool_max_idle_per_host(kept);
         builder.build(connector.clone())

@@ -9,9 +9,9 @@ use super::Reader;
 use crate::fill::urgency::{CountedFill, FillCount, Urgency};
 
 /// The rate of a background copy while this node feeds an agent, in bytes per second.
-const TRICKLE_RATE: u64 = 32 << 10;
+const TRICKLE_RATE: u64 = 16 << 10;
 /// The shortest and the longest pause between two chunks of such a copy.
-const PAUSE_SECONDS: (u64, u64) = (1, 8);
+const PAUSE_SECONDS: (u64, u64) = (1, 16);
 /// How long a fill that has become urgent waits for a chunk, before it asks for a better rank. It is below the pause.
 pub(crate) const TRICKLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The longest time for which one copy trickles, so that it also finishes on a node that always feeds agents.
