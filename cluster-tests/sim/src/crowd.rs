@@ -6,6 +6,7 @@
 
 mod disk;
 pub mod machines;
+mod sending;
 mod upstream;
 
 use std::{sync::Arc, time::Duration};
@@ -28,7 +29,7 @@ use tokio::{
 };
 
 use self::{
-    disk::PatternDisk,
+    disk::{PERIOD, PatternDisk},
     upstream::{Blobs, UpstreamClient},
 };
 use crate::{
@@ -70,8 +71,9 @@ impl Crowd {
     /// Starts the nodes of `layout`, numbered from 1. No blob may be longer than `max_blob_bytes`.
     pub async fn start(layout: Layout, bytes_per_second: u64, max_blob_bytes: usize) -> Self {
         let (rng, bandwidth) = (SeededRng::new(layout.nodes), Bandwidth::default());
-        let mut pattern = vec![0; max_blob_bytes];
-        rng.entropy().fill(&mut pattern);
+        let mut period = vec![0; PERIOD];
+        rng.entropy().fill(&mut period);
+        let pattern = period.repeat(max_blob_bytes / PERIOD + 2);
         let ids = (1..=layout.nodes).map(NodeId);
         let ring_node = |id| {
             let (region, zone) = (layout.region_of(id).to_owned(), format!("z{}", zone_of(id)));

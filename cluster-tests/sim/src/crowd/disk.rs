@@ -16,6 +16,16 @@ pub(super) struct PatternDisk {
     pub pattern: Bytes,
 }
 
+/// The pattern repeats after this many bytes, so that the disks of all machines work in the processor's cache. No
+/// misplaced piece or unit is a multiple of it away.
+pub(super) const PERIOD: usize = 65_521;
+
+/// Returns whether `bytes` are those of a blob at `offset`.
+pub(super) fn is_pattern(pattern: &[u8], offset: u64, bytes: &[u8]) -> bool {
+    let expected = &pattern[offset as usize % PERIOD..];
+    expected.as_ptr() == bytes.as_ptr() || expected.starts_with(bytes)
+}
+
 /// A blob's data file. The underlying file holds only the length.
 struct PatternFile {
     file: Arc<dyn File>,
@@ -85,9 +95,8 @@ impl Disk for PatternDisk {
 
 impl File for PatternFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
-        let stored = self.pattern.get(offset as usize..self.len()? as usize).unwrap_or_default();
-        let len = stored.len().min(into.len());
-        into[..len].copy_from_slice(&stored[..len]);
+        let len = (self.len()?.saturating_sub(offset) as usize).min(into.len());
+        into[..len].copy_from_slice(&self.pattern[offset as usize % PERIOD..][..len]);
         Ok(len)
     }
 
@@ -96,7 +105,7 @@ impl File for PatternFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        assert!(self.pattern[offset as usize..].starts_with(bytes), "a node wrote wrong bytes at offset {offset}");
+        assert!(is_pattern(&self.pattern, offset, bytes), "a node wrote wrong bytes at offset {offset}");
         self.set_len(self.len()?.max(offset + bytes.len() as u64))
     }
 

@@ -6,33 +6,44 @@ use std::{
     future::pending,
     io,
     net::{Ipv4Addr, SocketAddr},
-    sync::{Arc, Weak},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
 use bytes::Bytes;
-use flotilla_agent::{Agent, AgentParts, AskError, Connection, Network, NodeReply, Nodes, ParentReply, Request};
+use flotilla_agent::{
+    Agent, AgentParts, AskError, Connection, KEPT_WAYS, Network, NodeReply, Nodes, ParentReply, Request,
+};
 use flotilla_base::{ByteLen, NodeId};
 use flotilla_fleet::{AllowedBlob, Ask, Key, Parent, Reply};
 use flotilla_runtime::{Blocking, BoxFuture, ByteStream, Host, MemoryDisk, TaskGate, Tasks};
+use flotilla_storage::PIECE_BYTES;
 use flotilla_transfer::{Blob, BlobRequest};
-use futures_util::{StreamExt, stream};
+use futures_util::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
 use prometheus_client::registry::Registry;
 use tokio::{
-    sync::{mpsc, oneshot},
+    sync::oneshot,
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{Crowd, PARALLEL_LAYERS, disk::PatternDisk, zone_of};
+use super::{
+    Crowd, PARALLEL_LAYERS,
+    disk::PatternDisk,
+    sending::{RECORD_BYTES, Sending},
+    zone_of,
+};
 use crate::{bandwidth::DELAY, rng::SeededRng};
 
 /// The id of the first machine. Nodes have lower ones.
 pub const FIRST_MACHINE: u64 = 1_000;
 /// The bytes that HTTP, TLS and TCP add to a node's answer.
 const ANSWER_OVERHEAD_BYTES: usize = 600;
-/// Maximum number of chunks of one stream that are on their way.
-const WINDOW_CHUNKS: usize = 8;
+/// A client looks at its blob as soon as that could be complete at this rate, which no link has.
+const MAX_RATE: f64 = 20e6;
 /// How long a connection to a dead node takes to fail.
 const DEAD_NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -56,6 +67,8 @@ pub struct Machines {
     agents: Mutex<BTreeMap<NodeId, Machine>>,
     faults: Mutex<BTreeMap<NodeId, MachineFault>>,
     rng: SeededRng,
+    bytes_per_second: u64,
+    batch_bytes: AtomicUsize,
 }
 
 fn address_of(machine: NodeId) -> SocketAddr {
@@ -65,8 +78,14 @@ fn address_of(machine: NodeId) -> SocketAddr {
 impl Machines {
     /// Starts `count` agents, each behind a link of `bytes_per_second`.
     pub async fn start(crowd: Crowd, count: u64, bytes_per_second: u64, seed: u64) -> Arc<Self> {
-        let all =
-            Arc::new(Self { crowd, agents: Mutex::default(), faults: Mutex::default(), rng: SeededRng::new(seed) });
+        let all = Arc::new(Self {
+            crowd,
+            agents: Mutex::default(),
+            faults: Mutex::default(),
+            rng: SeededRng::new(seed),
+            bytes_per_second,
+            batch_bytes: AtomicUsize::new(RECORD_BYTES),
+        });
         for id in (FIRST_MACHINE..FIRST_MACHINE + count).map(NodeId) {
             all.crowd.bandwidth.set_rate(id, bytes_per_second);
             let gate = TaskGate::default();
@@ -109,9 +128,9 @@ impl Machines {
         delay: Duration,
     ) -> oneshot::Receiver<Duration> {
         let ((agent, tasks, _), (sender, receiver)) = (self.agents.lock()[&machine].clone(), oneshot::channel());
-        let node = self.random_node();
+        let nodes = std::array::from_fn(|_| self.random_node());
         let pulls: Vec<_> =
-            layers.iter().map(|blob| Pull { all: Arc::downgrade(self), machine, node, blob: blob.clone() }).collect();
+            layers.iter().map(|blob| Pull { all: Arc::downgrade(self), machine, nodes, blob: blob.clone() }).collect();
         tasks.spawn("client", async move {
             sleep(delay).await;
             let began = Instant::now();
@@ -127,28 +146,24 @@ impl Machines {
         NodeId(1 + self.rng.below(self.crowd.nodes.len()) as u64)
     }
 
-    /// Sends `body` over the links of `from` and `to`. If the sender dies, the stream falls silent.
-    fn send(&self, (from, to): (NodeId, NodeId), tasks: &Tasks, body: ByteStream) -> ByteStream {
-        let (sender, mut receiver) = mpsc::channel(WINDOW_CHUNKS);
-        let mut body = self.crowd.bandwidth.limit(from, to, body);
-        tasks.spawn("body", async move {
-            let forward = async {
-                while let Some(chunk) = body.chunk().await {
-                    let _ = sender.send(Some((Instant::now() + DELAY, chunk))).await;
-                }
-                let _ = sender.send(None).await;
-            };
-            tokio::select! {
-                biased;
-                () = sender.closed() => {}
-                () = forward => {}
-            }
-        });
-        let arrived = stream::poll_fn(move |cx| receiver.poll_recv(cx)).chain(stream::pending());
-        ByteStream::new(arrived.take_while(|sent| std::future::ready(sent.is_some())).filter_map(async |sent| {
-            let (due, chunk) = sent?;
-            sleep_until(due).await;
-            Some(chunk)
+    /// Makes the links deliver 256 KiB at a time, which simulates thousands of agents several times faster. Each batch
+    /// arrives when its last record would have, given that an agent forwards each record as it arrives.
+    pub fn deliver_in_batches(&self) {
+        self.batch_bytes.store(256 << 10, Ordering::Relaxed);
+    }
+
+    /// Sends `body`, which starts at the blob's `offset`, over the links of `from` and `to`. The stream falls silent once
+    /// the sender's `gate` has killed it.
+    fn send(&self, (from, to): (NodeId, NodeId), gate: TaskGate, offset: u64, mut body: ByteStream) -> ByteStream {
+        let (links, pattern) = (self.crowd.bandwidth.clone(), self.crowd.pattern.clone());
+        let (batch_bytes, bytes_per_second) = (self.batch_bytes.load(Ordering::Relaxed), self.bytes_per_second);
+        // A sender may look at its body again after the end.
+        let body = ByteStream::new(stream::poll_fn(move |cx| body.poll_chunk(cx)).fuse());
+        let (ready, link_free) = (None, Instant::now());
+        let sending =
+            Sending { links, from, to, gate, body, pattern, offset, batch_bytes, bytes_per_second, ready, link_free };
+        ByteStream::new(stream::unfold(Box::new(sending), async |mut sending| {
+            Some((Ok(sending.next().await?), sending))
         }))
     }
 }
@@ -158,8 +173,8 @@ impl Machines {
 struct Pull {
     all: Weak<Machines>,
     machine: NodeId,
-    /// The node to which the machine has a connection.
-    node: NodeId,
+    /// The nodes to which the machine keeps connections.
+    nodes: [NodeId; KEPT_WAYS],
     blob: BlobRequest,
 }
 
@@ -168,7 +183,15 @@ impl Pull {
     async fn run(self, agent: Arc<Agent>) -> Option<()> {
         let opening = agent.prepare(self.blob.digest).await;
         let NodeReply::Answer(answer) = self.ask(&opening.ask, 0).await.ok()? else { return None };
-        agent.open(opening, *answer, Arc::new(self)).await?.matched().await.then_some(())
+        let reader = agent.open(opening, *answer, Arc::new(self)).await?;
+        // Waking the client for every unit would slow down the simulation of thousands.
+        loop {
+            if let Some(has_matched) = reader.matched().now_or_never() {
+                return has_matched.then_some(());
+            }
+            let missing = reader.len().0.saturating_sub(reader.readable().0 + PIECE_BYTES);
+            sleep(Duration::from_secs_f64(missing as f64 / MAX_RATE) + 10 * DELAY).await;
+        }
     }
 
     /// Sends `ask` to `node`, and returns `None` if that node is dead.
@@ -176,6 +199,7 @@ impl Pull {
         let (node, (sender, receiver)) = (all.crowd.node(id), oneshot::channel());
         let (transfer, fleet, blob) = (node.transfer.clone(), node.fleet.clone(), self.blob.clone());
         let client = address_of(self.machine).ip();
+        let offset = if let Ask::Feed { from, .. } = ask { from } else { 0 };
         sleep(DELAY).await;
         node.tasks.spawn("ask", async move {
             if let Ask::Done { contact, received } = ask {
@@ -193,7 +217,9 @@ impl Pull {
                 let len = serde_json::to_vec(&answer).expect("an answer encodes").len();
                 (NodeReply::Answer(Box::new(answer)), len)
             }
-            Reply::Feed { body, .. } => (NodeReply::Feed(all.send((id, self.machine), &node.tasks, body)), 0),
+            Reply::Feed { body, .. } => {
+                (NodeReply::Feed(all.send((id, self.machine), node.gate.clone(), offset, body)), 0)
+            }
             Reply::Empty | Reply::Plain => (NodeReply::Empty, 0),
         };
         sleep_until(
@@ -209,7 +235,7 @@ impl Nodes for Pull {
         let (pull, ask) = (self.clone(), ask.clone());
         Box::pin(async move {
             let all = pull.all.upgrade().ok_or_else(|| AskError::Failed("the simulation has ended".to_owned()))?;
-            let mut node = if attempt == 0 { pull.node } else { all.random_node() };
+            let mut node = pull.nodes.get(attempt).copied().unwrap_or_else(|| all.random_node());
             loop {
                 if let Some(reply) = pull.ask_at(&all, node, ask.clone()).await {
                     return Ok(reply);
@@ -252,7 +278,8 @@ impl Connection for Link {
     fn call(self: Box<Self>, request: Request) -> BoxFuture<'static, io::Result<(ParentReply, ByteStream)>> {
         Box::pin(async move {
             let all = self.all.upgrade().ok_or(io::ErrorKind::NotConnected)?;
-            let ((agent, tasks, _), (sender, receiver)) = (all.agents.lock()[&self.to].clone(), oneshot::channel());
+            let ((agent, tasks, gate), (sender, receiver)) = (all.agents.lock()[&self.to].clone(), oneshot::channel());
+            let offset = request.from;
             // The TLS handshake takes a round trip.
             sleep(3 * DELAY).await;
             tasks.spawn("serve", async move { drop(sender.send(Box::pin(agent.serve(request)).await)) });
@@ -268,7 +295,7 @@ impl Connection for Link {
                     std::task::Poll::Pending
                 }));
             }
-            let units = all.send((self.to, self.from), &tasks, units);
+            let units = all.send((self.to, self.from), gate, offset, units);
             sleep(DELAY).await;
             Ok((reply, units))
         })

@@ -175,6 +175,9 @@ async fn curve() {
         let crowd = Crowd::start(Layout { regions: &[REGION], nodes: 3 }, FORTY_MBIT, len).await;
         let blob = [crowd.add_blob(len, "hub")];
         let all = Machines::start(crowd, agents.parse().unwrap(), FORTY_MBIT, seed()).await;
+        if std::env::var_os("EVERY_RECORD").is_none() {
+            all.deliver_in_batches();
+        }
         let figures = finish(&all.crowd, pull_on(&all, &all.ids(), &blob, Duration::ZERO), len, FORTY_MBIT).await;
         println!("{agents} agents, {mib} MiB: {}", figures.summary());
         assert_eq!(figures.upstream, 1.0);
