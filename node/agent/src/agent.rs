@@ -116,6 +116,10 @@ impl Agent {
         self.fill_of(digest).is_some() || self.cache.has(digest)
     }
 
+    pub(crate) fn is_opening(&self, digest: &Digest) -> bool {
+        self.opening.follow(digest).is_some()
+    }
+
     /// Waits briefly until no local request is opening the blob.
     pub(crate) async fn wait_for_opening(&self, digest: &Digest) {
         if let Some(mut flight) = self.opening.follow(digest) {

@@ -18,6 +18,9 @@ use prometheus_client::registry::Registry;
 /// below 15%.
 const FREE_PERCENT: u64 = 15;
 
+/// How often unused buffers and the keys of unused blobs leave memory.
+const FREE_MEMORY_INTERVAL: Duration = Duration::from_secs(5);
+
 pub(crate) struct Cache {
     store: BlobStore,
     keys: Arc<ProcessKey>,
@@ -78,6 +81,12 @@ impl Cache {
             tokio::select! {
                 () = drain.begun() => {}
                 () = watched.watch_quarantine() => {}
+            }
+        });
+        let (idle, drain) = (store.clone(), host.tasks.drain());
+        host.tasks.spawn("free memory", async move {
+            while tokio::time::timeout(FREE_MEMORY_INTERVAL, drain.begun()).await.is_err() {
+                idle.close_idle();
             }
         });
         Ok(Self { store, keys, size })

@@ -28,7 +28,10 @@ impl Agent {
         if purpose != Purpose::Status && self.uptime_ms() > terms.expires_ms {
             return Err(ParentReply::Expired);
         }
-        let (reader, fill) = self.open_for(digest, &terms).await.ok_or(ParentReply::Missing)?;
+        let Some((reader, fill)) = self.open_for(digest, &terms).await else {
+            // In a large crowd, a node's answer can take seconds.
+            return Err(if self.is_opening(&digest) { ParentReply::Busy } else { ParentReply::Missing });
+        };
         let has = ParentReply::Has(fill.as_ref().map_or(reader.len().0, |fill| fill.offset()));
         if from >= reader.len().0 || !from.is_multiple_of(UNIT_BYTES) {
             return Err(ParentReply::Missing);

@@ -131,7 +131,8 @@ impl Fleet {
         let Some(stored) = reader.stored() else { return Reply::Empty };
         // A background copy of a complete blob has already handed megabytes to the transport, and cannot give way.
         let is_taken = matches!(flight, Flight::Follow(_)) || reader.is_forwarding(stored.is_verified());
-        if (is_taken && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
+        // The node from which a background copy comes is a hop nearer, and has a free link as soon as it feeds.
+        if ((is_taken || reader.is_background()) && !insists) || from >= len.0 || !from.is_multiple_of(UNIT_BYTES) {
             return Reply::Empty;
         }
         let end = Piece::containing(from, len).range.end;

@@ -145,6 +145,8 @@ pub struct Parent {
     pub address: SocketAddr,
     pub fingerprint: Key,
     pub ticket: Ticket,
+    /// The agent before this one, if it is among the possible parents too.
+    pub follows: Option<NodeId>,
 }
 
 /// A hash or a secret, encoded as Base64.
@@ -208,7 +210,8 @@ mod tests {
         }
         let rank = r#"{"is_background":false,"group":1,"ticket":2,"node":7}"#;
         let ticket = format!(r#"{{"terms":"{{}}","seal":"{KEY}"}}"#);
-        let parent = format!(r#"{{"id":3,"address":"10.0.0.3:5002","fingerprint":"{KEY}","ticket":{ticket}}}"#);
+        let rest = format!(r#""fingerprint":"{KEY}","ticket":{ticket},"follows":2"#);
+        let parent = format!(r#"{{"id":3,"address":"10.0.0.3:5002",{rest}}}"#);
         let place = format!(r#"{{"rank":{rank},"parents":[{parent}],"is_near_nodes":true,"members":3}}"#);
         let rest = format!(r#""place":{place},"is_busy":false"#);
         let answer = format!(

@@ -182,11 +182,16 @@ impl Offer<'_> {
         // Checking every member of the zone would take too long. If the best one is not usable, the next are.
         let best = rollout.parents(rank, fan_out, false, |_| true).into_iter().take(1);
         let mut chosen: Vec<NodeId> = best.filter(|id| self.is_usable(*id)).collect();
-        if chosen.first().is_some_and(|best| before.first() != Some(best)) {
+        let mut follows = Vec::from_iter(before.first().copied().zip(before.get(1).copied()));
+        if let Some(&best) = chosen.first().filter(|best| before.first() != Some(best)) {
+            let earlier = rollout.rank_of(best).map(|best| rollout.predecessors(best, |id| self.is_usable(id)));
+            let previous = earlier.and_then(|earlier| earlier.first().copied()).filter(|id| *id != NODES.0);
+            follows.extend(previous.map(|previous| (best, previous)));
             // The zone's last agent may be feeding another zone, while earlier ones have finished.
             let zone: Vec<NodeId> = rollout.earlier_in_zone(rank).collect();
             let spare = |number: usize| zone.get((rank.node.0 >> (number * 16)) as usize % zone.len().max(1)).copied();
             chosen.extend((0..SPARES_IN_ZONE).filter_map(spare).filter(|id| self.is_usable(*id)));
+            chosen.extend(previous);
         }
         let is_near_nodes = before.pop_if(|id| *id == NODES.0).is_some();
         let mut ids: Vec<NodeId> = Vec::new();
@@ -208,7 +213,9 @@ impl Offer<'_> {
                 expires_ms: known.contact.uptime_ms.saturating_add(millis(known.asked_at.elapsed() + TICKET_LIFETIME)),
             };
             let Contact { address, fingerprint, secret, .. } = known.contact;
-            Some(Parent { id, address, fingerprint, ticket: Ticket::new(&secret, &terms) })
+            let follows =
+                follows.iter().find(|(later, earlier)| *later == id && *earlier != NODES.0).map(|pair| pair.1);
+            Some(Parent { id, address, fingerprint, ticket: Ticket::new(&secret, &terms), follows })
         };
         let members = u32::try_from(rollout.size()).unwrap_or(u32::MAX);
         Place { rank, parents: ids.into_iter().filter_map(parent).collect(), is_near_nodes, members }

@@ -10,7 +10,7 @@ use flotilla_runtime::{Host, signals::Signals};
 
 use crate::{
     config::LogConfig,
-    node::{NodeError, forbid_dumps, keep_freed_buffers},
+    node::{NodeError, forbid_dumps},
     process::{log_output, open_files, systemd, telemetry},
 };
 
@@ -56,7 +56,6 @@ pub fn run(arguments: AgentArguments, client: ClientOptions) -> Result<(), NodeE
     telemetry::start(&LogConfig::default()).map_err(NodeError::Usage)?;
     forbid_dumps();
     open_files::raise_limit();
-    keep_freed_buffers();
     let mut runtime = tokio::runtime::Builder::new_multi_thread();
     if variable("TOKIO_WORKER_THREADS").is_none() {
         runtime.worker_threads(std::thread::available_parallelism().map_or(1, usize::from).min(MAX_WORKERS));

@@ -193,7 +193,7 @@ pub fn run(
 /// After glibc has freed one block of this size, it keeps up to twice as much free memory per arena (see
 /// `M_MMAP_THRESHOLD` in mallopt(3)). Calling `mallopt` itself would need `unsafe` code. The result exceeds the
 /// 16 MiB that another node may send ahead of one blob's reader.
-pub(crate) fn keep_freed_buffers() {
+fn keep_freed_buffers() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(10 << 20)));
 }
 

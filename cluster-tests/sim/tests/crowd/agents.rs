@@ -154,6 +154,15 @@ async fn machines_that_cannot_reach_each_other_get_the_blob_from_the_nodes_at_on
     }
 }
 
+/// The last zone's first agents join while the rollout is small, and then wait ten seconds for their first byte.
+#[tokio::test(start_paused = true)]
+async fn the_wait_at_the_end_of_a_long_chain_is_not_taken_for_a_stall() {
+    let (all, blob) = start(400).await;
+    let figures = roll_out(&all, &all.ids(), &blob, AT_ONCE).await;
+    let by_agents = figures.sent.iter().filter(|((from, _), _)| from.0 >= FIRST_MACHINE);
+    assert_eq!(by_agents.count(), 399, "some agent changed its parent: {}", figures.summary());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_rollout_outlives_its_tracker() {
     let (all, blob) = start(MACHINES).await;

@@ -191,9 +191,17 @@ impl<'a> Parents<'a> {
         timeout(CALL_TIMEOUT, connection.call(request)).await.map_err(|_| NoReply::Silent)?.map_err(|_| NoReply::Gone)
     }
 
+    /// Asks for the place again, and returns whether it has another rank, which needs another parent.
+    pub(super) async fn moves_with_new_place(&mut self) -> bool {
+        let rank = self.fill.rank();
+        self.placed_at = None;
+        self.renew_place().await;
+        self.fill.rank() != rank
+    }
+
     /// Asks for a new place if the last one is outdated, or its tickets will soon expire. If no node answers, the old
     /// parents are tried again.
-    pub(super) async fn renew_place(&mut self) {
+    async fn renew_place(&mut self) {
         if self.placed_at.is_some_and(|at| at.elapsed() < TICKET_LIFETIME / 2) {
             return;
         }

@@ -6,6 +6,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use flotilla_base::NodeId;
 use flotilla_fleet::{Parent, SkipReason};
 use flotilla_runtime::ByteStream;
 use flotilla_storage::PIECE_BYTES;
@@ -63,9 +64,13 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
             // This node's copy is behind another's.
             return Stop::Cut;
         }
-        let members = source.parent().and(parents.place.as_ref()).map_or(0, |place| place.members);
-        if last_byte.elapsed() > MAX_SILENCE.0 + MAX_SILENCE.1 * members {
-            return Stop::Skip(SkipReason::Gone);
+        if last_byte.elapsed() > max_silence(parents, source) {
+            // Many agents may have been put before this one since it got its place.
+            if parents.moves_with_new_place().await {
+                return Stop::Rejoin;
+            } else if last_byte.elapsed() > max_silence(parents, source) {
+                return Stop::Skip(SkipReason::Gone);
+            }
         }
         let Some(parent) = source.parent().filter(|_| !is_held_up) else { continue };
         if agent.avoided.get(&parent.id).is_some() {
@@ -83,19 +88,25 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
         if rate >= FAST_ENOUGH || Instant::now() < next_test {
             continue;
         }
-        let Some(has) = alternative_has(parents, parent).await else { continue };
+        let Some(other) = alternative(parents, parent).await else { continue };
+        let Some(has) = alternative_has(parents, &other).await else { continue };
         let lead = has.saturating_sub(fill.offset());
         // An agent that merely arrived earlier keeps its lead, but does not extend it.
         let is_pulling_ahead = last_lead.replace(lead).is_some_and(|last| has == fill.len.0 || lead >= last + gained);
         if is_pulling_ahead && lead >= MIN_LEAD_BYTES.min(fill.len.0 - offset).max(MIN_LEAD_PERIODS * gained) {
-            // The test needs a ticket that has not expired. With another rank, the agent needs another parent too.
-            let rank = fill.rank();
-            parents.renew_place().await;
-            if fill.rank() != rank {
+            // Other agents may have been put before the parent since, and the test needs a ticket that is valid.
+            if parents.moves_with_new_place().await {
                 return Stop::Rejoin;
             }
-            let is_slow = test_alternative(parents, parent, lead).await.is_some_and(|test| test > rate * MIN_SPEEDUP);
-            if is_slow && (has_lost_test || gained == 0) {
+            let Some(other) = alternative(parents, parent).await.filter(|now| now.id() == other.id()) else {
+                last_lead = None;
+                continue;
+            };
+            let is_slow = test_alternative(parents, &other, lead).await.is_some_and(|test| test > rate * MIN_SPEEDUP);
+            if gained == 0 && fill.offset() > offset {
+                // The bytes were on their way.
+                continue;
+            } else if is_slow && (has_lost_test || gained == 0) {
                 return Stop::Skip(SkipReason::Slow);
             }
             has_lost_test = is_slow;
@@ -107,6 +118,11 @@ pub(super) async fn watch(parents: &mut Parents<'_>, source: &Source) -> Stop {
             has_lost_test = false;
         }
     }
+}
+
+fn max_silence(parents: &Parents<'_>, source: &Source) -> Duration {
+    let members = source.parent().and(parents.place.as_ref()).map_or(0, |place| place.members);
+    MAX_SILENCE.0 + MAX_SILENCE.1 * members
 }
 
 /// Returns whether any possible parent's machine answers, and records it if none does.
@@ -128,20 +144,35 @@ enum Alternative {
     Nodes,
 }
 
-fn alternative(parents: &Parents<'_>, current: &Parent) -> Option<Alternative> {
-    let next = parents.candidates().skip_while(|parent| parent.id != current.id).nth(1);
-    let is_near_nodes = parents.place.as_ref()?.is_near_nodes;
-    let other = || parents.candidates().find(|parent| parent.id != current.id);
-    match next {
-        None if is_near_nodes => Some(Alternative::Nodes),
-        _ => next.or_else(other).map(|parent| Alternative::Agent(Box::new(parent.clone()))),
+impl Alternative {
+    fn id(&self) -> Option<NodeId> {
+        match self {
+            Self::Agent(agent) => Some(agent.id),
+            Self::Nodes => None,
+        }
     }
 }
 
+/// Returns the source with which `current` can fairly be compared. A parent that is still receiving the blob answers
+/// only for its distance to the agent before it.
+async fn alternative(parents: &Parents<'_>, current: &Parent) -> Option<Alternative> {
+    let find = |id| parents.candidates().find(|parent| Some(parent.id) == id);
+    let as_alternative = |parent: &Parent| Alternative::Agent(Box::new(parent.clone()));
+    if let Some(previous) = find(find(Some(current.id)).and_then(|current| current.follows)) {
+        return Some(as_alternative(previous));
+    }
+    if parents.place.as_ref()?.is_near_nodes && parents.candidates().last().is_some_and(|last| last.id == current.id) {
+        return Some(Alternative::Nodes);
+    }
+    let other = parents.candidates().find(|parent| parent.id != current.id)?;
+    let (reply, _) = parents.call(current, Purpose::Status, CONNECT_TIMEOUT).await.ok()?;
+    (reply == ParentReply::Has(parents.fill.len.0)).then(|| as_alternative(other))
+}
+
 /// Returns how many bytes the alternative has.
-async fn alternative_has(parents: &Parents<'_>, current: &Parent) -> Option<u64> {
-    match alternative(parents, current)? {
-        Alternative::Agent(other) => match parents.call(&other, Purpose::Status, CONNECT_TIMEOUT).await {
+async fn alternative_has(parents: &Parents<'_>, other: &Alternative) -> Option<u64> {
+    match other {
+        Alternative::Agent(other) => match parents.call(other, Purpose::Status, CONNECT_TIMEOUT).await {
             Ok((ParentReply::Has(has), _)) => Some(has.min(parents.fill.len.0)),
             _ => None,
         },
@@ -155,9 +186,9 @@ async fn alternative_has(parents: &Parents<'_>, current: &Parent) -> Option<u64>
 }
 
 /// Downloads at most `lead` bytes from the alternative for a moment, and returns their rate in bytes per second.
-async fn test_alternative(parents: &mut Parents<'_>, current: &Parent, lead: u64) -> Option<f64> {
-    let mut units: ByteStream = match alternative(parents, current)? {
-        Alternative::Agent(other) => parents.call(&other, Purpose::Test, CONNECT_TIMEOUT).await.ok()?.1,
+async fn test_alternative(parents: &mut Parents<'_>, other: &Alternative, lead: u64) -> Option<f64> {
+    let mut units: ByteStream = match other {
+        Alternative::Agent(other) => parents.call(other, Purpose::Test, CONNECT_TIMEOUT).await.ok()?.1,
         Alternative::Nodes => parents.feed(false).await.ok()?,
     };
     let (began, mut bytes) = (Instant::now(), 0);

@@ -103,9 +103,10 @@ impl BlobStore {
         Ok(keys)
     }
 
-    /// Closes the blobs that have no reader, so that their file keys leave memory.
+    /// Closes the blobs that have no reader, so that their file keys leave memory, and frees the unused buffers.
     pub fn close_idle(&self) {
         self.0.table().close_idle();
+        self.0.buffers.free_idle();
     }
 
     /// Returns the blobs that were completed since the last call while encryption was in use, or `None` if there were

@@ -26,6 +26,11 @@ impl Reader {
         self.follow.as_ref().inspect(|follow| follow.fill().raise_urgency(Urgency::Client));
     }
 
+    /// Returns whether this node's copy is still arriving as a background copy.
+    pub fn is_background(&self) -> bool {
+        self.follow.as_ref().is_some_and(|follow| follow.fill().urgency() == Urgency::Nobody)
+    }
+
     /// Makes background copies from this node give way to an agent that gets the blob here.
     pub fn begin_feeding(&self) -> Feeding {
         Feeding(self.fallback.core.feeds.add())

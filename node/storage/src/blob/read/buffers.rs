@@ -60,6 +60,13 @@ impl Budget {
     }
 }
 
+impl BufferPool {
+    pub(in crate::blob) fn free_idle(&self) {
+        self.0.idle_medium.lock().clear();
+        self.0.idle_pieces.lock().clear();
+    }
+}
+
 impl Default for BufferPool {
     fn default() -> Self {
         let (chunks, tails) = (Budget::of(BUDGET_BYTES), Budget::of(TAILS_BYTES));
