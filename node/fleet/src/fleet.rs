@@ -202,7 +202,7 @@ impl Fleet {
     fn place_here(&self, request: &PlaceRequest) -> Place {
         let (place, accused) = self.tracker.lock().place(request);
         for machine in accused {
-            tracing::info!(agent = %machine.advertised, reported_by = %request.client, "avoiding a slow or lying agent");
+            tracing::info!(agent = %machine.advertised, reported_by = %request.client, "avoiding a faulty agent");
             let (peers, nodes, report) = (self.parts.peers.clone(), self.other_nodes(), (machine, request.client));
             self.parts.host.tasks.spawn("avoid agent", async move {
                 // A node that misses this hears it from the next agent that meets the machine.

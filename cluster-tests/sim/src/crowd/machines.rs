@@ -1,5 +1,5 @@
-//! Simulates machines that pull through agents. They run the real code for tickets, parents, verification and the cache,
-//! and the nodes run the real tracker. There is no HTTP or TLS, and every caller is allowed.
+//! Simulates machines that pull through agents. They run the real code for tickets, parents, verification and the
+//! cache, and the nodes run the real tracker. There is no HTTP or TLS, and every caller is allowed.
 
 use std::{
     collections::BTreeMap,
@@ -152,8 +152,8 @@ impl Machines {
         self.batch_bytes.store(256 << 10, Ordering::Relaxed);
     }
 
-    /// Sends `body`, which starts at the blob's `offset`, over the links of `from` and `to`. The stream falls silent once
-    /// the sender's `gate` has killed it.
+    /// Sends `body`, which starts at the blob's `offset`, over the links of `from` and `to`. The stream falls silent
+    /// once the sender's `gate` has killed it.
     fn send(&self, (from, to): (NodeId, NodeId), gate: TaskGate, offset: u64, mut body: ByteStream) -> ByteStream {
         let (links, pattern) = (self.crowd.bandwidth.clone(), self.crowd.pattern.clone());
         let (batch_bytes, bytes_per_second) = (self.batch_bytes.load(Ordering::Relaxed), self.bytes_per_second);

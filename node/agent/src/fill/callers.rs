@@ -1,4 +1,5 @@
-//! Asks the nodes in the name of a fill's local clients. One that has lost its permission does not end the others' pulls.
+//! Asks the nodes in the name of a fill's local clients. One that has lost its permission does not end the others'
+//! pulls.
 
 use std::sync::Arc;
 

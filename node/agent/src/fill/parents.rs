@@ -258,7 +258,8 @@ impl<'a> Parents<'a> {
     /// # Errors
     /// Fails if the nodes keep sending nothing.
     pub(super) fn leave(&mut self, source: &Source, stop: Stop, gained: u64) -> Result<(), FillError> {
-        tracing::debug!(digest = %self.fill.digest, parent = ?source.parent().map(|parent| parent.address), ?stop, gained, "leaving a source");
+        let parent = source.parent().map(|parent| parent.address);
+        tracing::debug!(digest = %self.fill.digest, ?parent, ?stop, gained, "leaving a source");
         match (source.parent(), stop) {
             (_, Stop::Rejoin) => return Ok(()),
             (Some(parent), Stop::Skip(reason)) => self.skip(parent, reason),

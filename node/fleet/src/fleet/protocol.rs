@@ -28,7 +28,12 @@ macro_rules! protocol {
         }
 
         impl Serve<$name> for Fleet {
-            async fn serve(self: Arc<Self>, _: Peer, request: $request, _: ByteStream) -> Result<Answer<$response>, Fault> {
+            async fn serve(
+                self: Arc<Self>,
+                _: Peer,
+                request: $request,
+                _: ByteStream,
+            ) -> Result<Answer<$response>, Fault> {
                 let answer: fn(&Fleet, $request) -> $response = $answer;
                 Ok(Answer::head(answer(&self, request)))
             }
@@ -42,7 +47,8 @@ protocol!(
 );
 protocol!(
     /// Tells the trackers of other blobs about a reported machine, and the address that reported it.
-    AvoidMachine = 0x0502, 3, (Machine, IpAddr) => bool, |fleet, (machine, by)| fleet.tracker.lock().avoided.add(machine, by)
+    AvoidMachine = 0x0502, 3, (Machine, IpAddr) => bool,
+    |fleet, (machine, by)| fleet.tracker.lock().avoided.add(machine, by)
 );
 protocol!(
     /// Passes an agent's report to the node that counts its machine.
