@@ -11,7 +11,6 @@ mod upstream;
 
 use std::{sync::Arc, time::Duration};
 
-use bytes::Bytes;
 use flotilla_base::{NodeId, store::InMemoryStore};
 use flotilla_fleet::{Fleet, FleetParts};
 use flotilla_peer::{Health, Peers, Router};
@@ -29,7 +28,7 @@ use tokio::{
 };
 
 use self::{
-    disk::{PERIOD, PatternDisk},
+    disk::{Pattern, PatternDisk},
     upstream::{Blobs, UpstreamClient},
 };
 use crate::{
@@ -51,7 +50,7 @@ pub struct Crowd {
     network: Network,
     map: ClusterMap,
     nodes: Vec<CrowdNode>,
-    pattern: Bytes,
+    pattern: Pattern,
     blobs: Blobs,
 }
 
@@ -70,10 +69,21 @@ pub fn zone_of(node: NodeId) -> u64 {
 impl Crowd {
     /// Starts the nodes of `layout`, numbered from 1. No blob may be longer than `max_blob_bytes`.
     pub async fn start(layout: Layout, bytes_per_second: u64, max_blob_bytes: usize) -> Self {
+        Self::start_with_period(layout, bytes_per_second, max_blob_bytes, max_blob_bytes).await
+    }
+
+    /// Like [`Crowd::start`], but the blobs' content repeats after `period` bytes. With a short period, the disks of
+    /// thousands of machines work in the processor's cache.
+    pub async fn start_with_period(
+        layout: Layout,
+        bytes_per_second: u64,
+        max_blob_bytes: usize,
+        period: usize,
+    ) -> Self {
         let (rng, bandwidth) = (SeededRng::new(layout.nodes), Bandwidth::default());
-        let mut period = vec![0; PERIOD];
-        rng.entropy().fill(&mut period);
-        let pattern = period.repeat(max_blob_bytes / PERIOD + 2);
+        let mut bytes = vec![0; period];
+        rng.entropy().fill(&mut bytes);
+        let pattern = Pattern { bytes: bytes.repeat(max_blob_bytes / period + 2).into(), period };
         let ids = (1..=layout.nodes).map(NodeId);
         let ring_node = |id| {
             let (region, zone) = (layout.region_of(id).to_owned(), format!("z{}", zone_of(id)));
@@ -82,8 +92,7 @@ impl Crowd {
         let map = ClusterMap::new(vec![(1, ids.clone().map(ring_node).collect())]);
         let network = Network::with_bandwidth(rng.clone(), layout, Some(bandwidth.clone()));
         let shared = Arc::new(Cluster { map: map.clone(), ..Cluster::default() });
-        let mut crowd =
-            Self { bandwidth, network, map, nodes: Vec::new(), pattern: pattern.into(), blobs: Blobs::default() };
+        let mut crowd = Self { bandwidth, network, map, nodes: Vec::new(), pattern, blobs: Blobs::default() };
         for id in ids {
             crowd.bandwidth.set_rate(id, bytes_per_second);
             crowd.nodes.push(crowd.start_node(id, shared.clone(), &rng).await);
@@ -124,7 +133,7 @@ impl Crowd {
     /// Adds a blob to the upstream, and returns the request for it through the cache rule `rule`. Two blobs of the same
     /// length have the same content.
     pub fn add_blob(&self, len: usize, rule: &str) -> BlobRequest {
-        let digest = self.blobs.add(self.pattern.slice(..len));
+        let digest = self.blobs.add(self.pattern.slice(0, len));
         BlobRequest {
             digest,
             len: None,

@@ -13,23 +13,33 @@ use flotilla_runtime::{Disk, DiskUsage, File, MemoryDisk, Stat};
 
 pub(super) struct PatternDisk {
     pub disk: MemoryDisk,
-    pub pattern: Bytes,
+    pub pattern: Pattern,
 }
 
-/// The pattern repeats after this many bytes, so that the disks of all machines work in the processor's cache. No
-/// misplaced piece or unit is a multiple of it away.
-pub(super) const PERIOD: usize = 65_521;
+/// The content of every blob. It repeats after `period` bytes.
+#[derive(Clone)]
+pub(super) struct Pattern {
+    pub bytes: Bytes,
+    pub period: usize,
+}
 
-/// Returns whether `bytes` are those of a blob at `offset`.
-pub(super) fn is_pattern(pattern: &[u8], offset: u64, bytes: &[u8]) -> bool {
-    let expected = &pattern[offset as usize % PERIOD..];
-    expected.as_ptr() == bytes.as_ptr() || expected.starts_with(bytes)
+impl Pattern {
+    pub(super) fn slice(&self, offset: u64, len: usize) -> Bytes {
+        let start = offset as usize % self.period;
+        self.bytes.slice(start..start + len)
+    }
+
+    /// Returns whether `bytes` are those of a blob at `offset`.
+    pub(super) fn matches(&self, offset: u64, bytes: &[u8]) -> bool {
+        let expected = &self.bytes[offset as usize % self.period..];
+        expected.as_ptr() == bytes.as_ptr() || expected.starts_with(bytes)
+    }
 }
 
 /// A blob's data file. The underlying file holds only the length.
 struct PatternFile {
     file: Arc<dyn File>,
-    pattern: Bytes,
+    pattern: Pattern,
 }
 
 fn is_blob(path: &Path) -> bool {
@@ -96,7 +106,7 @@ impl Disk for PatternDisk {
 impl File for PatternFile {
     fn read_at(&self, offset: u64, into: &mut [u8]) -> io::Result<usize> {
         let len = (self.len()?.saturating_sub(offset) as usize).min(into.len());
-        into[..len].copy_from_slice(&self.pattern[offset as usize % PERIOD..][..len]);
+        into[..len].copy_from_slice(&self.pattern.slice(offset, len));
         Ok(len)
     }
 
@@ -105,7 +115,7 @@ impl File for PatternFile {
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        assert!(is_pattern(&self.pattern, offset, bytes), "a node wrote wrong bytes at offset {offset}");
+        assert!(self.pattern.matches(offset, bytes), "a node wrote wrong bytes at offset {offset}");
         self.set_len(self.len()?.max(offset + bytes.len() as u64))
     }
 

@@ -8,10 +8,7 @@ use flotilla_runtime::{ByteStream, TaskGate};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep_until};
 
-use super::{
-    disk::{PERIOD, is_pattern},
-    machines::FIRST_MACHINE,
-};
+use super::{disk::Pattern, machines::FIRST_MACHINE};
 use crate::bandwidth::{Bandwidth, DELAY};
 
 /// The size of a TLS record, which a receiver gets only as a whole.
@@ -23,7 +20,7 @@ pub(super) struct Sending {
     pub to: NodeId,
     pub gate: TaskGate,
     pub body: ByteStream,
-    pub pattern: Bytes,
+    pub pattern: Pattern,
     /// The blob's offset of the next bytes.
     pub offset: u64,
     /// Maximum number of bytes that are delivered at once.
@@ -69,16 +66,16 @@ impl Sending {
     /// Takes the ready bytes of the blob as a part of the shared pattern, so that thousands of caches hold no copies of
     /// them. Takes anything else, such as hashes and wrong bytes, as it is.
     fn take_batch(&mut self) -> Option<Bytes> {
-        let (start, mut len) = (self.offset as usize % PERIOD, 0);
+        let (start, mut len) = (self.offset, 0);
         while len < self.batch_bytes && self.has_more() {
             let ready = self.ready.as_mut()?;
             let part = ready.len().min(self.batch_bytes - len);
-            if !is_pattern(&self.pattern, self.offset, &ready[..part]) {
+            if !self.pattern.matches(self.offset, &ready[..part]) {
                 break;
             }
             self.ready = Some(ready.split_off(part)).filter(|rest| !rest.is_empty());
             (self.offset, len) = (self.offset + part as u64, len + part);
         }
-        if len == 0 { self.ready.take() } else { Some(self.pattern.slice(start..start + len)) }
+        if len == 0 { self.ready.take() } else { Some(self.pattern.slice(start, len)) }
     }
 }

@@ -178,10 +178,12 @@ async fn a_rollout_outlives_its_tracker() {
 #[ignore = "takes most of an hour"]
 async fn curve() {
     const FORTY_MBIT: u64 = 5_000_000;
+    // A prime, so that no misplaced piece or unit looks right.
+    const PERIOD: usize = 65_521;
     for case in std::env::var("CROWD").unwrap_or_else(|_| "1000x256 10000x256".to_owned()).split_whitespace() {
         let (agents, mib) = case.split_once('x').expect("AGENTSxMIB");
         let len = mib.parse::<usize>().unwrap() << 20;
-        let crowd = Crowd::start(Layout { regions: &[REGION], nodes: 3 }, FORTY_MBIT, len).await;
+        let crowd = Crowd::start_with_period(Layout { regions: &[REGION], nodes: 3 }, FORTY_MBIT, len, PERIOD).await;
         let blob = [crowd.add_blob(len, "hub")];
         let all = Machines::start(crowd, agents.parse().unwrap(), FORTY_MBIT, seed()).await;
         if std::env::var_os("EVERY_RECORD").is_none() {

@@ -28,6 +28,8 @@ const MAX_SETBACKS: u32 = 4;
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// Number of nodes that may decline, before the agent asks for less. A load balancer picks them at random.
 const MAX_DECLINED: usize = 8;
+/// How long the agent looks for a free link. Each attempt at a dead node costs a timeout.
+const FREE_LINK_SEARCH: Duration = Duration::from_millis(700);
 /// How long a node may need to get a piece, once no node that the agent reaches has it.
 const ANY_NODE_WAIT: Duration = Duration::from_secs(10);
 /// Maximum number of requests to nodes that fail, and of their streams in a row that end without a byte.
@@ -227,7 +229,11 @@ impl<'a> Parents<'a> {
         // Once the hash is known, some node has the piece.
         self.fill.hashes.of(Piece::containing(from, self.fill.len).number).await;
         let (mut failures, mut declined) = (0, if insists { MAX_DECLINED } else { 0 });
+        let began = Instant::now();
         for attempt in 0.. {
+            if began.elapsed() >= FREE_LINK_SEARCH {
+                declined = declined.max(MAX_DECLINED);
+            }
             let (insists, wait) = match declined / MAX_DECLINED {
                 0 => (false, Duration::ZERO),
                 1 if !self.waits_for_node => (true, Duration::ZERO),
