@@ -1,4 +1,4 @@
-//! How an agent reaches the nodes and other agents, and what agents say to each other.
+//! The agent's interfaces to the nodes and to other agents, and the messages between agents.
 
 use std::{io, net::SocketAddr};
 

@@ -1,4 +1,4 @@
-//! What the nodes do for agents, and the messages that both sides use. See `docs/design/agents.md`.
+//! Answers agents on a node, and defines the messages that both sides use. See `docs/design/agents.md`.
 //!
 //! Start reading at [`Ask`], then at [`Fleet`]. The caller has already decided that the pull is allowed.
 //!

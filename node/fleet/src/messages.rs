@@ -28,7 +28,7 @@ pub(crate) const MAX_HASHES: usize = 4_096;
 /// Maximum size of an encoded answer.
 pub const MAX_ANSWER_BYTES: usize = 512 << 10;
 
-/// What an agent wants to know about a blob. Every ask carries the credentials of the agent's caller.
+/// An agent's request concerning one blob. Every ask carries the credentials of the agent's caller.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Ask {
@@ -60,7 +60,7 @@ impl Ask {
     }
 }
 
-/// What an agent says about itself.
+/// An agent's description of itself, which no node can check.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Contact {
     /// A random value for the life of the agent's process. Nodes make the tickets for this agent's children with it.

@@ -175,7 +175,7 @@ async fn a_rollout_outlives_its_tracker() {
 
 /// Prints the figures in `docs/performance.md`. `CROWD` is a list of cases, each written as `AGENTSxMIB`.
 #[tokio::test(start_paused = true)]
-#[ignore = "takes most of an hour"]
+#[ignore = "takes half an hour and 5 GiB of memory"]
 async fn curve() {
     const FORTY_MBIT: u64 = 5_000_000;
     // A prime, so that no misplaced piece or unit looks right.

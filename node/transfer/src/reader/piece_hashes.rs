@@ -56,7 +56,7 @@ pub(crate) struct MoreHashes {
     later: Vec<Hash>,
 }
 
-/// What one fill has heard from the region head.
+/// The piece hashes that one fill has received from the region head.
 #[derive(Default)]
 pub(crate) struct HeadHashes {
     known: Mutex<Vec<Hash>>,
