@@ -1,0 +1,168 @@
+//! Sends the requests of `object_store` through the node's HTTP client, so that its egress rules, proxies and
+//! certificate authorities apply.
+
+use std::{fmt, sync::Arc};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use flotilla_base::causes;
+use futures_util::stream;
+use http::{HeaderMap, HeaderValue, Method, header};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use object_store::{
+    ClientOptions,
+    client::{self, HttpClient, HttpConnector, HttpRequest, HttpResponse, HttpResponseBody, HttpService},
+};
+use url::Url;
+
+use super::failure::{Failure, Kind, Refusal};
+use crate::{
+    AwsIdentity, BlockReason, HttpError,
+    net::{
+        destinations::NamedBy,
+        http_client::{Body, ClientProfile, OutgoingRequest, UpstreamResponse},
+        origin::UrlOrigin,
+    },
+    session::SharedState,
+};
+
+/// Maximum size of a reply that `object_store` reads into memory. A page of a listing has up to 5,000 names.
+const MAX_REPLY_BYTES: u64 = 32 << 20;
+/// How much of a refusal is read.
+const REFUSAL_BYTES: usize = 16 << 10;
+/// How a node's page `/` begins.
+const FLOTILLA_WELCOME: &str = "flotilla:";
+
+/// Marks a request whose reply is streamed to the caller, and may therefore have any length.
+#[derive(Clone)]
+pub(super) struct Streamed;
+
+#[derive(Clone)]
+pub(super) struct Transport {
+    pub(super) shared: Arc<SharedState>,
+    pub(super) profile: ClientProfile,
+    /// The bucket's name, for messages.
+    pub(super) bucket: String,
+    /// What to tell a user whose credentials the server refuses.
+    pub(super) advice_if_denied: Option<&'static str>,
+    /// The source of an S3 bucket's keys. It renews those that the server refuses.
+    pub(super) identity: Option<AwsIdentity>,
+}
+
+impl fmt::Debug for Transport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Transport")
+    }
+}
+
+impl HttpConnector for Transport {
+    fn connect(&self, _: &ClientOptions) -> object_store::Result<HttpClient> {
+        Ok(HttpClient::new(self.clone()))
+    }
+}
+
+#[async_trait]
+impl HttpService for Transport {
+    /// Returns only successful replies. `object_store` would quote any other in full, and judge it by its status alone.
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, client::HttpError> {
+        let (mut head, content) = request.into_parts();
+        let unusable = || Failure { kind: Kind::Other, text: "the endpoint is not an http or https URL".to_owned() };
+        let url = Url::parse(&head.uri.to_string()).map_err(|_| unusable())?;
+        let origin = UrlOrigin::of(&url).ok_or_else(unusable)?;
+        let content = content.collect().await?.to_bytes();
+        if matches!(head.method, Method::PUT | Method::POST) {
+            head.headers.entry(header::CONTENT_LENGTH).or_insert(HeaderValue::from(content.len()));
+        }
+        let response = self.send(head.method, &url, &origin, head.headers, content).await.map_err(unanswered)?;
+        if !response.status.is_success() {
+            return Err(self.explain(response, &url, &origin).await.into());
+        }
+        let limit = if head.extensions.get::<Streamed>().is_some() { u64::MAX } else { MAX_REPLY_BYTES };
+        let mut reply = HttpResponse::new(limited(response.body, limit));
+        *reply.status_mut() = response.status;
+        *reply.headers_mut() = response.headers;
+        Ok(reply)
+    }
+}
+
+impl Transport {
+    async fn send(
+        &self,
+        method: Method,
+        url: &Url,
+        origin: &UrlOrigin,
+        headers: HeaderMap,
+        content: Bytes,
+    ) -> Result<UpstreamResponse, HttpError> {
+        // Azure's and Google's metadata services demand these headers.
+        let is_for_metadata = headers.contains_key("metadata") || headers.contains_key("metadata-flavor");
+        let named_by = if is_for_metadata { NamedBy::CredentialSource } else { NamedBy::Operator };
+        let outgoing = OutgoingRequest { method, url, origin, named_by, headers };
+        self.shared.http.send(&self.profile, outgoing, content).await
+    }
+
+    async fn explain(&self, response: UpstreamResponse, url: &Url, origin: &UrlOrigin) -> Failure {
+        let refusal = Refusal::read(response.status, &response.headers, &self.beginning(response.body).await);
+        if !refusal.has_code() && response.status.is_client_error() && self.is_flotilla(url, origin).await {
+            return is_flotilla_itself(&origin.to_string());
+        }
+        let mut failure = refusal.into_failure(&origin.to_string(), &self.bucket);
+        if failure.kind == Kind::Denied {
+            self.identity.iter().for_each(AwsIdentity::renew_soon);
+            failure.text.extend(self.advice_if_denied.map(|advice| format!(" ({advice})")));
+        }
+        failure
+    }
+
+    async fn is_flotilla(&self, url: &Url, origin: &UrlOrigin) -> bool {
+        let Ok(root) = url.join("/") else { return false };
+        let Ok(page) = self.send(Method::GET, &root, origin, HeaderMap::new(), Bytes::new()).await else {
+            return false;
+        };
+        self.beginning(page.body).await.starts_with(FLOTILLA_WELCOME)
+    }
+
+    /// Returns as much of a body's beginning as arrives in time.
+    async fn beginning(&self, mut body: Body) -> String {
+        let mut bytes = Vec::new();
+        let read = async {
+            while bytes.len() < REFUSAL_BYTES
+                && let Some(Ok(chunk)) = body.chunk().await
+            {
+                bytes.extend_from_slice(&chunk);
+            }
+        };
+        let _ = tokio::time::timeout(self.shared.head_timeout, read).await;
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+}
+
+fn limited(body: Body, limit: u64) -> HttpResponseBody {
+    let frames = stream::try_unfold((body, limit), |(mut body, left)| async move {
+        let Some(chunk) = body.chunk().await.transpose().map_err(unanswered)? else { return Ok(None) };
+        let too_long = || Failure { kind: Kind::Other, text: format!("the reply of {} is too long", body.target()) };
+        let left = left.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
+        Ok::<_, client::HttpError>(Some((Frame::data(chunk), (body, left))))
+    });
+    HttpResponseBody::new(StreamBody::new(frames))
+}
+
+/// Describes a request that got no complete reply. Timeouts are not repeated, because they have taken their full time.
+fn unanswered(error: HttpError) -> Failure {
+    let kind = match &error {
+        HttpError::Blocked { target, reason: BlockReason::Own } => return is_flotilla_itself(target),
+        HttpError::Resolve { .. } | HttpError::Connect { .. } | HttpError::Cut { .. } => Kind::Transient,
+        _ => Kind::Other,
+    };
+    Failure { kind, text: causes(&error) }
+}
+
+fn is_flotilla_itself(server: &str) -> Failure {
+    let text = format!(
+        "the endpoint {server} is Flotilla itself, as after `flotilla env`. Name the bucket's server in \
+         FLOTILLA_BUCKET_ENDPOINT (for Amazon, https://s3.REGION.amazonaws.com), and its keys in \
+         FLOTILLA_BUCKET_ACCESS_KEY_ID and FLOTILLA_BUCKET_SECRET_ACCESS_KEY"
+    );
+    Failure { kind: Kind::Other, text }
+}
