@@ -11,7 +11,7 @@ use std::{
 use aws_lc_rs::{digest, hmac};
 use serde_json::{Value, json};
 
-use crate::{Client, Flotilla};
+use crate::{Client, Flotilla, http::Response};
 
 const ECR: &str = "AmazonEC2ContainerRegistry_V20150921";
 const FLOTILLA: &str = "Flotilla_20261101";
@@ -209,16 +209,37 @@ impl Aws {
     ///
     /// # Errors
     /// Fails if no complete response arrives.
-    pub fn post(&self, service: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<crate::http::Response> {
+    pub fn post(&self, service: &str, headers: &[(&str, &str)], body: &[u8]) -> io::Result<Response> {
+        self.send(service, ["POST", "/", ""], headers, body)
+    }
+
+    /// Sends a signed request to an S3 server. `path` and `query` must be in SigV4's canonical form.
+    pub(crate) fn s3(&self, method: &str, path: &str, query: &str, body: &[u8]) -> io::Result<Response> {
+        self.send("s3", [method, path, query], &[("X-Amz-Content-Sha256", &sha256(body))], body)
+    }
+
+    fn send(&self, service: &str, line: [&str; 3], headers: &[(&str, &str)], body: &[u8]) -> io::Result<Response> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("the clock is past 1970").as_secs();
-        let signed = self.sign(service, headers, body, now);
+        let signed = self.sign_request(service, line, headers, body, now);
         let headers = signed.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect::<Vec<_>>();
-        self.client.try_request("POST", "/", &headers, body)
+        let [method, path, query] = line;
+        self.client.try_request(method, format!("{path}?{query}").trim_end_matches('?'), &headers, body)
     }
 
     /// Returns `headers` plus `Host`, `X-Amz-Date` and `Authorization`, signed for the time `now` (seconds since the
     /// Unix epoch).
     pub fn sign(&self, service: &str, headers: &[(&str, &str)], body: &[u8], now: u64) -> Vec<(String, String)> {
+        self.sign_request(service, ["POST", "/", ""], headers, body, now)
+    }
+
+    fn sign_request(
+        &self,
+        service: &str,
+        [method, path, query]: [&str; 3],
+        headers: &[(&str, &str)],
+        body: &[u8],
+        now: u64,
+    ) -> Vec<(String, String)> {
         let date = iso_basic(now);
         let host = self.client.address().to_string();
         let mut all: Vec<_> = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
@@ -228,7 +249,7 @@ impl Aws {
         sorted.sort();
         let names = sorted.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(";");
         let lines = sorted.iter().map(|(name, value)| format!("{name}:{value}\n")).collect::<String>();
-        let canonical = format!("POST\n/\n\n{lines}\n{names}\n{}", sha256(body));
+        let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{}", sha256(body));
         let scope = format!("{}/{}/{service}/aws4_request", &date[..8], self.region);
         let to_sign = format!("AWS4-HMAC-SHA256\n{date}\n{scope}\n{}", sha256(canonical.as_bytes()));
         let mut key = format!("AWS4{}", self.secret).into_bytes();

@@ -1,6 +1,7 @@
 //! Wrappers for third-party programs: the clients that users pull with, and the servers that the benchmark compares
 //! with. Each handle owns its folder and processes, and never touches the machine's own daemons or configuration.
 
+mod azurite;
 mod browser;
 mod cdk;
 mod conda;
@@ -8,11 +9,13 @@ mod containerd;
 mod docker;
 mod moto;
 mod nginx;
+pub mod object_server;
 mod python;
 mod registry;
 mod tool;
 mod trivy;
 
+pub use azurite::Azurite;
 pub use browser::Browser;
 pub use cdk::Cdk;
 pub use conda::{Cosign, Helm, installed};
@@ -20,6 +23,7 @@ pub use containerd::Containerd;
 pub use docker::Docker;
 pub use moto::Moto;
 pub use nginx::Nginx;
+pub use object_server::ObjectServer;
 pub use python::Python;
 pub use registry::Registry;
 use tool::target_folder;

@@ -435,6 +435,11 @@ impl Cluster {
         self.nodes[index].start_again();
     }
 
+    /// Starts all nodes again at the same time, so that none waits for a majority.
+    pub fn restart_all(&mut self) {
+        std::thread::scope(|scope| self.nodes.iter_mut().for_each(|node| drop(scope.spawn(|| node.start_again()))));
+    }
+
     /// Starts a stopped node again without waiting until it is ready. The caller owns the returned process.
     ///
     /// # Panics

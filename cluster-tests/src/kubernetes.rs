@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     process::Command,
 };
@@ -33,8 +34,7 @@ pub fn chart() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/helm/flotilla")
 }
 
-/// A cluster whose machine has Flotilla's image. It reaches nothing but the upstream that [`Kubernetes::upstream`]
-/// starts.
+/// A cluster whose machine has Flotilla's image. It reaches nothing but [`Kubernetes::outside_address`].
 pub struct Kubernetes {
     /// `None` only while the cluster starts.
     daemon: Option<Daemon>,
@@ -77,8 +77,13 @@ impl Kubernetes {
 
     /// Starts an upstream that pods can reach.
     pub fn upstream(&self) -> Upstream {
+        Upstream::start_at(self.outside_address())
+    }
+
+    /// Returns the address at which pods reach the servers of the test's own process.
+    pub fn outside_address(&self) -> Ipv4Addr {
         let [near, _] = self.wire.ends();
-        Upstream::start_at(near.address)
+        near.address
     }
 
     fn on_network(&self, program: &str) -> Command {

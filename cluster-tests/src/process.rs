@@ -198,20 +198,19 @@ impl Builder {
             Role::Serve { config } => command.arg("serve").arg("--config").arg(config),
             Role::Agent => command.arg("agent").arg("--data").arg(folder),
         };
+        // A server must not find the developer's cloud credentials.
+        let is_cloud =
+            |name: &String| ["AWS_", "AZURE_", "GOOGLE_", "FLOTILLA_BUCKET_"].iter().any(|it| name.starts_with(it));
+        for name in std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()).filter(is_cloud) {
+            command.env_remove(name);
+        }
         command
+            .env("HOME", folder)
             .args(&self.arguments)
             .args(&self.first_start_arguments)
             .envs(self.environment.iter().map(|(name, value)| (name, value)));
         // Remove variables that would make the tests depend on the developer's environment.
-        for name in [
-            "AWS_PROFILE",
-            "AWS_ENDPOINT_URL",
-            "FLOTILLA_ENDPOINT",
-            "HTTP_PROXY",
-            "HTTPS_PROXY",
-            "http_proxy",
-            "https_proxy",
-        ] {
+        for name in ["FLOTILLA_ENDPOINT", "HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"] {
             command.env_remove(name);
         }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());

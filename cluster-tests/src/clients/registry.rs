@@ -3,7 +3,7 @@ use std::{fs, net::TcpStream, process::Command};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use tempfile::TempDir;
 
-use super::{Daemon, Tool, find, free_port};
+use super::{Daemon, ObjectServer, Tool, find, free_port};
 use crate::{
     Client, Content, Image,
     image::{ACCEPT_ALL, OCI_INDEX, OCI_MANIFEST},
@@ -30,12 +30,12 @@ impl Registry {
     pub const PASSWORD: &str = "hunter2-of-the-registry";
 
     pub fn start(tool: &Tool) -> Self {
-        Self::configured(tool, "", false)
+        Self::configured(tool, None, "", false)
     }
 
     /// Starts a registry that requires the login [`Registry::USER`] and [`Registry::PASSWORD`].
     pub fn private(tool: &Tool) -> Self {
-        Self::configured(tool, "", true)
+        Self::configured(tool, None, "", true)
     }
 
     fn client(&self) -> Client {
@@ -49,7 +49,18 @@ impl Registry {
 
     /// Starts a pull-through cache of `origin`, an `http://` URL.
     pub fn proxy_of(tool: &Tool, origin: &str) -> Self {
-        Self::configured(tool, &format!("proxy:\n  remoteurl: {origin}\n"), false)
+        Self::configured(tool, None, &format!("proxy:\n  remoteurl: {origin}\n"), false)
+    }
+
+    /// Starts a registry that stores everything below `registry/` in the bucket of `server`, and redirects no client.
+    pub fn in_bucket(tool: &Tool, server: &ObjectServer) -> Self {
+        let (bucket, id, secret) = (ObjectServer::BUCKET, ObjectServer::ACCESS_KEY_ID, ObjectServer::SECRET_ACCESS_KEY);
+        let (endpoint, region) = (server.endpoint(), server.region());
+        let storage = format!(
+            "redirect: {{disable: true}}\n  s3: {{regionendpoint: '{endpoint}', region: {region}, secure: false, \
+             bucket: {bucket}, rootdirectory: /registry, accesskey: '{id}', secretkey: '{secret}'}}"
+        );
+        Self::configured(tool, Some(storage), "", false)
     }
 
     pub fn url(&self) -> String {
@@ -133,7 +144,8 @@ impl Registry {
         assert_eq!(done.status, 201, "PUT {path}: {}", done.text());
     }
 
-    fn configured(tool: &Tool, more: &str, is_private: bool) -> Self {
+    /// Without `storage`, the registry stores everything in its folder.
+    fn configured(tool: &Tool, storage: Option<String>, more: &str, is_private: bool) -> Self {
         let folder = TempDir::new().expect("a temporary folder");
         let port = free_port();
         let file = folder.path().join("config.yml");
@@ -142,10 +154,10 @@ impl Registry {
         fs::write(&users, HTPASSWD).expect("a file of users");
         let auth = format!("auth:\n  htpasswd:\n    realm: upstream\n    path: {}\n", users.display());
         let auth = if is_private { auth.as_str() } else { "" };
+        let storage = storage.unwrap_or_else(|| format!("filesystem:\n    rootdirectory: {}", data.display()));
         let config = format!(
-            "version: 0.1\nlog:\n  level: warn\n  accesslog:\n    disabled: true\nstorage:\n  filesystem:\n    rootdirectory: {}\n  delete:\n    enabled: true\n\
-             http:\n  addr: 127.0.0.1:{port}\n{more}{auth}",
-            data.display()
+            "version: 0.1\nlog:\n  level: warn\n  accesslog:\n    disabled: true\nstorage:\n  {storage}\n  \
+             delete:\n    enabled: true\nhttp:\n  addr: 127.0.0.1:{port}\n{more}{auth}"
         );
         fs::write(&file, config).expect("a configuration file");
         let mut command = Command::new(&tool.0);

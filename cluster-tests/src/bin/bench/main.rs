@@ -10,6 +10,7 @@
 //! - `scanning`: scans relative to Trivy alone, their effect on pulls, and matching many images against a new database.
 //! - `encryption`: encrypted blobs relative to plain ones, and plain ones relative to a node without keys.
 //! - `backup`: the backup of a large layer, relative to `dd` on the same disk.
+//! - `bucket`: pushes and reads with a bucket in MinIO, relative to docker-registry on the same MinIO.
 //! - `console`: the web console's pages with many repositories and findings, relative to a nearly empty node.
 //!
 //! `--quick` only checks that the benchmark works. Single cases can be named, as in `-- push images start`. Without
@@ -24,6 +25,7 @@
 
 mod access;
 mod backup;
+mod bucket;
 mod cluster;
 mod cold;
 mod console;
@@ -52,7 +54,7 @@ use table::Table;
 /// One benchmark case. Its first argument is the path of the `flotilla` binary.
 type Case = fn(&Path, Effort, &mut Table);
 
-const ALL: [(&str, &[(&str, Case)]); 12] = [
+const ALL: [(&str, &[(&str, Case)]); 13] = [
     ("pull", pull::CASES),
     ("access", &[("heads", access::heads)]),
     ("cluster", cluster::CASES),
@@ -64,6 +66,7 @@ const ALL: [(&str, &[(&str, Case)]); 12] = [
     ("scanning", scanning::CASES),
     ("encryption", encryption::CASES),
     ("backup", backup::CASES),
+    ("bucket", &[("blobs", bucket::blobs)]),
     ("console", &[("pages", console::pages)]),
 ];
 
