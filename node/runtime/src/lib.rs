@@ -4,6 +4,7 @@
 
 mod backoff;
 mod blocking;
+mod bucket;
 mod clock;
 mod concat;
 mod disk;
@@ -24,6 +25,9 @@ mod ttl_cache;
 
 pub use backoff::Backoff;
 pub use blocking::Blocking;
+#[cfg(any(test, feature = "test-support"))]
+pub use bucket::MemoryBucket;
+pub use bucket::{Bucket, BucketError, ListedObject, ObjectContent, OpenBucket};
 pub use clock::Clock;
 pub use concat::concat_bytes;
 pub use disk::{Disk, DiskUsage, File, RealDisk, Stat};
