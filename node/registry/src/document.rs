@@ -3,6 +3,8 @@
 //! A change names the revision that it is based on, and the state machine refuses it if the document has changed since.
 //! The state machine does not validate the content; the node that proposes the change does.
 
+mod backups;
+mod bucket;
 mod content;
 mod gate;
 mod http_authority;
@@ -23,9 +25,11 @@ use flotilla_base::Timestamp;
 use serde::{Deserialize, Serialize};
 
 pub use self::{
+    backups::{BackupHistory, BackupSchedule, BackupTurn, FailedBackup, GoodBackup},
+    bucket::BucketUse,
     content::{Block, CacheRuleContent, OnUpstreamMissing, Quotas},
     gate::{Acceptance, FindingsCondition, Gate, GateCondition, ScanGate},
-    http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority},
+    http_authority::{HTTP_AUTHORITY_PURPOSE, HttpAuthority, NextHttpAuthority},
     identity::{IdentityPolicies, ManagedPolicy, PolicyVersion, Role, User},
     lifecycle_preview::LifecyclePreview,
     prefetch::{CacheRulePrefetch, PrefetchMode},
@@ -79,6 +83,9 @@ pub enum Document {
     KeyAlias(KeyAlias),
     Gate(Gate),
     Vex(Vex),
+    BucketUse(BucketUse),
+    BackupHistory(BackupHistory),
+    NextHttpAuthority(NextHttpAuthority),
 }
 
 /// The kind of a document. Its number is the first byte of the document's key, so variants may only be appended.
@@ -112,6 +119,9 @@ pub enum Family {
     KeyAlias,
     Gate,
     Vex,
+    BucketUse,
+    BackupHistory,
+    NextHttpAuthority,
 }
 
 /// Identifies a document by its kind (family) and name. The name is empty if there is only one document of that kind.
@@ -191,6 +201,9 @@ filed! {
     KeyAlias => |alias| &alias.name,
     Gate => |gate| &gate.scope,
     Vex => |vex| &vex.name,
+    BucketUse => |_| "",
+    BackupHistory => |_| "",
+    NextHttpAuthority => |_| "",
 }
 
 impl Document {
@@ -226,6 +239,9 @@ impl Document {
             Self::KeyAlias(held) => id(held),
             Self::Gate(held) => id(held),
             Self::Vex(held) => id(held),
+            Self::BucketUse(held) => id(held),
+            Self::BackupHistory(held) => id(held),
+            Self::NextHttpAuthority(held) => id(held),
         }
     }
 
@@ -233,7 +249,9 @@ impl Document {
     pub fn encrypted_mut(&mut self) -> Option<(&'static str, &mut Encrypted)> {
         match self {
             Self::EventRule(rule) => rule.secret.as_mut().map(|secret| (WEBHOOK_PURPOSE, secret)),
-            Self::HttpAuthority(authority) => Some((HTTP_AUTHORITY_PURPOSE, &mut authority.key)),
+            Self::HttpAuthority(authority) | Self::NextHttpAuthority(NextHttpAuthority { authority }) => {
+                Some((HTTP_AUTHORITY_PURPOSE, &mut authority.key))
+            }
             Self::Connection(connection) => Some((CONNECTION_PURPOSE, &mut connection.header_value)),
             Self::KmsKey(KmsKey { private_keys: PrivateKeys::Local(keys), .. }) => Some((KEY_PURPOSE, keys)),
             _ => None,
@@ -255,7 +273,7 @@ impl fmt::Display for DocumentId {
 }
 
 impl Family {
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 30] = [
         Self::User,
         Self::Role,
         Self::ManagedPolicy,
@@ -283,6 +301,9 @@ impl Family {
         Self::KeyAlias,
         Self::Gate,
         Self::Vex,
+        Self::BucketUse,
+        Self::BackupHistory,
+        Self::NextHttpAuthority,
     ];
 
     /// Returns the name for a document of this family in error messages.
@@ -314,6 +335,9 @@ impl Family {
             Self::Connection => "connection",
             Self::KmsKey => "KMS key",
             Self::KeyAlias => "key alias",
+            Self::BucketUse => "bucket",
+            Self::BackupHistory => "backup history",
+            Self::NextHttpAuthority => "next authority for clients",
         }
     }
 
@@ -328,6 +352,9 @@ impl Family {
             | Self::Signing
             | Self::Quotas
             | Self::Recovery
+            | Self::BucketUse
+            | Self::BackupHistory
+            | Self::NextHttpAuthority
             | Self::HttpAuthority => 1,
             Self::PullTimeExclusion
             | Self::EventRule

@@ -18,6 +18,7 @@ mod keys;
 mod level_11;
 mod lifecycle;
 mod membership;
+mod objects;
 mod push;
 mod referrers;
 mod replication;
@@ -272,6 +273,7 @@ impl Applier<'_, '_> {
             Op::CountPulls(counts) => self.count_pulls(counts),
             Op::UseToken { id, expires_at, owner } => self.use_token(id, expires_at, &owner),
             Op::CountTraffic(buckets) => self.count_traffic(buckets),
+            Op::ChangeObject(change) => self.change_object(&change),
         }
     }
 

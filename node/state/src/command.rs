@@ -29,8 +29,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Authority, Backfill, BackfillPage, ClusterNode, FinishScan, ImageDeletion, ImportImage, Join, JoinRequest,
-    JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, Promotion, PushBlob, PushImage, RecordReferrers,
-    ReplicationReport, ScanDetails, ScanFiles, ScannerRecord, Traffic, UsageReport,
+    JoinToken, KeyUse, LifecycleRun, LinkBlob, ListedImages, ObjectChange, Promotion, PushBlob, PushImage,
+    RecordReferrers, ReplicationReport, ScanDetails, ScanFiles, ScannerRecord, Traffic, UsageReport,
 };
 
 /// Maximum size of an encoded log entry. A larger entry would delay heartbeats on a slow link, and the other nodes
@@ -264,7 +264,7 @@ pub enum Op {
     /// different one is refused.
     RecordRoots(Vec<(Digest, [u8; 32])>),
     /// Records that these blobs have reached all the nodes that must keep them permanently. The copies that other nodes
-    /// held in the meantime are then no longer needed. Takes at most [`MAX_BLOBS`] blobs.
+    /// held in the meantime are then no longer needed, and neither is the object in a bucket that is off. Takes at most [`MAX_BLOBS`] blobs.
     PlaceBlobs(Vec<Digest>),
     /// Marks blobs for deletion from every disk. Skips any blob that is still referenced or whose grace period is not
     /// over. Takes at most [`MAX_BLOBS`] blobs.
@@ -427,6 +427,10 @@ pub enum Op {
         repository: Name,
         digest: Digest,
     },
+
+    // The following operations need level 13.
+    /// Records, replaces or forgets a blob's object in the bucket.
+    ChangeObject(Box<ObjectChange>),
 }
 
 /// The initial values of a new cluster.

@@ -24,6 +24,8 @@ pub enum BackupRow {
     Key(Box<DocumentRecord>),
     /// The keys of the repositories that have a link to a blob.
     KeyShares(Digest, Vec<KeyShare>),
+    /// The document that names the bucket.
+    Bucket(Box<DocumentRecord>),
     /// Any other row.
     Other,
 }
@@ -45,6 +47,7 @@ impl BackupRow {
                 Self::Link(name, digest)
             }
             DOCUMENTS if key.first() == Some(&(Family::KmsKey as u8)) => Self::Key(decode_row(table, row)?),
+            DOCUMENTS if key.first() == Some(&(Family::BucketUse as u8)) => Self::Bucket(decode_row(table, row)?),
             BLOB_KEYS => Self::KeyShares(read_digest(table, key)?, decode_row(table, row)?),
             _ => Self::Other,
         })

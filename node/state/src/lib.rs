@@ -21,6 +21,7 @@ mod format;
 mod hash;
 mod known_row;
 mod meta;
+mod objects;
 mod op;
 mod overlay;
 mod payloads;
@@ -47,6 +48,7 @@ pub use format::{BOOKKEEPING, TABLES, decode_error};
 pub use hash::StateHash;
 pub use known_row::BackupRow;
 pub use meta::{MAX_LEVEL, Meta};
+pub use objects::{BucketObject, OBJECT_FOLDER, ObjectChange, ObjectId};
 pub use op::{OpProperties, Survives, WaitsFor};
 pub use overlay::{Changes, Overlay};
 pub use payloads::{

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// at the highest level of the founding node, rises once all nodes support a higher one, and never falls. Nothing that
 /// needs a higher level is proposed before then, and a node stops if it has to apply a command that it does not
 /// support.
-pub const MAX_LEVEL: u16 = 12;
+pub const MAX_LEVEL: u16 = 13;
 
 /// The level of release 0.1.0, and so the lowest that a cluster can have.
 pub(crate) const MIN_LEVEL: u16 = 5;
@@ -107,6 +107,11 @@ impl Meta {
     /// Whether the state keeps [`crate::ScanDetails`], gates with all their settings, and VEX documents.
     pub fn has_scan_details(&self) -> bool {
         self.level >= 12
+    }
+
+    /// Whether the state keeps the bucket's objects, the history of backups, and the next authority for clients.
+    pub fn knows_buckets(&self) -> bool {
+        self.level >= 13
     }
 }
 

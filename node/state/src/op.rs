@@ -53,9 +53,17 @@ impl Op {
                 Family::ScanGate | Family::BusRule | Family::ApiDestination | Family::Connection => 8,
                 Family::KmsKey | Family::KeyAlias => 9,
                 Family::Gate | Family::Vex => 12,
+                Family::BucketUse | Family::BackupHistory | Family::NextHttpAuthority => 13,
                 _ => 5,
             };
-            let is_user_data = !matches!(family, Family::Recovery | Family::Warming | Family::LifecyclePreview);
+            let is_user_data = !matches!(
+                family,
+                Family::Recovery
+                    | Family::Warming
+                    | Family::LifecyclePreview
+                    | Family::BucketUse
+                    | Family::BackupHistory
+            );
             (level, all_nodes_if(family.is_watched()), if is_user_data { Disaster } else { Crash })
         };
         let of_event = |event: &EventKind| match event {
@@ -165,6 +173,7 @@ impl Op {
             Self::FinishScanWithDetails(..) => (12, OwnNode, Crash),
             Self::AddScanFiles(_) => (12, OwnNode, Crash),
             Self::ExpediteScan { .. } => (12, OwnNode, Crash),
+            Self::ChangeObject(_) => (13, OwnNode, Crash),
         };
         OpProperties { level, waits_for, survives }
     }

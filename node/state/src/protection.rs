@@ -6,7 +6,7 @@ use flotilla_oci::{Digest, Name};
 use flotilla_registry::{
     Settings,
     document::Documents,
-    kms::{KeyId, KeyState, KmsKey},
+    kms::{KeyId, KeyState, KmsKey, PublicKey},
 };
 use serde::{Deserialize, Serialize};
 
@@ -54,6 +54,21 @@ impl<'a> Protection<'a> {
         keys.dedup_by_key(|key| key.id);
         keys.sort_by_key(|key| key.state != KeyState::Enabled);
         if keys.is_empty() { Self::Erased } else { Self::Keys(keys) }
+    }
+
+    /// Returns the recipients of a copy outside the cluster, in a backup or the bucket. They are the first version of
+    /// each key, which every state that has the key can open, so a rotation needs no new copy.
+    pub fn lasting_recipients(&self) -> Vec<PublicKey> {
+        let Self::Keys(keys) = self else { return Vec::new() };
+        keys.iter().filter_map(|key| key.versions.first()).map(|version| version.public_key).collect()
+    }
+
+    /// Returns a number that stands for the set of [`Protection::lasting_recipients`], or `None` for a plain blob.
+    pub fn tag(&self) -> Option<u64> {
+        let mut recipients = self.lasting_recipients();
+        recipients.sort_unstable();
+        let hash = (*self != Self::Plain).then(|| blake3::hash(recipients.as_flattened()))?;
+        hash.as_bytes().first_chunk().copied().map(u64::from_be_bytes)
     }
 }
 

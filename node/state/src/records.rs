@@ -5,7 +5,7 @@ use flotilla_base::{BootId, ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Digest, MediaType};
 use serde::{Deserialize, Serialize};
 
-use crate::Outcome;
+use crate::{BucketObject, Outcome};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TagRecord {
@@ -63,6 +63,8 @@ pub enum Placement {
     /// copy when the write was acknowledged to the client.
     Copies(Vec<NodeId>),
     Placed,
+    /// The bucket has the blob. Regions that do not use the bucket still keep their copies.
+    Bucket(BucketObject),
 }
 
 /// A *link*: the record that a repository has a blob.

@@ -6,20 +6,22 @@
 //! The records and queues of replication to other regions are dropped too. To replicate the existing images again,
 //! start a backfill job in the new cluster.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use flotilla_base::{
-    ClusterId, Epoch, LogIndex,
+    ClusterId, Epoch, LogIndex, Timestamp,
     store::{Batch, Rows, Store, StoreError, Table},
 };
 use flotilla_registry::{
     NodeRecord, Settings,
     access::AccessKey,
-    document::{Document, DocumentId, DocumentRecord, Family, HttpAuthority},
+    document::{BackupHistory, BucketUse, Document, DocumentId, DocumentRecord, Family, HttpAuthority},
     kms::{KeyManager, KeyState, KmsKey},
     secret::Secret,
 };
 
-use crate::{BlobRecord, Meta, Placement, Tables, format::*};
+use crate::{BlobRecord, BucketObject, Meta, Placement, Tables, format::*};
 
 /// The parameters for founding a new cluster from a backup.
 #[derive(Clone, Debug)]
@@ -27,11 +29,15 @@ pub struct Refounding {
     pub cluster: ClusterId,
     /// The new cluster's only node, which owns all content.
     pub node: NodeRecord,
-    /// A new root access key, for restoring without the old cluster's encryption keys. If this is set, all values that
-    /// those keys encrypted are dropped, because they can no longer be read.
+    /// An access key to add for root.
     pub root_key: Option<AccessKey>,
-    /// The replacement for the cluster's blob key, which is lost too if `root_key` is set.
+    /// A new blob key, for restoring without the old cluster's encryption keys. If this is set, all values that those
+    /// keys encrypted are dropped, because they can no longer be read.
     pub cluster_key: Option<KmsKey>,
+    /// The URL of the bucket whose objects the new cluster goes on using. With `None`, it forgets them.
+    pub bucket: Option<String>,
+    /// The nonces of the objects that the bucket no longer has.
+    pub missing_objects: BTreeSet<u64>,
 }
 
 impl Refounding {
@@ -41,7 +47,7 @@ impl Refounding {
     /// # Errors
     /// Fails if the row cannot be decoded, for example because a newer program wrote it.
     pub fn row(&self, table: Table, key: &[u8], row: Bytes) -> Result<Option<Bytes>, StoreError> {
-        let keys_are_lost = self.root_key.is_some();
+        let keys_are_lost = self.cluster_key.is_some();
         Ok(match table {
             BOOKKEEPING | NODES | MEMBERS | RINGS | VOTERS | AUTHORITIES | JOIN_TOKENS | JOIN_REQUESTS | PROCESSES
             | REPLIES | REPLICATIONS | REPLICATION_QUEUE | BACKFILLS | BACKFILL_RESULTS | SCANNERS => None,
@@ -52,6 +58,20 @@ impl Refounding {
             // Drop the certificate authority for HTTPS, because its private key can no longer be decrypted. A new
             // authority is created when a node first needs one.
             DOCUMENTS if keys_are_lost && key == document_key(&DocumentId::of::<HttpAuthority>("")) => None,
+            DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::NextHttpAuthority as u8)) => None,
+            // The new cluster has made no backup yet.
+            DOCUMENTS if key.first() == Some(&(Family::BackupHistory as u8)) => {
+                let mut record: DocumentRecord = decode_row(table, &row)?;
+                if let Document::BackupHistory(history) = &mut record.document {
+                    *history = BackupHistory { lineage: history.lineage.clone(), ..BackupHistory::default() };
+                }
+                Some(encode_row(&record))
+            }
+            DOCUMENTS if key.first() == Some(&(Family::BucketUse as u8)) => {
+                let record: DocumentRecord = decode_row(table, &row)?;
+                let bucket = |url| BucketUse { url, nodes: [self.node.id].into(), cutoff: Timestamp(0) };
+                self.bucket.clone().map(|url| encode_row(&DocumentRecord { document: bucket(url).into(), ..record }))
+            }
             DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KeyAlias as u8)) => None,
             // The built-in keys count as deleted. The keys of an external service still work.
             DOCUMENTS if keys_are_lost && key.first() == Some(&(Family::KmsKey as u8)) => {
@@ -101,6 +121,10 @@ impl Refounding {
         let homes = if record.homes.is_empty() { Vec::new() } else { vec![self.node.region.clone()] };
         let placement = match record.placement {
             Placement::Copies(_) => Placement::Copies(vec![self.node.id]),
+            Placement::Bucket(_) if self.bucket.is_none() => Placement::Placed,
+            Placement::Bucket(object) if self.missing_objects.contains(&object.id.nonce) => {
+                Placement::Bucket(BucketObject { is_damaged: true, ..object })
+            }
             placement => placement,
         };
         BlobRecord { homes, placement, ..record }

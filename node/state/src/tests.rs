@@ -13,6 +13,7 @@ mod images;
 mod joining;
 mod keys;
 mod nodes;
+mod objects;
 mod overlay;
 mod promotion;
 mod pushes;

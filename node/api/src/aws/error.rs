@@ -166,6 +166,7 @@ impl AwsError {
             Resource::Key { reference, .. } if reference.contains(['/', ':']) => reference.clone(),
             Resource::Key { reference, .. } => format!("arn:aws:kms:{region}:{account_id}:key/{reference}"),
             Resource::KeyAlias(name) => format!("arn:aws:kms:{region}:{account_id}:{name}"),
+            Resource::Role(arn) => arn.clone(),
             Resource::Registry | Resource::Cluster => "*".to_owned(),
         };
         let text =
@@ -397,6 +398,9 @@ fn not_found_code(family: Family) -> ErrorCode {
         | Family::Connection
         | Family::KmsKey
         | Family::KeyAlias
+        | Family::BucketUse
+        | Family::BackupHistory
+        | Family::NextHttpAuthority
         | Family::HttpAuthority => "ResourceNotFoundException",
     })
 }

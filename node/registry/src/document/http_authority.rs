@@ -16,3 +16,9 @@ pub struct HttpAuthority {
     /// The encrypted PKCS#8 private key.
     pub key: Encrypted,
 }
+
+/// The authority that will replace the [`HttpAuthority`], once clients trust it too.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NextHttpAuthority {
+    pub authority: HttpAuthority,
+}

@@ -77,7 +77,7 @@ pub(super) fn add_copies(placement: &mut Placement, copies: Vec<NodeId>) {
     match placement {
         // The blob has already reached the nodes that must keep it, so there is no need to record which other nodes
         // have it.
-        Placement::Placed => {}
+        Placement::Placed | Placement::Bucket(_) => {}
         Placement::Cached => *placement = Placement::Copies(sorted(copies)),
         Placement::Copies(known) => *known = sorted([known.as_slice(), &copies].concat()),
     }

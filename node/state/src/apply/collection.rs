@@ -46,9 +46,10 @@ impl Applier<'_, '_> {
 
     pub(super) fn place_blobs(&mut self, digests: &[Digest]) -> Result<Outcome, OpError> {
         check_batch_size("blobs", digests.len(), MAX_BLOBS)?;
+        let is_bucket_off = self.wanted_bucket()?.is_none();
         for digest in digests {
             if let Some(blob) = self.tables().blob(digest)?
-                && matches!(blob.placement, Placement::Copies(_))
+                && (matches!(blob.placement, Placement::Copies(_)) || is_bucket_off && blob.object().is_some())
             {
                 self.put(BLOBS, digest.key(), &BlobRecord { placement: Placement::Placed, ..blob })?;
             }

@@ -52,9 +52,10 @@ impl Applier<'_, '_> {
         // the client has pushed the manifest.
         self.put(LINKS, digest_key(&name, &digest), &LinkRecord { size, linked_at: self.meta.time })?;
         self.change_blob(&digest, |blob| {
-            if std::mem::take(&mut blob.condemned) {
+            if std::mem::take(&mut blob.condemned) && blob.object().is_none() {
                 // The blob was marked for deletion, so its old copies may already be gone. Forget them by resetting the
-                // placement to `Cached`, which lists no copies. The new copies are added below.
+                // placement to `Cached`, which lists no copies. The new copies are added below. An object stays in
+                // the bucket for as long as the record names it.
                 blob.placement = Placement::Cached;
             }
             blob.size = Some(size);

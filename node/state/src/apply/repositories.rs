@@ -61,13 +61,14 @@ impl Applier<'_, '_> {
         Ok(repository)
     }
 
-    /// Marks a repository as private if its cache rule signs in to the upstream with a credential. The mark hides the
-    /// repository's content from anonymous callers.
+    /// Marks a repository as private if its cache rule signs in to the upstream with a secret or a role. The mark hides
+    /// the repository's content from anonymous callers.
     ///
     /// The mark is stored because the content can outlive the rule. The rule may be deleted, replaced, or overridden by
     /// a rule with a longer prefix.
     pub(super) fn mark_private(&mut self, name: &Name, rule: Option<&CacheRule>) -> Result<(), StoreError> {
-        let has_credential = rule.is_some_and(|rule| rule.credential_arn.is_some());
+        let has_credential = rule
+            .is_some_and(|rule| rule.credential_arn.is_some() || (self.meta.knows_buckets() && rule.role().is_some()));
         if has_credential && !self.tables().is_private(name)? {
             self.overlay.write(PRIVATE_REPOSITORIES, name.as_str().as_bytes().to_vec(), Some(empty_row()))?;
         }

@@ -3,6 +3,7 @@
 //!
 //! If a test here fails, do not change the fixture. Give the record a new version and a migration instead.
 
+mod buckets;
 mod gates;
 mod keys;
 mod samples;
@@ -24,6 +25,7 @@ use flotilla_registry::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use self::{
+    buckets::{bucket_records, change_object},
     gates::{gate_ops, gate_records},
     keys::{count_pulls, key_records},
     samples::*,
@@ -269,6 +271,7 @@ fn record_encodings_match_the_stored_fixtures() {
     fixtures.record("traffic", &TRAFFIC_SAMPLE);
     console_ops().iter().for_each(|op| fixtures.operation(op));
     gate_records(&mut fixtures);
+    bucket_records(&mut fixtures);
     let text: String = fixtures.written.iter().map(|(name, hex)| format!("{name} {hex}\n")).collect();
     assert_eq!(include_str!("fixtures.txt"), text, "the encodings differ from the fixtures, and are now:\n{text}");
 }
@@ -309,7 +312,7 @@ fn console_ops() -> Vec<Op> {
 fn operations_keep_their_numbers() {
     let later = vec![import_new_tag(), document_ops().remove(0)];
     let last = vec![restore_image(), replicate_listed(), delete_tag(), record_referrers()];
-    let newest = [scan_ops(), vec![count_pulls()], console_ops(), gate_ops()].concat();
+    let newest = [scan_ops(), vec![count_pulls()], console_ops(), gate_ops(), vec![change_object()]].concat();
     let ops = [first_ops(), cluster_ops(), later, push_ops(), replication_ops(), last, newest].concat();
     for (number, op) in ops.iter().enumerate() {
         assert_eq!(usize::from(encode_row(op)[1]), number, "{op:?}");
@@ -319,7 +322,8 @@ fn operations_keep_their_numbers() {
             72..78 => 8,
             78 => 9,
             79..81 => 10,
-            _ => 12,
+            81..84 => 12,
+            _ => 13,
         };
         assert_eq!(op.properties().level, level, "{op:?}");
     }

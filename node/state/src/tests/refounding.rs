@@ -44,7 +44,8 @@ fn cluster() -> World {
 fn refounding(root_key: Option<AccessKey>) -> Refounding {
     let mut node = node(9);
     node.region = "eu-west-1".into();
-    Refounding { cluster: ClusterId(8), node, root_key, cluster_key: None }
+    let cluster_key = root_key.as_ref().map(|_| key(0, KeyManager::Cluster));
+    Refounding { cluster: ClusterId(8), node, root_key, cluster_key, bucket: None, missing_objects: [].into() }
 }
 
 /// Copies the state table by table and applies the refounding, as the `consensus` crate does.
