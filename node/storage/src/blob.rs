@@ -20,7 +20,7 @@ mod write;
 
 pub use deletion::HiddenBlob;
 pub use disk_health::DiskHealth;
-pub use encryption::{BlobKeys, EncryptedFile, public_key_of};
+pub use encryption::{BlobKeys, Decryptor, EncryptedFile, Encryptor, public_key_of};
 pub use error::StorageError;
 pub use eviction::{
     BlobSelection, BlobTotals, EvictionEnd, EvictionGoal, EvictionOutcome, EvictionRequest, Watermarks,

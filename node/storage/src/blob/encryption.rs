@@ -10,6 +10,7 @@
 mod convert;
 mod file;
 mod slots;
+mod stream;
 
 use std::{collections::BTreeSet, io, path::Path, sync::Arc};
 
@@ -19,6 +20,7 @@ use flotilla_oci::Digest;
 use flotilla_registry::kms::PublicKey;
 use flotilla_runtime::File;
 pub use slots::public_key_of;
+pub use stream::{Decryptor, Encryptor};
 
 use super::{
     BlobStore, StorageError,

@@ -25,10 +25,10 @@ use super::slots::{self, HEADER_BYTES, PrivateKeys, Slots, damaged};
 use crate::blob::write::resume::read_at;
 
 /// The plain bytes in a frame. Readers ask for aligned blocks of this size, so they decrypt no byte in vain.
-const FRAME_BYTES: u64 = 32 << 10;
+pub(super) const FRAME_BYTES: u64 = 32 << 10;
 const TAG_BYTES: usize = 16;
 const OVERHEAD_BYTES: u64 = (NONCE_LEN + TAG_BYTES) as u64;
-const STORED_FRAME_BYTES: u64 = FRAME_BYTES + OVERHEAD_BYTES;
+pub(super) const STORED_FRAME_BYTES: u64 = FRAME_BYTES + OVERHEAD_BYTES;
 /// Number of frames that are read with one system call. They stay in the processor's cache until they are decrypted.
 const FRAMES_PER_READ: u64 = 4;
 
@@ -83,7 +83,8 @@ impl EncryptedFile {
         frames / STORED_FRAME_BYTES * FRAME_BYTES + (frames % STORED_FRAME_BYTES).saturating_sub(OVERHEAD_BYTES)
     }
 
-    fn stored_len(plain_len: u64) -> u64 {
+    /// Returns the length of a file whose content has `plain_len` bytes.
+    pub fn stored_len(plain_len: u64) -> u64 {
         HEADER_BYTES as u64 + plain_len + plain_len.div_ceil(FRAME_BYTES) * OVERHEAD_BYTES
     }
 
@@ -109,7 +110,7 @@ impl EncryptedFile {
     }
 
     /// Appends the frame that begins at the plain offset `start` to `out`.
-    fn encrypt(&self, start: u64, plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
+    pub(super) fn encrypt(&self, start: u64, plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
         let nonce = self.entropy.bytes::<NONCE_LEN>();
         out.extend(nonce);
         let text_at = out.len();
@@ -148,7 +149,7 @@ impl EncryptedFile {
     }
 
     /// Copies the plain bytes of `frame` from the file offset `offset` on to `into`, and returns their number.
-    fn decrypt_frame(&self, offset: u64, frame: &mut [u8], into: &mut [u8]) -> Option<usize> {
+    pub(super) fn decrypt_frame(&self, offset: u64, frame: &mut [u8], into: &mut [u8]) -> Option<usize> {
         let (nonce, sealed) = frame.split_first_chunk_mut::<NONCE_LEN>()?;
         let (nonce, skipped) = (Nonce::assume_unique_for_key(*nonce), (offset % FRAME_BYTES) as usize);
         let (text, tag) = sealed.split_at(sealed.len().checked_sub(TAG_BYTES)?);

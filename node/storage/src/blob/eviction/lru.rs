@@ -264,13 +264,22 @@ impl SegmentedLru {
     /// Removes the "unevictable" mark from all blobs, so that eviction checks them again. Each blob returns to its
     /// original list, where it is among the first to be evicted.
     pub(in crate::blob) fn reconsider_unevictable(&mut self) {
-        loop {
-            let at = self.lists[LruClass::Unevictable as usize].newest;
-            let Some(slot) = self.slots.get(at as usize) else { return };
-            let class = if slot.used_twice { LruClass::Protected } else { LruClass::Probation };
-            self.detach(at);
-            self.attach_oldest(at, class);
-        }
+        while self.unmark(self.lists[LruClass::Unevictable as usize].newest) {}
+    }
+
+    /// Removes the "unevictable" mark from one blob.
+    pub(in crate::blob) fn reconsider(&mut self, digest: &Digest) {
+        self.unmark(self.find(digest).unwrap_or(NONE));
+    }
+
+    /// Returns whether the slot `at` had the mark.
+    fn unmark(&mut self, at: u32) -> bool {
+        let marked = self.slots.get(at as usize).filter(|slot| slot.class == LruClass::Unevictable);
+        let Some(slot) = marked else { return false };
+        let class = if slot.used_twice { LruClass::Protected } else { LruClass::Probation };
+        self.detach(at);
+        self.attach_oldest(at, class);
+        true
     }
 
     /// Chooses at most `limit` blobs to evict to make room for a new blob. Returns them in eviction order, and whether

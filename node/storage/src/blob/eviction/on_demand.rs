@@ -35,6 +35,9 @@ const EDGE_COPY_SEARCH_LIMIT: usize = 1_024;
 const MAX_ROUNDS: usize = 2;
 /// How long blobs stay classified as unevictable before they are checked again.
 const UNEVICTABLE_RECHECK_INTERVAL: Duration = Duration::from_secs(600);
+/// How long a push waits for room. Proxies commonly close a connection that is silent for a minute.
+const ROOM_PATIENCE: Duration = Duration::from_secs(30);
+const ROOM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Decides which blobs may be evicted. A blob qualifies only if it could be fetched again. The methods are called in
@@ -53,6 +56,11 @@ pub trait Evictable: Send + Sync + 'static {
     /// Returns whether a background check is still running that may allow more blobs to be evicted. If the check finds
     /// such blobs, the implementer of this trait calls [`BlobStore::reconsider_unevictable`].
     fn is_deciding(&self) -> bool {
+        false
+    }
+
+    /// Returns whether pushed blobs soon become evictable, so that a push to a full disk should wait.
+    fn expects_room(&self) -> bool {
         false
     }
 }
@@ -97,6 +105,21 @@ impl BlobStore {
     /// Makes eviction reconsider the blobs that it could not evict earlier, by clearing their "unevictable" mark.
     pub fn reconsider_unevictable(&self) {
         self.0.lru().reconsider_unevictable();
+    }
+
+    /// Like [`BlobStore::reconsider_unevictable`], for one blob.
+    pub fn reconsider(&self, digest: &Digest) {
+        self.0.lru().reconsider(digest);
+    }
+
+    /// Pauses before a push tries again to reserve space. Returns `false` if that is hopeless, or if the push has been
+    /// trying for too long since `began`.
+    pub async fn wait_for_room(&self, began: Instant) -> bool {
+        let is_hopeful = self.0.evictable.expects_room() && began.elapsed() < ROOM_PATIENCE;
+        if is_hopeful {
+            tokio::time::sleep(ROOM_POLL_INTERVAL).await;
+        }
+        is_hopeful
     }
 
     /// Removes partial blobs that have no writer and were last written before `before`. Returns how many were removed.

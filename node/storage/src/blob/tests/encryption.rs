@@ -384,3 +384,33 @@ async fn a_file_of_the_first_format_opens() {
     store.import_encrypted(&digest, move |file| file.write_at(0, &stored).map(|()| true)).await.unwrap();
     assert_eq!(read(open_complete(&store, &digest).await).await.unwrap(), MARKER);
 }
+
+#[tokio::test]
+async fn an_encrypted_stream_can_be_read_from_any_offset_in_parts_of_any_size() {
+    use crate::{Decryptor, EncryptedFile, Encryptor};
+    let store = open_with(&MemoryDisk::default(), &[], &[1]).await;
+    let encrypt = |plain: &[u8], key: u8| {
+        let (mut encryptor, header) = Encryptor::new(&public_keys(&[key]), flotilla_runtime::Entropy::System).unwrap();
+        let mut stored = header.clone();
+        plain.chunks(20_001).for_each(|part| stored.extend(encryptor.update(part, false).unwrap()));
+        stored.extend(encryptor.update(&[], true).unwrap());
+        (header, stored)
+    };
+    for len in [0, 1, FRAME - 1, FRAME, FRAME + 1, 3 * FRAME + 7] {
+        let plain = marked(len);
+        let (header, mut stored) = encrypt(&plain, 1);
+        assert_eq!(stored.len() as u64, EncryptedFile::stored_len(len as u64));
+        assert!(!stored.windows(MARKER.len()).any(|window| window == MARKER));
+        stored.extend(b"a trailer");
+        for from in [0, 1, FRAME, FRAME + 5].into_iter().filter(|from| *from < len) {
+            let decryptor = || store.decryptor(header.clone(), from as u64, len as u64).unwrap().unwrap();
+            let (mut reading, mut frames) =
+                (decryptor(), stored[Decryptor::stored_offset(from as u64) as usize..].to_vec());
+            let read: Vec<u8> = frames.chunks(9_973).flat_map(|part| reading.update(part).unwrap()).collect();
+            assert!(read == plain[from..], "{len} bytes from {from}");
+            frames[12] ^= 1;
+            assert!(decryptor().update(&frames).is_err());
+        }
+    }
+    assert!(store.decryptor(encrypt(b"x", 2).0, 0, 1).unwrap().is_none());
+}

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     super::{
-        StorageError,
+        BlobStore, StorageError,
         layout::io_error,
         store::Inner,
         write::{resume::read_at, work_queue::MAX_CHUNK_BYTES},
@@ -305,12 +305,18 @@ impl Upload {
         if wanted <= reservation.lock().reserved {
             return Ok(());
         }
-        let inner = self.inner.clone();
-        let outcome = self.inner.host.blocking.run(move || inner.reserve_for_upload(&reservation, taken, wanted)).await;
-        if outcome.is_err() {
-            self.remove().await;
+        let (store, began) = (BlobStore(self.inner.clone()), Instant::now());
+        loop {
+            let (inner, reservation) = (self.inner.clone(), reservation.clone());
+            match self.inner.host.blocking.run(move || inner.reserve_for_upload(&reservation, taken, wanted)).await {
+                Ok(()) => return Ok(()),
+                Err(UploadError::Full) if store.wait_for_room(began).await => self.session.touch(),
+                Err(error) => {
+                    self.remove().await;
+                    return Err(error);
+                }
+            }
         }
-        outcome
     }
 }
 
