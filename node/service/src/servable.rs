@@ -103,7 +103,8 @@ impl Servable {
     }
 
     async fn has_copy(&self, digest: &Digest) -> bool {
-        self.transfer.holds(digest).await.unwrap_or(false)
+        self.transfer.is_in_bucket(digest)
+            || self.transfer.holds(digest).await.unwrap_or(false)
             || self.transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty())
     }
 }

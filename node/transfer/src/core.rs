@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::cache_rule::Origin;
 use flotilla_runtime::{ByteStream, Host, SingleFlight, TtlCache};
@@ -9,6 +9,7 @@ use flotilla_upstream::{Download, SharedPriority};
 
 use crate::{
     BlobRequest, Lease, Records, TransferError,
+    bucket::BucketClient,
     cluster::{
         ClusterHandle,
         protocol::{WantMode, WantRequest},
@@ -54,6 +55,7 @@ pub(crate) struct Core {
     pub fill_quotas: Arc<FillQuotas>,
     pub pass_through_limiter: PassThroughLimiter,
     pub ranges: Ranges,
+    pub bucket: BucketClient,
     pub metrics: Metrics,
 }
 
@@ -93,21 +95,27 @@ impl Core {
     }
 
     /// Downloads the blob through another node, which has it or fetches it. Used when this node cannot store the blob.
-    async fn download_via_peer(&self, wanted: &BlobRequest, origin: &Origin) -> Option<Download> {
+    /// Asks `holders` first.
+    pub(crate) async fn download_via_peer(
+        &self,
+        wanted: &BlobRequest,
+        origin: Option<&Origin>,
+        holders: Vec<NodeId>,
+    ) -> Option<Download> {
         if self.cluster.is_alone() {
             return None;
         }
         let request = WantRequest {
             digest: wanted.digest,
             len: wanted.len,
-            origins: vec![origin.clone()],
+            origins: origin.cloned().into_iter().collect(),
             priority: wanted.priority,
             from: 0,
             mode: WantMode::Lead,
             seen: self.cluster.applied(),
         };
         let heads = self.cluster.other_candidates(&wanted.digest).into_iter().take(MAX_PASS_THROUGH_NODES);
-        for node in heads {
+        for node in holders.into_iter().chain(heads) {
             match self.cluster.want(node, &request).await {
                 Ok(remote) => return Some(Download { len: remote.len, body: remote.body.into_stream() }),
                 Err(cut) => {
@@ -134,7 +142,9 @@ impl Core {
     ) -> Result<(ByteLen, ByteStream), TransferError> {
         let (digest, len) = (wanted.digest, wanted.len);
         let opened = match opened {
-            None if reason != PassThroughReason::Unproven => self.download_via_peer(wanted, origin).await,
+            None if reason != PassThroughReason::Unproven => {
+                self.download_via_peer(wanted, Some(origin), Vec::new()).await
+            }
             opened => opened,
         };
         let (permit, opened) = match self.fetch.upstream_host(origin) {

@@ -1,7 +1,7 @@
 use std::sync::Arc;
 
 use flotilla_oci::Digest;
-use flotilla_runtime::StreamError;
+use flotilla_runtime::{BucketError, StreamError};
 use flotilla_storage::StorageError;
 use flotilla_upstream::UpstreamError;
 
@@ -32,6 +32,8 @@ pub enum TransferError {
     /// The client of a pass-through download read too slowly, and was cut off to free its upstream slot for others.
     #[error("the client is reading blob {0} too slowly")]
     SlowClient(Digest),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
 }
 
 impl TransferError {

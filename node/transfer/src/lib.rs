@@ -17,6 +17,7 @@
 
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
+mod bucket;
 mod cluster;
 mod core;
 mod error;
@@ -36,10 +37,11 @@ mod tests;
 mod transfer;
 mod wanted;
 
+pub use bucket::{BucketReport, keep_lists, object_len, verify_object};
 pub use cluster::{
     COPIES, SurveyResult, blob_key,
     remove::{MAX_REMOVAL_BATCH, Removal, RemovalBarrier, Surplus, SurplusPage},
-    replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement},
+    replica_requirement::{DURABLE_COPIES, ReplicaRequirement, keepers, replica_requirement, uses_bucket},
 };
 pub use error::TransferError;
 pub use fill::supplier::Supplier;

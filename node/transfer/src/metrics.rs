@@ -19,6 +19,7 @@ pub(crate) struct Metrics {
     pub lost_peers: Counter,
     pub ahead_bytes: Counter,
     pub ahead_fallbacks: Counter,
+    pub bucket_bytes: Counter,
     leases: Family<FillLabels, Counter>,
     fills: Family<FillLabels, Counter>,
     passthrough: Family<ReasonLabels, Counter>,
@@ -69,10 +70,16 @@ impl Metrics {
             lost_peers: Counter::default(),
             ahead_bytes: Counter::default(),
             ahead_fallbacks: Counter::default(),
+            bucket_bytes: Counter::default(),
             leases: Family::default(),
             fills: Family::default(),
             passthrough: Family::default(),
         };
+        registry.register(
+            "flotilla_bucket_read_bytes",
+            "Bytes that this node has read from the bucket for pulls and repairs, without those of checks",
+            metrics.bucket_bytes.clone(),
+        );
         for result in ["granted", "held", "ungoverned", "lost"] {
             drop(metrics.leases.get_or_create(&FillLabels { result }));
         }

@@ -12,6 +12,7 @@ use prometheus_client::registry::Registry;
 
 use crate::{
     BlobRequest, Lease, NoRecords, Origins, Reader, Records, TransferError,
+    bucket::{BucketClient, forward::ReadObject},
     cluster::{
         ClusterHandle,
         lease::MajorityLease,
@@ -173,6 +174,7 @@ impl Transfer {
             fill_quotas,
             pass_through_limiter,
             ranges: Ranges::default(),
+            bucket: BucketClient::default(),
             metrics,
         };
         Arc::new(Self { core: Arc::new(core) })
@@ -185,6 +187,7 @@ impl Transfer {
         let router = router.mount::<Claim>(&cluster).mount::<Release>(&cluster).mount::<Relay>(self);
         let router = router.mount::<protocol::Have>(self).mount::<protocol::Want>(self).mount::<Attach>(self);
         let router = router.mount::<ReadRange>(self).mount::<DeliveryProgress>(self).mount::<ReadPieceHashes>(self);
+        let router = router.mount::<ReadObject>(self);
         self.mount_store_copy(router.mount::<Lengths>(self).mount::<FillOrigin>(self).mount::<Verify>(self))
     }
 
@@ -441,6 +444,11 @@ impl Transfer {
         opened: Option<Download>,
         done: &OnDelivered,
     ) -> Result<Blob, TransferError> {
+        let has_bucket = self.core.cluster.view.load().bucket().is_some();
+        if has_bucket && wanted.origin.is_none() {
+            let (len, body) = Box::pin(self.core.pass_through_copy(wanted, reason)).await?;
+            return Ok(Blob::PassThrough { len, body });
+        }
         let origin = wanted.origin.as_ref().ok_or(TransferError::NotFound(wanted.digest))?;
         let done = done.clone();
         let on_end = Box::new(move |end: Result<ByteLen, &TransferError>| {
@@ -455,6 +463,16 @@ impl Transfer {
     /// Waits until the joined fill can serve the blob, and opens it. Returns `None` if the caller should retry.
     async fn follow(&self, joined: JoinedFill, wanted: &BlobRequest) -> Result<Option<Blob>, TransferError> {
         match self.wait_for_outcome(joined, wanted).await? {
+            Some(FollowOutcome::PassThrough { reason, opened: None })
+                if reason != PassThroughReason::Unproven && self.core.object_of(&wanted.digest).is_some() =>
+            {
+                // The origin, if there is one, may never have had this blob, so it comes last.
+                match Box::pin(self.core.pass_through_copy(wanted, reason)).await {
+                    Err(_) if wanted.origin.is_some() => self.pass_through(wanted, reason, None, &no_callback()).await,
+                    passing => passing.map(|(len, body)| Blob::PassThrough { len, body }),
+                }
+                .map(Some)
+            }
             Some(outcome) => self.open_outcome(outcome, wanted, &no_callback()).await.map(Some),
             None => Ok(None),
         }

@@ -37,6 +37,7 @@ pub enum Source {
     Peer,
     /// A node of another region.
     Region,
+    Bucket,
     Upstream,
     Passthrough,
 }
@@ -72,6 +73,7 @@ impl Source {
             Self::Local => "local",
             Self::Peer => "peer",
             Self::Region => "region",
+            Self::Bucket => "bucket",
             Self::Upstream => "upstream",
             Self::Passthrough => "passthrough",
         }
@@ -84,6 +86,7 @@ impl From<Supplier> for Source {
             Supplier::Upstream => Self::Upstream,
             Supplier::Node => Self::Peer,
             Supplier::Region => Self::Region,
+            Supplier::Bucket => Self::Bucket,
         }
     }
 }

@@ -9,16 +9,19 @@ use super::{Push, owner::write_quorum_error};
 use crate::{Permit, ServiceError};
 
 impl Push {
-    /// Returns the digests that no reachable node has. No blobs are copied.
+    /// Returns the digests that neither a reachable node nor the bucket has. No blobs are copied.
     ///
     /// # Errors
-    /// `Transfer` if this node's disk cannot be read.
+    /// `Transfer` if this node's disk or the bucket cannot be read.
     pub async fn missing_blobs(&self, _: Permit<'_>, digests: &[Digest]) -> Result<Vec<Digest>, ServiceError> {
         let transfer = &self.owner.transfer;
         let surveyed = transfer.survey_all_nodes(digests).await;
         let mut missing = Vec::new();
         for (digest, surveyed) in digests.iter().zip(surveyed) {
-            if surveyed.holders.is_empty() && !transfer.holds(digest).await.map_err(ServiceError::Transfer)? {
+            if surveyed.holders.is_empty()
+                && !transfer.holds(digest).await.map_err(ServiceError::Transfer)?
+                && !transfer.has_stray(digest).await.map_err(ServiceError::Transfer)?
+            {
                 missing.push(*digest);
             }
         }

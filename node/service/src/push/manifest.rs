@@ -203,7 +203,8 @@ impl Push {
         digest: &Digest,
     ) -> Result<(), ServiceError> {
         let transfer = &self.owner.transfer;
-        let is_stored = transfer.holds(digest).await.map_err(ServiceError::Transfer)?
+        let is_stored = transfer.is_in_bucket(digest)
+            || transfer.holds(digest).await.map_err(ServiceError::Transfer)?
             || transfer.survey(&[*digest]).await.iter().any(|surveyed| !surveyed.holders.is_empty());
         if is_stored {
             return Ok(());

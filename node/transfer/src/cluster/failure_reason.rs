@@ -56,7 +56,9 @@ impl FailureReason {
             TransferError::Mismatch(_) => Self::Mismatch,
             TransferError::Origin(_) => Self::Unusable,
             TransferError::Busy | TransferError::SlowClient(_) => Self::Busy,
-            TransferError::Storage(_) | TransferError::Stopping => Self::Unavailable { status: None },
+            TransferError::Storage(_) | TransferError::Stopping | TransferError::Bucket(_) => {
+                Self::Unavailable { status: None }
+            }
             TransferError::Upstream(error) => match &**error {
                 UpstreamError::NotFound { .. } => Self::Absent,
                 UpstreamError::Unauthorized { .. } => Self::Unauthorized,

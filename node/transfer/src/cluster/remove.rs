@@ -15,14 +15,14 @@
 //! - Every owner has verified its own copy.
 //! - After the blob was hidden here, every owner has confirmed that it still has its copy.
 //!
-//! A blob that only other regions must store is treated like a cached blob. It stays until its space is needed.
+//! A blob that only the bucket or other regions must store is treated like a cached blob. It stays until its space is needed.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use flotilla_base::{NodeId, Timestamp, store::StoreError};
 use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
-use flotilla_registry::NodeState;
+use flotilla_registry::{NodeState, document::BucketUse};
 use flotilla_runtime::BoxFuture;
 use flotilla_state::{BlobRecord, Placement, View};
 use flotilla_storage::{HiddenBlob, StorageError};
@@ -260,6 +260,7 @@ async fn remove(leaving: HiddenBlob) -> Removal {
 /// Tells whether the hash rings assign a blob to this node.
 struct BlobPlacement<'a> {
     map: &'a ClusterMap,
+    bucket: Option<&'a BucketUse>,
     node: NodeId,
     /// Whether this node is still joining the cluster. The ring assigns no blobs to a joining node, but the node must
     /// not delete the ones it has. The cluster may have only one other copy, and the ring may soon assign the blob to
@@ -271,7 +272,7 @@ struct BlobPlacement<'a> {
 impl<'a> BlobPlacement<'a> {
     fn of(view: &'a View, node: NodeId, digest: &'a Digest) -> Self {
         let is_joining = view.cluster.get(node).is_some_and(|known| known.record.state == NodeState::Joining);
-        Self { map: &view.cluster.map, node, is_joining, digest }
+        Self { map: &view.cluster.map, bucket: view.bucket(), node, is_joining, digest }
     }
 
     /// Returns why this node's copy of the blob may be deleted, or `None` if it must stay. The result is always `None`
@@ -280,7 +281,7 @@ impl<'a> BlobPlacement<'a> {
         let Some(record) = record.filter(|record| !record.condemned) else { return Some(Surplus::Unreferenced) };
         let is_named = matches!(&record.placement, Placement::Copies(copies) if copies.contains(&self.node));
         let here = self.map.region_of(self.node).unwrap_or_default();
-        let is_kept = replica_requirement(self.map, here, record) == ReplicaRequirement::Durable;
+        let is_kept = replica_requirement(self.map, self.bucket, here, record) == ReplicaRequirement::Durable;
         let is_moved = is_kept && !is_named && !self.is_joining && !self.owns(DURABLE_COPIES);
         is_moved.then_some(Surplus::Moved)
     }
@@ -297,7 +298,8 @@ impl<'a> BlobPlacement<'a> {
             Some(Surplus::Unreferenced) if is_recent => RemovalDecision::Keep(Removal::TooRecent),
             Some(Surplus::Unreferenced) => RemovalDecision::Delete,
             Some(Surplus::Moved) => {
-                let keepers = record.map(|record| keepers(self.map, self.digest, record)).unwrap_or_default();
+                let keepers =
+                    record.map(|record| keepers(self.map, self.bucket, self.digest, record)).unwrap_or_default();
                 // Keep the blob if no other node is there to store it.
                 if keepers.is_empty() {
                     RemovalDecision::Keep(Removal::Needed)

@@ -3,12 +3,14 @@
 //! Invariant: a durable blob must be stored on at least two nodes, if the cluster has two.
 //!
 //! Normally only a blob's *home regions* must store it. They are listed in the blob's record. But if they have fewer
-//! than two nodes in total, every region must store the blob.
+//! than two nodes in total, every region must store the blob. A region that uses the bucket need not store a blob
+//! that has an intact object there.
 
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 use flotilla_placement::ClusterMap;
-use flotilla_state::{BlobRecord, Placement};
+use flotilla_registry::document::BucketUse;
+use flotilla_state::{BlobRecord, Placement, View};
 
 use super::blob_key;
 
@@ -32,15 +34,26 @@ pub enum ReplicaRequirement {
 }
 
 /// Returns whether, and why, `region` must store the blob that `record` describes.
-pub fn replica_requirement(map: &ClusterMap, region: &str, record: &BlobRecord) -> ReplicaRequirement {
+pub fn replica_requirement(
+    map: &ClusterMap,
+    bucket: Option<&BucketUse>,
+    region: &str,
+    record: &BlobRecord,
+) -> ReplicaRequirement {
     let is_for_recovery = is_recovery_region(map, region);
-    if record.is_durable() && (is_for_recovery || is_home(map, region, record)) {
+    let is_in_bucket = record.intact_object().is_some() && uses_bucket(map, bucket, region);
+    if record.is_durable() && !is_in_bucket && (is_for_recovery || is_home(map, region, record)) {
         ReplicaRequirement::Durable
     } else if is_for_recovery {
         ReplicaRequirement::DisasterRecovery
     } else {
         ReplicaRequirement::Cached
     }
+}
+
+/// Returns whether a node of `region` asks for the bucket, so that the region's disks are a cache of it.
+pub fn uses_bucket(map: &ClusterMap, bucket: Option<&BucketUse>, region: &str) -> bool {
+    bucket.is_some_and(|bucket| bucket.nodes.iter().any(|node| map.region_of(*node) == Some(region)))
 }
 
 /// Returns whether `region` is a disaster recovery region. That is so if it has nodes that store blobs, and all of them
@@ -51,9 +64,9 @@ pub(crate) fn is_recovery_region(map: &ClusterMap, region: &str) -> bool {
 }
 
 /// Returns the blob's keepers: the nodes that must store it permanently, in all regions.
-pub fn keepers(map: &ClusterMap, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
+pub fn keepers(map: &ClusterMap, bucket: Option<&BucketUse>, digest: &Digest, record: &BlobRecord) -> Vec<NodeId> {
     let regions =
-        map.regions().filter(|region| replica_requirement(map, region, record) == ReplicaRequirement::Durable);
+        map.regions().filter(|region| replica_requirement(map, bucket, region, record) == ReplicaRequirement::Durable);
     regions.flat_map(|region| map.owners(region, blob_key(digest), DURABLE_COPIES).as_slice().to_vec()).collect()
 }
 
@@ -67,7 +80,15 @@ pub(crate) fn is_kept_elsewhere(map: &ClusterMap, node: NodeId, record: &BlobRec
     let region = map.region_of(node).unwrap_or_default();
     map.is_settled()
         && record.placement == Placement::Placed
-        && replica_requirement(map, region, record) != ReplicaRequirement::Durable
+        && replica_requirement(map, None, region, record) != ReplicaRequirement::Durable
+}
+
+/// Returns whether the bucket keeps the blob in place of the region of `node`. An object under other keys than the
+/// blob's does not count, because those keys may be deleted.
+pub(crate) fn is_kept_by_bucket(view: &View, node: NodeId, digest: &Digest, record: &BlobRecord) -> bool {
+    let map = &view.cluster.map;
+    let required = || replica_requirement(map, view.bucket(), map.region_of(node).unwrap_or_default(), record);
+    view.has_current_object(digest, record) && required() != ReplicaRequirement::Durable
 }
 
 /// Returns whether `region` must keep the blob: it is a home, or the homes have fewer than [`MIN_HOME_NODES`] nodes
@@ -76,7 +97,7 @@ fn is_home(map: &ClusterMap, region: &str, record: &BlobRecord) -> bool {
     let homes: Vec<&str> = match &record.placement {
         _ if !record.homes.is_empty() => record.homes.iter().map(String::as_str).collect(),
         Placement::Copies(copies) => copies.iter().filter_map(|node| map.region_of(*node)).collect(),
-        Placement::Cached | Placement::Placed => Vec::new(),
+        Placement::Cached | Placement::Placed | Placement::Bucket(_) => Vec::new(),
     };
     let keeping = map.nodes().iter().filter(|node| node.weight > 0 && homes.contains(&node.region.as_str()));
     homes.contains(&region) || keeping.count() < MIN_HOME_NODES
@@ -127,7 +148,7 @@ mod tests {
 
     /// Returns the replica requirements of the regions `a`, `b`, `c` and `dr`, in that order.
     fn requirements_by_region(map: &ClusterMap, record: &BlobRecord) -> [ReplicaRequirement; 4] {
-        ["a", "b", "c", "dr"].map(|region| replica_requirement(map, region, record))
+        ["a", "b", "c", "dr"].map(|region| replica_requirement(map, None, region, record))
     }
 
     #[test]
@@ -181,7 +202,7 @@ mod tests {
         assert_eq!([1, 3, 5, 6].map(|node| on(node, &pushed)), [false, true, true, false]);
         let under_way = BlobRecord { placement: Placement::Copies(vec![NodeId(1), NodeId(2)]), ..pushed.clone() };
         assert!(!on(3, &under_way), "a copy must stay until the keepers have the blob");
-        let mut keepers = keepers(&map, &Digest::Sha256([3; 32]), &pushed);
+        let mut keepers = keepers(&map, None, &Digest::Sha256([3; 32]), &pushed);
         keepers.sort_unstable();
         assert_eq!(keepers, [1, 2, 6, 7].map(NodeId));
     }

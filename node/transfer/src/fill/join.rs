@@ -82,9 +82,11 @@ impl Transfer {
         Box::pin(async move {
             let core = &self.core;
             let priority = shared_priority.map_or(request.priority, SharedPriority::priority);
+            let has_no_source =
+                || request.origins.is_empty() && core.cluster.is_alone() && core.object_of(&request.digest).is_none();
             match core.fills.claim(request.digest) {
                 Flight::Lead(lead) => {
-                    if request.origins.is_empty() && core.cluster.is_alone() {
+                    if has_no_source() {
                         return Err(TransferError::NotFound(request.digest));
                     }
                     if core.host.tasks.drain().is_begun() {
@@ -130,7 +132,7 @@ impl Transfer {
                             .is_some_and(|proof_origin| !core.are_on_host_of(request.origins, proof_origin))
                     {
                         // Do not join this proof fill: its unverified bytes may go only to clients of its host.
-                        if request.origins.is_empty() && core.cluster.is_alone() {
+                        if has_no_source() {
                             return Err(TransferError::Busy);
                         }
                         if core.host.tasks.drain().is_begun() {

@@ -37,7 +37,8 @@ const LEASE_RETRY_DELAY: Duration = Duration::from_millis(300);
 pub(crate) enum FillRole {
     /// Follows the given node, which has asked this owner to keep a copy.
     Attached(NodeId),
-    /// Copies the blob from one of the listed nodes. Goes further only if a client is also waiting.
+    /// Copies the blob from one of the listed nodes. Goes further only if a client is also waiting, or the bucket
+    /// has the blob.
     Replica(Owners),
     /// Gets the blob through the region head.
     Requester,
@@ -67,6 +68,8 @@ pub(crate) struct Facts {
     pub is_streaming: bool,
     pub has_lease: bool,
     pub origins: Origins,
+    /// Whether the bucket has an object of the blob.
+    pub has_object: bool,
     /// Whether the next origin has recently sent wrong bytes, which other nodes may still have in their partial files.
     pub has_origin_erred: bool,
     /// The possible region heads that come before this node, best first.
@@ -249,7 +252,8 @@ impl Plan {
         };
         action.unwrap_or_else(|| match self.role {
             Role::Attached(_) | Role::Replica(_) if !facts.is_taken_over => {
-                if facts.origins == Origins::None {
+                let may_use_object = facts.has_object && matches!(self.role, Role::Replica(_));
+                if facts.origins == Origins::None && !may_use_object {
                     return Action::GiveUp(GiveUp::NoSource);
                 }
                 self.role = Role::Requester(Requester::default());

@@ -12,6 +12,7 @@ use crate::{
 pub(crate) enum Source {
     Peer(NodeId),
     Origin(Origin),
+    Bucket,
 }
 
 /// A source that is believed to have the blob, or its start.

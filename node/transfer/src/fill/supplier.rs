@@ -7,4 +7,5 @@ pub enum Supplier {
     Node,
     /// A node of another region.
     Region,
+    Bucket,
 }

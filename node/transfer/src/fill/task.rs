@@ -115,6 +115,8 @@ struct FillTask<'a> {
     lease: Option<Box<dyn LeaseGuard>>,
     header_timer: HeaderTimer,
     owners_notified: bool,
+    /// The bucket's last failure, which explains a failed fill better than "not found".
+    bucket_failure: Option<TransferError>,
     /// See [`speed_test::SpeedTest::tested_rate`].
     tested_rate: Arc<AtomicU64>,
 }
@@ -154,6 +156,7 @@ impl<'a> FillTask<'a> {
             lease: None,
             header_timer: HeaderTimer(Some(Box::pin(sleep(HEADER_TIMEOUT)))),
             owners_notified: false,
+            bucket_failure: None,
             tested_rate: Arc::default(),
         }
     }

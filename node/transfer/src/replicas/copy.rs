@@ -1,5 +1,5 @@
-//! Lets a node locate and copy the blobs that it must keep, independently of client pulls. Only other nodes are
-//! contacted, never an upstream.
+//! Lets a node locate and copy the blobs that it must keep, independently of client pulls. Only other nodes and the bucket
+//! are contacted, never an upstream.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -32,15 +32,15 @@ impl Transfer {
         self.core.cluster.survey(digests, SurveyScope::AllNodes).await
     }
 
-    /// Returns the blobs of which no complete copy was found. Checks this node and the nodes that [`Transfer::survey`]
-    /// asks.
+    /// Returns the blobs of which no complete copy was found. Checks this node, the bucket's records, and the nodes that
+    /// [`Transfer::survey`] asks.
     ///
     /// # Errors
     /// [`TransferError::Storage`] if the local store fails.
     pub async fn stored_nowhere(&self, digests: BTreeSet<Digest>) -> Result<BTreeSet<Digest>, TransferError> {
         let mut not_here = Vec::new();
         for digest in digests {
-            if !self.holds(&digest).await? {
+            if !self.holds(&digest).await? && !self.is_in_bucket(&digest) {
                 not_here.push(digest);
             }
         }
@@ -49,10 +49,14 @@ impl Transfer {
         Ok(nowhere.map(|(digest, _)| digest).collect())
     }
 
-    /// Returns whether it is certain that no node has the blob: all have answered, and none has a copy. Cancel safe.
+    /// Returns whether it is certain that the blob has no copy: all nodes have answered, and neither they nor the bucket
+    /// have one. Cancel safe.
     pub async fn is_missing_everywhere(&self, digest: &Digest) -> bool {
         // Try a quick search before asking every node. It ends as soon as it finds a copy in this region.
-        if self.holds(digest).await.unwrap_or(true) || !self.core.cluster.holders(digest).await.is_empty() {
+        if self.is_in_bucket(digest)
+            || self.holds(digest).await.unwrap_or(true)
+            || !self.core.cluster.holders(digest).await.is_empty()
+        {
             return false;
         }
         self.survey_all_nodes(&[*digest]).await.iter().all(|found| found.is_complete && found.holders.is_empty())
@@ -94,8 +98,8 @@ impl Transfer {
         Ok(self.core.blobs.has_room_for_copy(len).await?)
     }
 
-    /// Copies the blob to this node from one of `holders`, which are tried in order. If its fill is running, waits for
-    /// that instead. Cancel safe.
+    /// Copies the blob to this node from one of `holders`, which are tried in order, or else from the bucket. If its
+    /// fill is running, waits for that instead. Cancel safe.
     ///
     /// If all holders are in other regions, the region head fetches the blob, and this node copies from it. So the blob
     /// travels between regions only once.
@@ -136,7 +140,7 @@ impl Transfer {
         self.copy_blob(digest, Some(len), role, with_owners, rate_limit).await
     }
 
-    /// Copies a blob from other nodes, even if the replicated state has no record of it. For example, a disaster
+    /// Copies a blob from other nodes or the bucket, even if the replicated state has no record of it. For example, a disaster
     /// recovery can lose the record of a pushed layer while its file remains.
     ///
     /// Returns the blob's length, or `None` if no reachable node has it. Also marks the blob as just used, so that
@@ -149,7 +153,7 @@ impl Transfer {
             let surveyed = self.survey_all_nodes(&[*digest]).await.pop();
             let holders = surveyed.map(|surveyed| surveyed.holders).unwrap_or_default();
             if holders.is_empty() {
-                return Ok(None);
+                return self.copy_stray(digest).await;
             }
             self.copy_blob(digest, None, FillRole::Replica(holders.into_iter().collect()), false, None).await?;
         }

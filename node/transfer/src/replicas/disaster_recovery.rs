@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::{
     COPIES, StoreOutcome, Transfer, blob_key,
     cluster::{MAX_CANDIDATES, have::Holder, replica_requirement::is_recovery_region},
+    uses_bucket,
 };
 
 /// Maximum number of concurrent copies for one push.
@@ -43,10 +44,16 @@ impl Transfer {
         let mut copy_jobs = Vec::new();
         for ((digest, len), surveyed) in blobs.iter().zip(self.survey(&digests).await) {
             let mut holders = surveyed.holders;
-            if self.holds(digest).await.unwrap_or(false) {
+            let (view, is_in_bucket) = (cluster.view.load(), self.is_in_bucket(digest));
+            let lacks = |region: &&&str| !is_in_bucket || !uses_bucket(&nodes.map, view.bucket(), region);
+            let regions: Vec<&&str> = regions.iter().filter(lacks).collect();
+            let is_only_in_bucket = is_in_bucket && holders.is_empty() && !regions.is_empty();
+            if self.holds(digest).await.unwrap_or(false)
+                || is_only_in_bucket && Box::pin(self.replicate(digest, *len, &[])).await.is_ok()
+            {
                 holders.push(cluster.node);
             }
-            copy_jobs.extend(regions.iter().map(|region| RegionCopy {
+            copy_jobs.extend(regions.into_iter().map(|region| RegionCopy {
                 region: (*region).to_owned(),
                 digest: *digest,
                 len: *len,

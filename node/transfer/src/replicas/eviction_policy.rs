@@ -10,13 +10,16 @@ use parking_lot::Mutex;
 
 use crate::{
     Handovers,
-    cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
+    cluster::{
+        COPIES, blob_key,
+        replica_requirement::{is_kept_by_bucket, is_kept_elsewhere},
+    },
 };
 
 /// Decides which blobs may be evicted from this node's disk.
 ///
 /// A blob that is still needed may be evicted only if it can be fetched again:
-/// - A durable blob must have verified copies in other regions.
+/// - A durable blob must have a verified object in the bucket, or verified copies in other regions.
 /// - For a cached blob, every repository that links it must still have an upstream.
 ///
 /// A repository loses its upstream when its cache rule is deleted, goes offline or excludes it by a filter. The policy
@@ -115,6 +118,10 @@ impl EvictionPolicy {
     ) -> Result<bool, StoreError> {
         let tables = view.tables();
         let Some(record) = tables.blob(digest)? else { return Ok(is_current) };
+        if record.object().is_some() {
+            // A node that has not caught up may not know yet that the object is damaged, or the bucket is off.
+            return Ok(is_current && self.node.is_some_and(|node| is_kept_by_bucket(view, node, digest, &record)));
+        }
         if record.is_durable() {
             let is_elsewhere = self.node.is_some_and(|node| is_kept_elsewhere(&view.cluster.map, node, &record));
             return Ok(is_elsewhere && self.handovers.is_confirmed(digest));
@@ -160,6 +167,10 @@ impl Evictable for EvictionPolicy {
 
     fn is_deciding(&self) -> bool {
         self.handovers.is_busy()
+    }
+
+    fn expects_room(&self) -> bool {
+        self.view.load().is_bucket_on()
     }
 
     fn edge_copies(&self, digests: &[Digest]) -> Option<Vec<bool>> {

@@ -181,7 +181,8 @@ impl Transfer {
     pub(crate) fn other_keepers(&self, digest: &Digest) -> Vec<NodeId> {
         let (cluster, view) = (&self.core.cluster, self.core.cluster.view.load());
         let record = view.tables().blob(digest).ok().flatten();
-        let mut keepers = record.map(|record| keepers(&view.cluster.map, digest, &record)).unwrap_or_default();
+        let mut keepers =
+            record.map(|record| keepers(&view.cluster.map, view.bucket(), digest, &record)).unwrap_or_default();
         keepers.retain(|node| *node != cluster.node);
         keepers
     }

@@ -6,7 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Transfer,
-    cluster::{COPIES, blob_key, replica_requirement::is_kept_elsewhere},
+    cluster::{
+        COPIES, blob_key,
+        replica_requirement::{is_kept_by_bucket, is_kept_elsewhere},
+    },
     core::Core,
 };
 
@@ -17,7 +20,7 @@ const PAGE_SIZE: usize = 1_024;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holdings {
     /// Blobs that this node's region must keep permanently. They are never evicted. A blob that is permanent only in
-    /// other regions counts as cached here.
+    /// the bucket or in other regions counts as cached here.
     pub pushed: BlobTotals,
     /// Cached blobs that this node owns.
     pub replicas: BlobTotals,
@@ -46,7 +49,9 @@ impl Core {
             let (tables, map, node) = (view.tables(), &view.cluster.map, self.cluster.node);
             for (digest, len) in page {
                 let durable = tables.blob(&digest)?.filter(|record| record.is_durable());
-                let is_kept = durable.is_some_and(|record| !is_kept_elsewhere(map, node, &record));
+                let is_kept = durable.is_some_and(|record| {
+                    !is_kept_elsewhere(map, node, &record) && !is_kept_by_bucket(&view, node, &digest, &record)
+                });
                 let is_owner = || map.nodes().len() <= 1 || map.is_owner(node, blob_key(&digest), COPIES);
                 let amount = match is_kept {
                     true => &mut holdings.pushed,

@@ -79,7 +79,8 @@ impl Transfer {
     /// Ensures that two nodes store the complete blob, at least one of them in this region. Returns those nodes, or
     /// `None` if no other node could store a copy.
     ///
-    /// This node alone is enough if there are no other nodes, or if they are all still joining.
+    /// This node alone is enough if there are no other nodes, or if they are all still joining. No node is needed
+    /// for a blob that the bucket has, unless it was just uploaded to this node.
     ///
     /// Cancel safe, but copying that has started may continue.
     ///
@@ -111,6 +112,9 @@ impl Transfer {
         };
         let mut others = Vec::new();
         if !self.store_locally(&from(&[])).await? {
+            if self.is_referenced_in_bucket(digest) {
+                return Ok(Some(Vec::new()));
+            }
             others = self.survey(&[*digest]).await.pop().map(|surveyed| surveyed.holders).unwrap_or_default();
             if let Some(copies) = self.quorum_of_holders(&others, &from(&[])).await {
                 self.verify_remaining(*digest, &copies);
@@ -140,6 +144,12 @@ impl Transfer {
         let is_joining = |id| nodes.get(id).is_some_and(|node| node.record.state == NodeState::Joining);
         let is_only_one = nodes.map.nodes().iter().all(|node| node.id == cluster.node || is_joining(node.id));
         Ok(is_only_one.then_some(copies))
+    }
+
+    /// Returns whether the bucket has the blob, whose record cannot be collected before a new link is recorded.
+    fn is_referenced_in_bucket(&self, digest: &Digest) -> bool {
+        let record = self.core.cluster.view.load().tables().blob(digest).ok().flatten();
+        record.is_some_and(|record| record.is_referenced() && record.intact_object().is_some())
     }
 
     /// Returns the node that should get the second copy of an upload whose digest is not known yet.
@@ -296,7 +306,12 @@ impl Transfer {
                 return Ok(false);
             }
             let is_cross_region = !holders.iter().any(|holder| self.core.cluster.is_in_region(*holder));
-            self.copy_from_holders(digest, *len, holders, *with_owners && is_cross_region, *rate_limit).await?;
+            let copy = || self.copy_from_holders(digest, *len, holders, *with_owners && is_cross_region, *rate_limit);
+            let (mut copied, began) = (copy().await, tokio::time::Instant::now());
+            while copied.as_ref().is_err_and(TransferError::is_disk_full) && blobs.wait_for_room(began).await {
+                copied = copy().await;
+            }
+            copied?;
             if blobs.touch(digest).await?.is_none() {
                 return Ok(false);
             }

@@ -1,5 +1,5 @@
 //! The decisions of a fill that fetches the blob for its region: from a complete copy, from the lease holder, or under
-//! the lease from partial copies and then from an origin.
+//! the lease from partial copies, then from the bucket, and then from an origin.
 
 use std::cmp::Reverse;
 
@@ -13,6 +13,8 @@ pub(super) struct Fetcher {
     copies: Vec<KnownCopy>,
     tried_without_lease: Vec<Source>,
     second_search: SecondSearch,
+    /// The offset at which the bucket was last asked. It is asked again only after some progress.
+    bucket_tried_at: Option<u64>,
 }
 
 /// A fill looks for copies a second time, because a holder may have been too busy to answer.
@@ -86,6 +88,12 @@ impl Fetcher {
             if is_useful && !history.corrupt.contains(&source) {
                 return Action::Read(Read::copy(source));
             }
+        }
+        if facts.has_object
+            && !history.corrupt.contains(&Source::Bucket)
+            && self.bucket_tried_at.replace(facts.offset) != Some(facts.offset)
+        {
+            return Action::Read(Read::copy(Source::Bucket));
         }
         if self.second_search == SecondSearch::Unused {
             if history.last_holder(self.claim, facts).is_some() {

@@ -24,6 +24,15 @@ impl FillTask<'_> {
         if let Event::Interrupted(read, reason) = &event {
             tracing::debug!(digest = %fill.digest, source = ?read.source, ?reason, "a read ended early");
             self.record_origin_failures(read, reason);
+            if let (Source::Bucket, Interruption::Refused(failure) | Interruption::Failed(failure)) =
+                (&read.source, reason)
+                && let SourceFailure::External(error) = failure
+            {
+                if error.is_mismatch() {
+                    self.core.doubt_object(&fill.digest);
+                }
+                self.bucket_failure = Some(error.clone());
+            }
         }
         let origins = fill.peek_origins(failures);
         let is_held_afar = matches!(event, Event::Claimed(Claim::HeldBy(holder), _) if !cluster.is_in_region(holder));
@@ -36,6 +45,7 @@ impl FillTask<'_> {
             has_lease: self.has_lease(),
             has_origin_erred: matches!(&origins, Origins::Next(next) if failures.has_mismatch(&fill.digest, next)),
             origins,
+            has_object: self.core.object_of(&fill.digest).is_some(),
             heads: cluster.candidates(&fill.digest).into_iter().take_while(|node| *node != cluster.node).collect(),
             hint: cluster.hint_in_region(&fill.digest),
             // A throttled guest would slow down the regions behind it.
@@ -57,6 +67,7 @@ impl FillTask<'_> {
             Note::PeerLost => {
                 metrics.lost_peers.inc();
             }
+            Note::Corrupt(Source::Bucket) => self.core.doubt_object(&digest),
             Note::Corrupt(source) => {
                 metrics.wrong_peers.inc();
                 tracing::warn!(%digest, node = %label(&source), "a node sent corrupt bytes, avoiding it for this blob");
@@ -108,7 +119,9 @@ impl FillTask<'_> {
     pub(super) fn give_up(&self, reason: GiveUp) -> Result<Event, FillError> {
         let mismatch = TransferError::Mismatch(self.fill.digest);
         match reason {
-            GiveUp::NoSource if self.fill.close_if_exhausted(&self.core.failures) => Err(FillError::Exhausted),
+            GiveUp::NoSource if self.fill.close_if_exhausted(&self.core.failures) => {
+                Err(self.bucket_failure.clone().map_or(FillError::Exhausted, FillError::Failed))
+            }
             GiveUp::NoSource => Ok(Event::Ready),
             GiveUp::WrongOrigins(origins) => {
                 origins.iter().for_each(|origin| self.fail_origin(origin, mismatch.clone()));

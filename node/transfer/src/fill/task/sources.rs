@@ -1,6 +1,7 @@
 //! Finds, opens and names each kind of [`Source`].
 
-use flotilla_base::ByteLen;
+use flotilla_base::{ByteLen, causes};
+use flotilla_runtime::{BucketError, StreamError};
 
 use crate::{
     Supplier, TransferError,
@@ -55,6 +56,10 @@ pub(super) async fn open(
             };
             result.map(SourceDownload::External).map_err(SourceFailure::External)
         }
+        Source::Bucket => {
+            let opened = Box::pin(core.open_object(&fill.digest, from)).await;
+            opened.map(SourceDownload::External).map_err(SourceFailure::External)
+        }
     }
 }
 
@@ -77,6 +82,7 @@ pub(super) fn label(source: &Source) -> String {
     match source {
         Source::Peer(node) => node.to_string(),
         Source::Origin(origin) => origin.rule.as_str().to_owned(),
+        Source::Bucket => "the bucket".to_owned(),
     }
 }
 
@@ -85,6 +91,7 @@ pub(super) fn supplier(core: &Core, source: &Source) -> Supplier {
         Source::Peer(node) if core.cluster.is_in_region(*node) => Supplier::Node,
         Source::Peer(_) => Supplier::Region,
         Source::Origin(_) => Supplier::Upstream,
+        Source::Bucket => Supplier::Bucket,
     }
 }
 
@@ -92,6 +99,10 @@ pub(super) fn supplier(core: &Core, source: &Source) -> Supplier {
 pub(super) fn body_failure(fill: &Fill, source: &Source, error: Option<SourceBodyError>) -> SourceFailure {
     match (error, source) {
         (Some(SourceBodyError::Peer(error)), _) => SourceFailure::Peer(error),
+        (Some(SourceBodyError::External(error)), Source::Bucket) => {
+            let cut = |error: Box<_>| BucketError::Unavailable(causes(&StreamError(error))).into();
+            SourceFailure::External(error.0.downcast::<TransferError>().map_or_else(cut, |error| *error))
+        }
         (Some(SourceBodyError::External(error)), _) => {
             SourceFailure::External(TransferError::from_body(&fill.digest, &label(source), error))
         }

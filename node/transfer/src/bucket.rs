@@ -1,0 +1,219 @@
+//! Moves blobs to and from the bucket. See `docs/design/bucket.md`.
+
+pub(crate) mod forward;
+pub mod keep_lists;
+mod objects;
+mod pass_through;
+mod strays;
+
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, OnceLock},
+};
+
+use flotilla_base::{ByteLen, NodeId};
+use flotilla_oci::Digest;
+use flotilla_runtime::{Bucket, BucketError, OpenBucket};
+use flotilla_state::{BucketObject, ObjectId, View};
+use flotilla_storage::BlobTotals;
+use flotilla_upstream::{Download, Priority};
+pub use objects::{object_len, verify_object};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use crate::{Blob, BlobRequest, Transfer, TransferError, blob_key, cluster::MAX_CANDIDATES, core::Core};
+
+/// Maximum number of objects that wait for a check. The scrub finds any others.
+const MAX_DOUBTED: usize = 4_096;
+
+/// The state of the bucket, as this node last saw it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BucketReport {
+    pub url: String,
+    /// Whether a node asks for the bucket. If none does, the blobs are returning to the disks.
+    pub is_on: bool,
+    /// Whether the blobs have been counted since this node started.
+    pub is_counted: bool,
+    /// The blobs that have an intact object.
+    pub stored: BlobTotals,
+    /// The durable blobs that have no intact object under their present keys. Empty while the bucket is off.
+    pub waiting: BlobTotals,
+    /// Number of objects that were found missing or damaged, and are not replaced yet.
+    pub damaged: u64,
+    pub error: Option<String>,
+    /// The keep lists of other clusters, and of this cluster's other epochs.
+    pub other_clusters: Vec<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct BucketClient {
+    open: OnceLock<OpenBucket>,
+    /// The client that was opened last, with its URL.
+    current: Mutex<Option<(String, Arc<dyn Bucket>)>>,
+    report: Mutex<Option<BucketReport>>,
+    doubted: Mutex<BTreeSet<Digest>>,
+    has_doubts: Notify,
+}
+
+impl Transfer {
+    /// Sets the source of bucket clients. Call it once, before the node serves.
+    pub fn use_buckets(&self, open: OpenBucket) {
+        let _already_set = self.core.bucket.open.set(open);
+    }
+
+    /// Returns the client for the cluster's bucket.
+    ///
+    /// # Errors
+    /// Fails if the cluster has no bucket, or this node's settings do not suit it.
+    pub fn bucket(&self) -> Result<Arc<dyn Bucket>, BucketError> {
+        self.core.bucket()
+    }
+
+    pub fn bucket_report(&self) -> Option<BucketReport> {
+        self.core.bucket.report.lock().clone()
+    }
+
+    pub fn set_bucket_report(&self, report: Option<BucketReport>) {
+        *self.core.bucket.report.lock() = report;
+    }
+
+    /// Returns the node that uploads the blob, if possible one of `copies`. Nodes that disagree about this cause only an
+    /// orphan.
+    pub fn uploader(&self, view: &View, digest: &Digest, copies: &[NodeId]) -> Option<NodeId> {
+        self.core.bucket_users(view, digest).into_iter().min_by_key(|node| !copies.contains(node))
+    }
+
+    /// Returns whether the bucket has a copy of the blob that is not known to be damaged.
+    pub fn is_in_bucket(&self, digest: &Digest) -> bool {
+        self.core.cluster.view.load().is_in_bucket(digest)
+    }
+
+    /// Asks for a check of the blob's object, if it has one.
+    pub fn doubt_object(&self, digest: &Digest) {
+        self.core.doubt_object(digest);
+    }
+
+    /// Waits for a blob whose object should be checked. Cancel safe.
+    pub async fn next_doubted_object(&self) -> Digest {
+        loop {
+            if let Some(digest) = self.core.bucket.doubted.lock().pop_first() {
+                return digest;
+            }
+            self.core.bucket.has_doubts.notified().await;
+        }
+    }
+
+    /// Uploads a blob under a new name, encrypted for its present keys, and reads it back. The caller must record the
+    /// result. If this fails or is cancelled, it may leave an orphan.
+    ///
+    /// # Errors
+    /// Fails if the blob cannot be read, or the bucket does not return exactly what it was given.
+    pub async fn upload_object(self: &Arc<Self>, digest: &Digest, len: ByteLen) -> Result<BucketObject, TransferError> {
+        let (core, bucket) = (&self.core, self.bucket()?);
+        let (object, recipients) = {
+            let view = core.cluster.view.load();
+            let protection = view.protection(digest).map_err(|error| BucketError::Content(error.to_string()))?;
+            let (cluster, epoch) = (view.meta.cluster.unwrap_or_default(), view.meta.cluster_epoch);
+            let began_at = view.bucket().map_or(view.meta.time, |bucket| bucket.cutoff.max(view.meta.time));
+            let id = ObjectId { cluster, epoch, began_at, nonce: core.host.entropy.u64() };
+            (BucketObject { id, keys: protection.tag(), is_damaged: false }, protection.lasting_recipients())
+        };
+        let mut body = self.open_for_upload(digest, len).await?.into_stream();
+        if object.keys.is_some() {
+            if recipients.is_empty() {
+                return Err(TransferError::Lost(*digest));
+            }
+            body = objects::encrypt(body, &recipients, core.host.entropy.clone())?;
+        }
+        bucket.put(&object.id.name(digest), object_len(len, &object), body).await?;
+        match verify_object(&*bucket, digest, len, &object, None).await? {
+            true => Ok(object),
+            false => Err(BucketError::Unavailable("it does not return an object as it was uploaded".into()).into()),
+        }
+    }
+
+    async fn open_for_upload(self: &Arc<Self>, digest: &Digest, len: ByteLen) -> Result<Blob, TransferError> {
+        if let Some(reader) = self.open_local(digest).await? {
+            return Ok(Blob::Local(reader));
+        }
+        let (digest, priority) = (*digest, Priority::Anonymous);
+        let wanted = BlobRequest { digest, len: Some(len), origin: None, priority, is_for_agent: false };
+        match self.open(&wanted).await {
+            Err(TransferError::NotFound(_) | TransferError::Bucket(BucketError::NotFound(_)))
+                if self.copy_stray(&digest).await?.is_some() =>
+            {
+                self.open(&wanted).await
+            }
+            opened => opened,
+        }
+    }
+}
+
+impl Core {
+    fn bucket(&self) -> Result<Arc<dyn Bucket>, BucketError> {
+        let view = self.cluster.view.load();
+        let (Some(bucket), Some(open)) = (view.bucket(), self.bucket.open.get()) else {
+            return Err(BucketError::Unavailable("this node uses no bucket".into()));
+        };
+        let mut current = self.bucket.current.lock();
+        if let Some((_, client)) = current.as_ref().filter(|(url, _)| *url == bucket.url) {
+            return Ok(client.clone());
+        }
+        let client = open(&bucket.url).map_err(BucketError::Unavailable)?;
+        *current = Some((bucket.url.clone(), client.clone()));
+        Ok(client)
+    }
+
+    /// Returns the nodes that are alive and talk to the bucket, the blob's owners first.
+    fn bucket_users(&self, view: &View, digest: &Digest) -> Vec<NodeId> {
+        let (map, mut seen) = (&view.cluster.map, BTreeSet::new());
+        let owners = |region| map.candidates(region, blob_key(digest), MAX_CANDIDATES).as_slice().to_vec();
+        let nodes = map.regions().flat_map(owners).chain(map.nodes().iter().map(|node| node.id));
+        nodes
+            .filter(|node| seen.insert(*node) && view.talks_to_bucket(*node) && !self.cluster.is_suspect(*node))
+            .collect()
+    }
+
+    /// Returns the blob's length and its object, even a damaged one.
+    pub(crate) fn object_of(&self, digest: &Digest) -> Option<(ByteLen, BucketObject)> {
+        let view = self.cluster.view.load();
+        view.bucket()?;
+        let record = view.tables().blob(digest).ok()??;
+        record.size.zip(record.object().copied())
+    }
+
+    pub(crate) fn doubt_object(&self, digest: &Digest) {
+        if self.object_of(digest).is_some() && self.talks_to_bucket() {
+            let mut doubted = self.bucket.doubted.lock();
+            if doubted.len() < MAX_DOUBTED {
+                doubted.insert(*digest);
+            }
+            self.bucket.has_doubts.notify_one();
+        }
+    }
+
+    /// Reads a blob's plain bytes from its object, starting at `from`. The caller must check the digest.
+    pub(crate) async fn open_object(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
+        if self.talks_to_bucket() {
+            return self.open_object_directly(digest, from).await;
+        }
+        let (len, _) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
+        Ok(Download { len, body: self.forward_read(digest, from).await? })
+    }
+
+    fn talks_to_bucket(&self) -> bool {
+        self.cluster.view.load().talks_to_bucket(self.cluster.node)
+    }
+
+    async fn open_object_directly(&self, digest: &Digest, from: u64) -> Result<Download, TransferError> {
+        let (len, object) = self.object_of(digest).ok_or(TransferError::NotFound(*digest))?;
+        let opened = self.read_object(digest, len, &object, from).await;
+        if let Err(error) = &opened {
+            tracing::warn!(%digest, error = flotilla_base::causes(error), "failed to read a blob from the bucket");
+            if matches!(error, TransferError::Mismatch(_) | TransferError::Bucket(BucketError::NotFound(_))) {
+                self.doubt_object(digest);
+            }
+        }
+        opened
+    }
+}
