@@ -1,6 +1,6 @@
-//! A node's background jobs: replica repair, scrubbing, cross-region replication, eviction, garbage collection,
-//! lifecycle policies, cache warming, scanning, encrypting stored blobs and event delivery. Start reading at
-//! [`Replicas`], the repair job.
+//! A node's background jobs: replica repair, scrubbing, cross-region replication, uploads to the bucket, eviction,
+//! garbage collection, lifecycle policies, cache warming, scanning, encrypting stored blobs and event delivery. Start
+//! reading at [`Replicas`], the repair job.
 //!
 //! Most jobs read a page of records, plan with pure functions and then execute the plan. A job can be interrupted
 //! anywhere, because the next run finds the remaining work.
@@ -16,6 +16,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods, reason = "tests simulate the node's environment"))]
 
 mod bandwidth;
+mod bucket;
 mod collection;
 mod config;
 mod encryption;
@@ -35,6 +36,7 @@ mod tests;
 mod warming;
 
 pub use bandwidth::CrossRegionLimiter;
+pub use bucket::{BucketJob, BucketParts};
 pub use collection::{Collection, CollectionParts};
 pub use config::{CollectionConfig, EventsConfig, RepairConfig, ReplicationConfig};
 pub use encryption::{Conversion, ConversionParts, spawn_key_rotation};

@@ -2,14 +2,19 @@
 
 use flotilla_base::store::StoreError;
 use flotilla_consensus::ProposeError;
+use flotilla_runtime::BucketError;
 use flotilla_transfer::TransferError;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RunError {
     #[error("failed to read the replicated state")]
     State(#[from] StoreError),
-    #[error("the blob store failed")]
+    #[error("failed to read or copy a blob")]
     Transfer(#[from] TransferError),
     #[error("failed to record a change in the replicated state")]
     Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Bucket(#[from] BucketError),
+    #[error("the bucket is not used until every node runs this release, and the cluster is at level 13")]
+    BucketNeedsLevel,
 }

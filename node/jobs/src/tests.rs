@@ -1,6 +1,7 @@
 //! Tests of background jobs, with nodes that share one replicated state and an in-memory network. Tokio's clock is
 //! paused and advances only when all tasks wait.
 
+mod bucket;
 mod collection;
 mod encryption;
 mod eviction;

@@ -21,6 +21,8 @@ pub(crate) struct MissingBlob {
     pub is_complete: bool,
     /// Whether the blob can only be copied from another region, under a bandwidth limit.
     pub is_throttled: bool,
+    /// Whether the bucket has an intact object of the blob.
+    pub has_object: bool,
 }
 
 /// How urgently a missing blob must be copied to this node. The most urgent variant comes first.
@@ -51,11 +53,13 @@ pub(crate) enum RepairAction {
 impl MissingBlob {
     pub(crate) fn action(&self) -> RepairAction {
         match (self.holders.len(), self.is_complete, self.is_durable) {
+            (0, _, true) if self.has_object => RepairAction::Copy(Tier::Durable),
+            (0, _, false) if self.has_object => RepairAction::Nowhere,
             (0, false, _) => RepairAction::HoldersUnreachable,
             (0, true, true) => RepairAction::Lost,
             (0, true, false) => RepairAction::Nowhere,
             _ if self.is_throttled => RepairAction::CopyThrottled,
-            (1, ..) => RepairAction::Copy(Tier::Endangered),
+            (1, ..) if !self.has_object => RepairAction::Copy(Tier::Endangered),
             (.., true) => RepairAction::Copy(Tier::Durable),
             (.., false) => RepairAction::Copy(Tier::Cached),
         }
@@ -83,7 +87,16 @@ mod tests {
         let digest = Digest::from_hash(Algorithm::Sha256, &[n; 32]).unwrap();
         let holders = holders.iter().map(|id| NodeId(*id)).collect();
         let (len, is_shared) = (ByteLen(len), !is_durable);
-        MissingBlob { digest, len, is_durable, is_shared, holders, is_complete: true, is_throttled: false }
+        MissingBlob {
+            digest,
+            len,
+            is_durable,
+            is_shared,
+            holders,
+            is_complete: true,
+            is_throttled: false,
+            has_object: false,
+        }
     }
 
     #[test]

@@ -256,15 +256,16 @@ impl Replicas {
 
     /// Returns whether this node may have blobs to copy. Both of these must hold:
     /// - The hash ring assigns blobs to this node, that is, its weight is above 0.
-    /// - There may be a node to copy from. Either another node has a weight above 0, or blobs are still being moved
-    ///   after a change of the ring.
+    /// - There may be a source to copy from: another node has a weight above 0, blobs are still being moved after a
+    ///   change of the ring, or the cluster has a bucket.
     fn has_work(&self) -> bool {
-        let cluster = &self.view.load().cluster;
+        let view = self.view.load();
+        let cluster = &view.cluster;
         let shares = |is_self: bool| {
             let mut nodes = cluster.map.nodes().iter().filter(|node| node.weight > 0);
             nodes.any(|node| (node.id == self.node) == is_self)
         };
-        shares(true) && (shares(false) || !cluster.map.is_settled())
+        shares(true) && (shares(false) || !cluster.map.is_settled() || view.bucket().is_some())
     }
 
     /// Returns whether the cluster is waiting for this node to report that it has all its blobs for version `epoch` of

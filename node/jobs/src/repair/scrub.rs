@@ -1,5 +1,5 @@
-//! Reads every blob on this node and checks it against its digest, once per period or on an operator's request. The
-//! position is saved, so a scrub resumes after a restart. The `immediate` module repairs any damage found.
+//! Reads every blob on this node, and its share of the bucket's objects, once per period or on an operator's request.
+//! The position is saved, so a scrub resumes after a restart. The `immediate` module repairs damage on the disk.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use crate::Replicas;
+use crate::{Replicas, run_error::RunError};
 
 const SAVE_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_FILE_BYTES: u64 = 4_096;
@@ -25,6 +25,9 @@ const LONGEST_SLEEP: Duration = Duration::from_secs(3_600);
 /// Sets the minimum speed of a scheduled scrub. It always reads at least 1/16 as fast as `scrub_bytes_per_second`
 /// allows.
 const SLOWEST_DIVISOR: u64 = 16;
+const PAGE_SIZE: usize = 256;
+/// Number of objects in a row that may be unreadable before the scrub takes the bucket for down.
+const MAX_OBJECT_FAILURES: u32 = 3;
 
 pub struct Scrub {
     replicas: Arc<Replicas>,
@@ -51,6 +54,8 @@ struct Pass {
     is_requested: bool,
     /// The last blob that was read.
     after: Option<Digest>,
+    /// The last blob whose object in the bucket was read. The objects come after the disk.
+    after_object: Option<Digest>,
     bytes_read: u64,
     /// Number of blobs or folders that could not be opened.
     skipped: u64,
@@ -133,6 +138,10 @@ impl Scrub {
                 }
             }
         }
+        if let Err(error) = self.read_objects(&mut pass, &throttle).await {
+            tracing::warn!(error = causes(&error), "the scrub could not read the objects in the bucket");
+            pass.skipped += 1;
+        }
         blobs.check_files().await;
         if let Err(error) = blobs.check_quarantine().await {
             tracing::warn!(error = causes(&error), "the scrub could not list the quarantine");
@@ -154,6 +163,39 @@ impl Scrub {
         }
     }
 
+    /// Checks this node's share of the objects in the bucket.
+    async fn read_objects(&self, pass: &mut Pass, throttle: &Throttle) -> Result<(), RunError> {
+        let (replicas, mut failures) = (&self.replicas, 0);
+        loop {
+            let view = replicas.view.load();
+            let size = if view.bucket().is_some() { PAGE_SIZE } else { 0 };
+            let page = view.tables().blobs_page(pass.after_object.as_ref(), size)?;
+            for (digest, record) in &page {
+                if record.object().is_some() && replicas.is_uploader(&view, digest, record) {
+                    match replicas.check_object(digest, Some(throttle)).await {
+                        Ok(()) => failures = 0,
+                        Err(error) if failures >= MAX_OBJECT_FAILURES => return Err(error),
+                        Err(_) => (failures, pass.skipped) = (failures + 1, pass.skipped + 1),
+                    }
+                    pass.bytes_read = pass.bytes_read.saturating_add(record.size.unwrap_or_default().0);
+                }
+                pass.after_object = Some(*digest);
+                self.update(pass, |state| state.running = Some(*pass));
+            }
+            if page.len() < PAGE_SIZE {
+                return Ok(());
+            }
+            self.save().await;
+        }
+    }
+
+    /// Returns the bytes on this node's disk, and an even share of those in the bucket.
+    fn bytes_to_read(&self) -> u64 {
+        let (transfer, view) = (&self.replicas.transfer, self.replicas.view.load());
+        let in_bucket = transfer.bucket_report().map_or(0, |report| report.stored.bytes);
+        transfer.blobs().usage().used.0 + in_bucket / view.bucket().map_or(1, |bucket| bucket.nodes.len().max(1)) as u64
+    }
+
     /// Applies `change` to the scrub state. Does nothing if an operator has meanwhile requested a scrub that replaced
     /// `pass`.
     fn update(&self, pass: &Pass, change: impl FnOnce(&mut State)) {
@@ -169,7 +211,7 @@ impl Scrub {
     /// time between two scrubs. Its rate never exceeds the maximum, and never falls below a fixed fraction of it.
     fn rate(&self, pass: &Pass) -> ByteLen {
         let max_rate = self.replicas.config.scrub_bytes_per_second.0.max(1);
-        let needed = self.replicas.transfer.blobs().usage().used.0 / (self.period().as_secs() / 2).max(1);
+        let needed = self.bytes_to_read() / (self.period().as_secs() / 2).max(1);
         ByteLen(if pass.is_requested { max_rate } else { needed.clamp(max_rate.div_ceil(SLOWEST_DIVISOR), max_rate) })
     }
 
@@ -189,7 +231,7 @@ impl Scrub {
 impl Integrity for Scrub {
     fn report(&self) -> IntegrityReport {
         let State { running, last, verified_at } = self.state.lock().clone();
-        let used_bytes = self.replicas.transfer.blobs().usage().used.0;
+        let used_bytes = self.bytes_to_read();
         let progress = |pass: Pass| ScrubProgress {
             is_requested: pass.is_requested,
             bytes_read: pass.bytes_read,

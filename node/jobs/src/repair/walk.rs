@@ -119,14 +119,19 @@ impl Replicas {
         digest: Digest,
         record: &BlobRecord,
     ) -> Option<(MissingBlob, bool)> {
-        let len = record.size.filter(|_| is_needed(record) && !self.view.load().is_erased(&digest))?;
+        let view = self.view.load();
+        let len = record.size.filter(|_| is_needed(record) && !view.is_erased(&digest))?;
         let region = map.region_of(self.node).unwrap_or_default();
-        let required = replica_requirement(map, region, record);
+        let required = replica_requirement(map, view.bucket(), region, record);
         let (is_durable, is_shared) = (required == ReplicaRequirement::Durable, required == ReplicaRequirement::Cached);
         let copies = if is_durable { DURABLE_COPIES } else { COPIES };
         let is_owner = map.owners(region, blob_key(&digest), copies).contains(self.node);
         let (holders, is_complete, is_throttled) = (Vec::new(), true, false);
-        Some((MissingBlob { digest, len, is_durable, is_shared, holders, is_complete, is_throttled }, is_owner))
+        let has_object = record.intact_object().is_some();
+        Some((
+            MissingBlob { digest, len, is_durable, is_shared, holders, is_complete, is_throttled, has_object },
+            is_owner,
+        ))
     }
 
     async fn next_page(&self, walk: &mut Walk) -> Result<Option<Page>, RunError> {
@@ -156,8 +161,8 @@ impl Replicas {
         let next = (records.len() == PAGE_SIZE).then(|| records.last().map(|(digest, _)| *digest)).flatten();
         let mut page = Page { next, ..Page::default() };
         for (digest, record) in records.into_iter().filter(|(_, record)| is_needed(record)) {
-            if matches!(record.placement, Placement::Copies(_)) {
-                let keepers = keepers(map, &digest, &record);
+            if matches!(record.placement, Placement::Copies(_)) || record.object().is_some() && !view.is_bucket_on() {
+                let keepers = keepers(map, view.bucket(), &digest, &record);
                 if keepers.first() == Some(&self.node) {
                     page.to_place.push((digest, keepers));
                 }
@@ -170,7 +175,7 @@ impl Replicas {
     }
 
     /// Marks pushed blobs as *placed*, which tells readers to find them through the hash ring. Until then, readers look
-    /// on the nodes that received the push.
+    /// on the nodes that received the push. A blob that has returned from a bucket that is off is marked too.
     ///
     /// `to_place` lists each blob with the nodes that must keep it. A blob is marked only if all of these nodes have
     /// it.

@@ -9,7 +9,7 @@ use flotilla_base::{ByteLen, NodeId};
 use flotilla_oci::Digest;
 use flotilla_registry::ReplicationFailure;
 use flotilla_state::{ReplicationOutcome, ReplicationReport, WaitingImage};
-use flotilla_transfer::{COPIES, StoreOutcome, SurveyResult, blob_key};
+use flotilla_transfer::{COPIES, StoreOutcome, SurveyResult, blob_key, uses_bucket};
 use tokio::task::JoinSet;
 
 use super::Replication;
@@ -112,6 +112,12 @@ impl Replication {
         surveyed: SurveyResult,
     ) -> Result<(), CopyFailure> {
         let SurveyResult { mut holders, mut is_complete, .. } = surveyed;
+        let view = self.view.load();
+        let is_in_bucket = view.is_in_bucket(&digest);
+        if is_in_bucket && uses_bucket(&view.cluster.map, view.bucket(), region) {
+            return Ok(());
+        }
+        drop(view);
         if matches!(self.transfer.holds(&digest).await, Ok(true)) {
             holders.insert(0, self.node);
         }
@@ -119,6 +125,11 @@ impl Replication {
             && let Some(everybody) = self.transfer.survey_all_nodes(&[digest]).await.pop()
         {
             SurveyResult { holders, is_complete, .. } = everybody;
+        }
+        if holders.is_empty() && is_in_bucket {
+            let copied = self.transfer.replicate(&digest, self.known_len(&digest), &[]).await;
+            copied.map_err(|error| if error.is_disk_full() { CopyFailure::Full } else { CopyFailure::Unreachable })?;
+            holders.push(self.node);
         }
         if holders.is_empty() {
             return Err(if is_complete { CopyFailure::Missing } else { CopyFailure::Unreachable });

@@ -11,7 +11,7 @@ use flotilla_base::{ByteLen, NodeId, Timestamp};
 use flotilla_oci::{Algorithm, Digest, Name};
 use flotilla_peer::{Health, MemoryNetwork, PeerHealth, Peers, Router};
 use flotilla_registry::{NodeState, cache_rule::Origin};
-use flotilla_runtime::{Clock, Entropy, Host, MemoryDisk, Publisher, Tasks};
+use flotilla_runtime::{Clock, Entropy, Host, MemoryBucket, MemoryDisk, Publisher, Tasks};
 use flotilla_state::{Join, LinkBlob, Op, Placement, View};
 use flotilla_storage::{BlobConfig, BlobStore, Evictable, Keyring, Watermarks};
 use flotilla_transfer::{COPIES, DURABLE_COPIES, EvictionPolicy, NoRecords, Origins, Transfer, blob_key};
@@ -23,8 +23,8 @@ use super::{
     world::{GroupMember, World, member, record},
 };
 use crate::{
-    Collection, CollectionConfig, CollectionParts, CrossRegionLimiter, RepairConfig, RepairProgress, Replicas,
-    ReplicasParts, Replication, ReplicationConfig, ReplicationParts,
+    BucketJob, BucketParts, Collection, CollectionConfig, CollectionParts, CrossRegionLimiter, RepairConfig,
+    RepairProgress, Replicas, ReplicasParts, Replication, ReplicationConfig, ReplicationParts,
 };
 
 /// The name of the second region. The first one is `r`.
@@ -39,6 +39,9 @@ pub(super) struct Fleet {
     replication: ReplicationConfig,
     capacities: BTreeMap<NodeId, ByteLen>,
     seeds: u64,
+    pub(super) bucket: MemoryBucket,
+    /// The `bucket.url` of nodes that start from now on.
+    pub(super) bucket_url: Option<String>,
 }
 
 pub(super) struct Node {
@@ -59,9 +62,14 @@ impl Fleet {
     }
 
     pub(super) async fn in_world(world: Arc<World>, config: RepairConfig) -> Self {
+        Self::with_bucket_url(world, config, None).await
+    }
+
+    pub(super) async fn with_bucket_url(world: Arc<World>, config: RepairConfig, url: Option<&str>) -> Self {
+        let (bucket, bucket_url) = (MemoryBucket::default(), url.map(str::to_owned));
         let (nodes, capacities) = (BTreeMap::new(), BTreeMap::new());
         let (hub, replication) = (MemoryNetwork::default(), ReplicationConfig::default());
-        let mut fleet = Self { world, nodes, hub, config, replication, capacities, seeds: 0 };
+        let mut fleet = Self { world, nodes, hub, config, replication, capacities, seeds: 0, bucket, bucket_url };
         fleet.start(N1, fleet.machine()).await;
         fleet
     }
@@ -99,6 +107,8 @@ impl Fleet {
             records: Arc::new(NoRecords),
         };
         let transfer = Transfer::new(parts, &mut registry);
+        let bucket = self.bucket.clone();
+        transfer.use_buckets(Arc::new(move |_| Ok(Arc::new(bucket.clone()))));
         transfer.confirm_handovers(refetch.handovers());
         peers.serve(Arc::new(transfer.mount(Router::new(views.clone()))));
         let limiter = Arc::new(CrossRegionLimiter::new(id, views.clone(), &self.replication));
@@ -112,6 +122,9 @@ impl Fleet {
             config: self.config.clone(),
         };
         let job = Replicas::start(parts, &mut registry);
+        let (group, url) = (Arc::new(GroupMember { node: id, world: self.world.clone() }), self.bucket_url.clone());
+        let parts = BucketParts { replicas: job.clone(), group, url, collection: CollectionConfig::default() };
+        BucketJob::start(parts, &mut registry);
         let parts = ReplicationParts {
             node: id,
             host: host.clone(),

@@ -1,0 +1,338 @@
+//! Keeps every durable blob in the bucket, and nothing else. See `docs/design/bucket.md`. The job has three parts:
+//! - This module makes the state follow the node's configuration, probes the bucket, and counts the blobs.
+//! - `uploads` uploads and checks this node's share of the blobs.
+//! - `sweep` runs on one node, and deletes the objects that nothing needs.
+
+mod metrics;
+mod sweep;
+mod uploads;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use flotilla_base::causes;
+use flotilla_oci::Digest;
+use flotilla_registry::document::{BucketUse, DocumentId};
+use flotilla_runtime::{Published, TtlCache};
+use flotilla_state::{BlobRecord, Op, View};
+use flotilla_transfer::{BucketReport, keep_lists};
+use futures_util::TryStreamExt;
+use parking_lot::Mutex;
+use prometheus_client::registry::Registry;
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, timeout},
+};
+
+use self::metrics::BucketMetrics;
+use crate::{CollectionConfig, RaftGroup, Replicas, run_error::RunError};
+
+const PAGE_SIZE: usize = 1_000;
+/// The time between two probes of a bucket that works.
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
+/// The time between two probes of a bucket that has failed.
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause between two counts. It is also at least [`PAUSE_FACTOR`] times as long as the last count took.
+const COUNT_PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_FACTOR: u32 = 30;
+/// The time between two repair runs while the blobs return to the disks.
+const RETURN_INTERVAL: Duration = Duration::from_secs(5);
+/// Maximum number of blobs in the queue of uploads. The next count finds the others.
+const MAX_QUEUED: usize = 16_384;
+
+pub struct BucketParts {
+    pub replicas: Arc<Replicas>,
+    pub group: Arc<dyn RaftGroup>,
+    /// This node's `bucket.url`.
+    pub url: Option<String>,
+    pub collection: CollectionConfig,
+}
+
+pub struct BucketJob {
+    replicas: Arc<Replicas>,
+    group: Arc<dyn RaftGroup>,
+    url: Option<String>,
+    sweep_interval: Duration,
+    state: Mutex<State>,
+    has_queued: Notify,
+    /// For each blob whose upload has failed, the time of its next attempt and the number of failures.
+    retries: TtlCache<Digest, (Instant, u32)>,
+    metrics: BucketMetrics,
+}
+
+#[derive(Default)]
+struct State {
+    report: BucketReport,
+    errors: BTreeMap<Activity, String>,
+    queue: BTreeSet<Digest>,
+    /// The URL and the name of this cluster's keep list, once it is known to exist. Without it, another cluster would
+    /// take new objects for orphans.
+    keep_list: Option<(String, String)>,
+}
+
+/// The activities whose last error is reported, the most telling first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Setup,
+    Probe,
+    Upload,
+    Sweep,
+}
+
+impl BucketJob {
+    /// Starts the job, which is idle while the cluster has no bucket.
+    pub fn start(parts: BucketParts, registry: &mut Registry) -> Arc<Self> {
+        let BucketParts { replicas, group, url, collection } = parts;
+        let job = Arc::new(Self {
+            replicas,
+            group,
+            url,
+            sweep_interval: Duration::from_secs(collection.grace_seconds.max(collection.every_seconds).max(1)),
+            state: Mutex::default(),
+            has_queued: Notify::new(),
+            retries: TtlCache::new(MAX_QUEUED),
+            metrics: BucketMetrics::register(registry),
+        });
+        job.update(|_| {});
+        let (running, tasks) = (job.clone(), &job.replicas.host.tasks);
+        let drain = tasks.drain();
+        tasks.spawn("bucket", async move {
+            let mut views = running.replicas.view.clone();
+            let work = async {
+                views.wait_until(|view| running.url.is_some() || view.bucket().is_some()).await?;
+                tokio::select! {
+                    biased;
+                    ended = Box::pin(running.follow_configuration()) => ended,
+                    ended = Box::pin(running.run_probes()) => ended,
+                    ended = Box::pin(running.run_counts()) => ended,
+                    ended = Box::pin(running.run_uploads()) => ended,
+                    () = Box::pin(running.run_sweeps()) => None,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = drain.begun() => {}
+                _ = work => {}
+            }
+        });
+        job
+    }
+
+    /// Changes the job's state, and publishes the resulting report.
+    fn update(&self, change: impl FnOnce(&mut State)) {
+        let (view, mut state) = (self.replicas.view.load(), self.state.lock());
+        change(&mut state);
+        let url = view.bucket().map(|bucket| &bucket.url).or(self.url.as_ref());
+        let report = url.map(|url| BucketReport {
+            url: url.clone(),
+            is_on: view.is_bucket_on() || view.bucket().is_none(),
+            error: state.errors.values().next().cloned(),
+            ..state.report.clone()
+        });
+        self.metrics.show(&report.clone().unwrap_or_default());
+        self.replicas.transfer.set_bucket_report(report);
+    }
+
+    fn record<T>(&self, activity: Activity, outcome: &Result<T, RunError>) {
+        self.update(|state| match outcome {
+            Ok(_) => drop(state.errors.remove(&activity)),
+            Err(error) => {
+                if state.errors.insert(activity, causes(error)).is_none() {
+                    tracing::warn!(error = causes(error), "failed to use the bucket");
+                }
+            }
+        });
+    }
+
+    /// Keeps this node listed in the bucket's document for exactly as long as its configuration names that bucket.
+    /// Another URL therefore turns the old bucket off, and then the new one on.
+    async fn follow_configuration(&self) -> Option<()> {
+        let (mut views, node) = (self.replicas.view.clone(), self.replicas.node);
+        loop {
+            let view = views.load();
+            let first = |url| BucketUse { url, nodes: BTreeSet::new(), cutoff: view.meta.time };
+            let wanted = view.bucket().cloned().or_else(|| self.url.clone().map(first)).map(|mut bucket| {
+                bucket.nodes.retain(|id| *id != node && view.cluster.present().any(|other| other.id() == *id));
+                bucket.nodes.extend((self.url.as_ref() == Some(&bucket.url)).then_some(node));
+                bucket
+            });
+            let is_present = view.cluster.present().any(|other| other.id() == node);
+            let outcome = match wanted.filter(|wanted| is_present && Some(wanted) != view.bucket()) {
+                Some(_) if !view.meta.knows_buckets() => Err(RunError::BucketNeedsLevel),
+                Some(wanted) => self.put_document(&view, wanted).await,
+                None => Ok(()),
+            };
+            // Other nodes change the document at the same moment, and a majority may be missing. Status says so.
+            if !matches!(outcome, Err(RunError::Propose(_))) {
+                self.record(Activity::Setup, &outcome);
+            }
+            let has_changed = |now: &View| !has_same_bucket(now, &view) || now.meta.level != view.meta.level;
+            match outcome {
+                Ok(()) => drop(views.wait_until(has_changed).await?),
+                Err(_) => wait_at_most(RETRY_INTERVAL, &mut views, has_changed).await?,
+            }
+        }
+    }
+
+    async fn put_document(&self, view: &View, bucket: BucketUse) -> Result<(), RunError> {
+        let (expect_revision, document) = (revision(view), Box::new(bucket.into()));
+        Ok(self.group.propose(Op::PutDocument { expect_revision, document }).await?)
+    }
+
+    async fn run_probes(&self) -> Option<()> {
+        let mut views = self.replicas.view.clone();
+        loop {
+            let view = views.load();
+            let is_user = |view: &View| view.talks_to_bucket(self.replicas.node);
+            let outcome = if is_user(&view) { self.probe(&view).await } else { Ok(()) };
+            self.record(Activity::Probe, &outcome);
+            let pause = if outcome.is_ok() { PROBE_INTERVAL.min(self.sweep_interval) } else { RETRY_INTERVAL };
+            let has_changed = |now: &View| keep_list(now) != keep_list(&view) || is_user(now) != is_user(&view);
+            wait_at_most(pause, &mut views, has_changed).await?;
+        }
+    }
+
+    /// Lists the keep lists, and writes this cluster's if it is missing.
+    async fn probe(&self, view: &View) -> Result<(), RunError> {
+        let Some((url, own)) = keep_list(view) else { return Ok(()) };
+        let mut lists = self.keep_lists().await?;
+        if !lists.contains(&own) {
+            self.write_keep_list(view).await?;
+        }
+        lists.retain(|name| name.starts_with(keep_lists::CLUSTER_PREFIX) && *name != own);
+        self.update(|state| (state.report.other_clusters, state.keep_list) = (lists, Some((url, own))));
+        self.has_queued.notify_one();
+        Ok(())
+    }
+
+    async fn keep_lists(&self) -> Result<Vec<String>, RunError> {
+        let listed = self.replicas.transfer.bucket()?.list(keep_lists::FOLDER);
+        let mut names: Vec<String> = listed.map_ok(|list| list.name).try_collect().await?;
+        // Some consoles show a folder as an empty object.
+        names.retain(|name| name.trim_end_matches('/') != keep_lists::FOLDER);
+        names.sort_unstable();
+        Ok(names)
+    }
+
+    /// Lists the objects that this cluster has inherited from another cluster or epoch. They only become fewer, so an
+    /// outdated list is safe.
+    async fn write_keep_list(&self, view: &View) -> Result<(), RunError> {
+        let (Some((_, name)), mut inherited) = (keep_list(view), Vec::new()) else { return Ok(()) };
+        each_blob(view, |_, record| {
+            let id = record.object().map(|object| object.id);
+            inherited.extend(id.filter(|id| keep_lists::of_cluster(id.cluster, id.epoch) != name).map(|id| id.nonce));
+        })
+        .await?;
+        Ok(keep_lists::write(&*self.replicas.transfer.bucket()?, &name, inherited).await?)
+    }
+
+    async fn run_counts(&self) -> Option<()> {
+        let (mut views, mut askers) = (self.replicas.view.clone(), None);
+        loop {
+            let (view, began) = (views.load(), Instant::now());
+            // The regions that must keep the blobs on their disks may have changed.
+            let now_asking = view.bucket().map(|bucket| (bucket.nodes.clone(), view.is_bucket_on()));
+            let is_returning = view.bucket().is_some() && !view.is_bucket_on();
+            if std::mem::replace(&mut askers, now_asking) != askers || is_returning {
+                self.replicas.transfer.blobs().reconsider_unevictable();
+                self.replicas.run_now();
+            }
+            let has_work = self.count(&view).await.unwrap_or_else(|error| {
+                tracing::debug!(error = causes(&error), "failed to count the blobs in the bucket");
+                true
+            });
+            let pause = if is_returning { RETURN_INTERVAL } else { COUNT_PAUSE };
+            sleep(pause.max(began.elapsed().min(PROBE_INTERVAL) * PAUSE_FACTOR)).await;
+            if !has_work {
+                let has_changed = |now: &View| {
+                    !has_same_bucket(now, &view)
+                        || now.bucket().is_some() && now.recent_blobs.has_any_after(view.applied)
+                };
+                let longest = PROBE_INTERVAL.min(self.sweep_interval);
+                wait_at_most(longest, &mut views, has_changed).await?;
+            }
+        }
+    }
+
+    /// Counts the blobs, and queues those that this node must handle. Returns whether any node has work left.
+    async fn count(&self, view: &View) -> Result<bool, RunError> {
+        if view.bucket().is_none() {
+            self.update(|state| {
+                (state.report, state.keep_list) = Default::default();
+                state.errors.retain(|activity, _| *activity == Activity::Setup);
+            });
+            return Ok(false);
+        }
+        let (mut counted, mut due, is_on) = (BucketReport::default(), Vec::new(), view.is_bucket_on());
+        let mut has_work = !is_on;
+        each_blob(view, |digest, record| {
+            let len = record.size.unwrap_or_default().0;
+            match record.object() {
+                Some(object) if object.is_damaged => counted.damaged += 1,
+                Some(_) => counted.stored.add(len),
+                None => {}
+            }
+            if is_on && uploads::lacks_object(view, digest, record) {
+                counted.waiting.add(len);
+            }
+            if uploads::has_work(view, digest, record) {
+                has_work = true;
+                let is_paused = self.retries.get(digest).is_some_and(|(at, _)| at > Instant::now());
+                if due.len() < MAX_QUEUED && !is_paused && self.replicas.is_uploader(view, digest, record) {
+                    due.push(*digest);
+                }
+            }
+        })
+        .await?;
+        let BucketReport { stored, waiting, damaged, .. } = counted;
+        self.update(|state| {
+            state.report = BucketReport { stored, waiting, damaged, is_counted: true, ..state.report.clone() };
+            if due.is_empty() && waiting.blobs == 0 {
+                state.errors.remove(&Activity::Upload);
+            }
+        });
+        self.enqueue(due);
+        if !is_on && stored.blobs + damaged == 0 && self.group.is_leader() {
+            // No object was recorded during the count, or else the document's revision has changed.
+            let id = DocumentId::of::<BucketUse>("");
+            self.group.propose(Op::DeleteDocument { id, expect_revision: revision(view) }).await?;
+            tracing::info!("all blobs are back on the disks, and the cluster no longer uses the bucket");
+        }
+        Ok(has_work)
+    }
+}
+
+/// Waits for a view that `is_wanted`, or until `limit` has passed. Returns `None` if no view will ever follow.
+async fn wait_at_most(limit: Duration, views: &mut Published<View>, is_wanted: impl Fn(&View) -> bool) -> Option<()> {
+    timeout(limit, views.wait_until(is_wanted)).await.map_or(Some(()), |view| view.map(drop))
+}
+
+fn has_same_bucket(one: &View, other: &View) -> bool {
+    revision(one) == revision(other) && Arc::ptr_eq(&one.cluster, &other.cluster)
+}
+
+/// Returns the revision of the bucket's document, or 0 if there is none.
+fn revision(view: &View) -> u64 {
+    view.documents.record(&DocumentId::of::<BucketUse>("")).map_or(0, |record| record.revision)
+}
+
+/// Returns the bucket's URL, and the name of this cluster's keep list.
+fn keep_list(view: &View) -> Option<(String, String)> {
+    Some((view.bucket()?.url.clone(), keep_lists::of_cluster(view.meta.cluster?, view.meta.cluster_epoch)))
+}
+
+async fn each_blob(view: &View, mut visit: impl FnMut(&Digest, &BlobRecord)) -> Result<(), RunError> {
+    let mut after = None;
+    loop {
+        let page = view.tables().blobs_page(after.as_ref(), PAGE_SIZE)?;
+        page.iter().for_each(|(digest, record)| visit(digest, record));
+        after = page.last().map(|(digest, _)| *digest).filter(|_| page.len() == PAGE_SIZE);
+        if after.is_none() {
+            return Ok(());
+        }
+        tokio::task::yield_now().await;
+    }
+}
