@@ -43,10 +43,8 @@ impl Propose for ConsensusHandle {
 }
 
 impl RaftGroup for ConsensusHandle {
-    /// Treats every node with a quorum as the leader. This is safe because the leader's replication work has the same
-    /// result on any node.
     fn is_leader(&self) -> bool {
-        self.raft.reaches_quorum(self.replica.node)
+        self.raft.is_leader(self.replica.node)
     }
 
     fn is_clock_wrong(&self) -> bool {

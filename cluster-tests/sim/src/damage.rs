@@ -65,9 +65,14 @@ impl World {
         if self.rng.chance(0.4) {
             copies = vec![*self.rng.pick(&copies)];
         }
+        self.damage_copies(digest, expected.len(), copies);
+    }
+
+    /// Damages the blob's file, of `len` bytes, on each node in `copies`.
+    pub fn damage_copies(&mut self, digest: Digest, len: usize, copies: Vec<NodeId>) {
         self.damaged.insert(digest);
         for node in copies {
-            let (disk, path, at) = (&self.nodes[&node].disk, blob_path(&digest), self.rng.below(expected.len()));
+            let (disk, path, at) = (&self.nodes[&node].disk, blob_path(&digest), self.rng.below(len));
             let (what, done) = match self.rng.below(4) {
                 0 => ("is deleted", disk.remove(&path)),
                 1 => ("is truncated", disk.open(&path).and_then(|file| file.set_len(at as u64))),

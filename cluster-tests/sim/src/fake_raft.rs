@@ -9,10 +9,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use flotilla_base::{BootId, LogIndex, NodeId, OpId, Timestamp, store::Store};
+use flotilla_base::{
+    BootId, LogIndex, NodeId, OpId, Timestamp,
+    store::{Store, StoreError},
+};
 use flotilla_registry::access::PrincipalArn;
 use flotilla_runtime::{Published, Publisher, TaskGate};
-use flotilla_state::{ApplyError, Cluster, Command, CommandBatch, Op, Overlay, Reply, StateHash, View, apply};
+use flotilla_state::{ApplyError, Cluster, Command, CommandBatch, Op, Overlay, Reply, StateHash, Tables, View, apply};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::{
     sync::watch,
@@ -54,6 +57,8 @@ struct Log {
     halted: BTreeSet<NodeId>,
     /// Whether there is no leader, regardless of connectivity.
     is_leaderless: bool,
+    /// The nodes that believe they lead, the latest last. `None` until the first election.
+    leaders: Option<Vec<NodeId>>,
     flaw: Option<Flaw>,
     seqs: BTreeMap<(NodeId, u128), u64>,
     /// The state hash at each index, as computed by the first node that applied it.
@@ -120,6 +125,7 @@ impl FakeRaft {
     pub fn set_voter(&self, node: NodeId, gate: TaskGate) {
         let mut log = self.log();
         log.halted.remove(&node);
+        log.leaders.iter_mut().for_each(|leaders| leaders.retain(|leader| *leader != node));
         log.voters.insert(node, gate);
     }
 
@@ -135,6 +141,54 @@ impl FakeRaft {
     /// Disables or enables leadership. While `is_leaderless`, no node has a quorum.
     pub fn set_leaderless(&self, is_leaderless: bool) {
         self.log().is_leaderless = is_leaderless;
+    }
+
+    /// Returns whether `node` believes that it leads. In a world without elections, that is every node with a quorum,
+    /// because the leader's replication work has the same result on any node.
+    pub fn is_leader(&self, node: NodeId) -> bool {
+        let is_elected = self.log().leaders.as_ref().map(|leaders| leaders.contains(&node));
+        is_elected.unwrap_or_else(|| self.reaches_quorum(node))
+    }
+
+    /// Makes `node` the leader. The former leader does not notice that before [`FakeRaft::keep_a_leader`].
+    pub fn elect(&self, node: NodeId) {
+        self.log().leaders.get_or_insert_default().push(node);
+    }
+
+    /// Returns the leader, after an election if the last one has no quorum. A former leader steps down only once it
+    /// runs and reaches the quorum again.
+    pub fn keep_a_leader(&self) -> Option<NodeId> {
+        let running: Vec<NodeId> =
+            self.log().voters.iter().filter(|(_, gate)| gate.is_open()).map(|(node, _)| *node).collect();
+        let able: Vec<NodeId> =
+            running.into_iter().filter(|node| !self.is_halted(*node) && self.reaches_quorum(*node)).collect();
+        let mut log = self.log();
+        let leaders = log.leaders.get_or_insert_default();
+        let last = leaders.last().copied().filter(|last| able.contains(last));
+        let leader = last.or_else(|| (!able.is_empty()).then(|| *self.0.rng.pick(&able)))?;
+        leaders.retain(|former| !able.contains(former));
+        leaders.push(leader);
+        Some(leader)
+    }
+
+    /// Returns a log without voters, which has the entries that `replica` has applied, and then `op`.
+    pub fn fork(&self, network: Network, replica: &Replica, op: Op) -> Self {
+        let log = self.log();
+        let fork = Self::new(network, self.0.rng.clone(), log.at);
+        let applied = usize::try_from(replica.view.load().applied.0).unwrap_or(usize::MAX);
+        for entry in log.entries.iter().take(applied).map(|entry| NodeVersion::New.decode_entry(entry)) {
+            fork.0.tag_checker.check_entry(&entry);
+            fork.log().entries.push(entry);
+        }
+        fork.log().seqs = log.seqs.clone();
+        fork.set_flaw(log.flaw);
+        fork.commit(FORMAT, replica, op);
+        fork
+    }
+
+    /// Reads the state after the last committed entry, which no node may have applied yet.
+    pub fn read_committed<T>(&self, read: impl FnOnce(Tables<'_>) -> Result<T, StoreError>) -> T {
+        self.0.tag_checker.read(read).expect("a store in memory")
     }
 
     pub fn set_flaw(&self, flaw: Option<Flaw>) {

@@ -20,10 +20,22 @@ pub enum Flaw {
     OwesNothing,
     /// A node skips a log entry that its version does not understand. Violates invariant 18.
     SkipsUnknown,
+    /// Every node reads the bucket for itself. Violates invariant 1.
+    ReadsAlone,
+    /// A node evicts a durable blob that is not in the bucket yet. Violates invariant 7.
+    EvictsEarly,
+    /// An object is recorded although its stored bytes were never read. Violates invariant 7.
+    SkipsReadBack,
+    /// A DELETE removes whatever object the blob has when it lands, as if names were used twice. Violates invariant 8.
+    DeletesByDigest,
+    /// A sweep sees no keep list. Violates invariant 8.
+    IgnoresKeepLists,
+    /// No object is ever deleted. Violates invariant 17.
+    KeepsOrphans,
 }
 
 impl Flaw {
-    pub const ALL: [(&str, Self); 9] = [
+    pub const ALL: [(&str, Self); 15] = [
         ("trusts-file-names", Self::TrustsFileNames),
         ("answers-early", Self::AnswersEarly),
         ("asks-before-serving", Self::AsksBeforeServing),
@@ -33,6 +45,12 @@ impl Flaw {
         ("forgets-incarnation", Self::ForgetsIncarnation),
         ("owes-nothing", Self::OwesNothing),
         ("skips-unknown", Self::SkipsUnknown),
+        ("reads-alone", Self::ReadsAlone),
+        ("evicts-early", Self::EvictsEarly),
+        ("skips-read-back", Self::SkipsReadBack),
+        ("deletes-by-digest", Self::DeletesByDigest),
+        ("ignores-keep-lists", Self::IgnoresKeepLists),
+        ("keeps-orphans", Self::KeepsOrphans),
     ];
 
     pub fn named(name: &str) -> Option<Self> {

@@ -1,6 +1,8 @@
 //! The invariant checks, one per file. Modules `iNN` check the numbered invariants of `docs/invariants.md`. Modules
 //! `fN` check properties F1 to F6 of the fill protocol (`docs/protocols.md#fills`), which each of them states.
+//! `bucket_progress` is invariant 17 for a world with a bucket.
 
+mod bucket_progress;
 mod f1_one_fetcher;
 mod f2_upstream_bytes;
 mod f3_progress;
@@ -13,6 +15,8 @@ mod i04_serve_what_we_hold;
 mod i05_i14_tags;
 mod i06_no_leak;
 mod i07_complete_images;
+mod i07_eviction;
+mod i08_needed_objects;
 mod i08_reference_counts;
 mod i09_same_state;
 mod i13_unknown_is_not_absent;
@@ -23,7 +27,8 @@ mod i18_never_skip;
 use flotilla_base::NodeId;
 use flotilla_oci::Digest;
 
-use crate::world::World;
+pub use self::bucket_progress::{in_the_bucket, no_orphans, on_the_disks, pulls_succeed};
+use crate::{bucket::Backups, world::World};
 
 /// Checks the invariants that must hold after every step.
 ///
@@ -42,6 +47,17 @@ pub async fn after_a_step(world: &World) -> Result<(), String> {
     i16_no_resurrection::check(world)?;
     i18_never_skip::check(world)?;
     i09_same_state::check(world)
+}
+
+/// Checks the invariants that must hold at every moment in a world with a bucket.
+///
+/// # Errors
+/// Describes the first violated invariant.
+pub async fn with_bucket(world: &World, backups: &Backups) -> Result<(), String> {
+    i08_needed_objects::check(world, backups)?;
+    i07_eviction::check(world)?;
+    i03_no_lost_acknowledgement::on_disks_or_in_the_bucket(world)?;
+    after_a_step(world).await
 }
 
 /// Checks the invariants that must hold once all faults and pulls have ended.

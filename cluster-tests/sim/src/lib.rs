@@ -6,16 +6,17 @@
 //! world; `invariants` has the checks.
 //!
 //! Some worlds have two distant regions (`regions`) and images that are replicated to both (`images`). Some lose a
-//! region (`region_loss`), and in some the disks damage blobs (`damage`). `crowd` simulates rollouts to
-//! many nodes instead of a world.
+//! region (`region_loss`), in some the disks damage blobs (`damage`), and some have a `bucket`. `crowd` simulates
+//! rollouts to many nodes instead of a world.
 //!
-//! Three things are faked. Consensus is a single shared log that each node applies at its own pace (`fake_raft`). The
-//! upstream is scripted (`upstream`). A process is killed or frozen by stopping its tasks
-//! (`flotilla_runtime::TaskGate`).
+//! Four things are faked. Consensus is a single shared log that each node applies at its own pace (`fake_raft`). The
+//! upstream (`upstream`) and the bucket (`bucket::server`) are scripted. A process is killed or frozen by stopping its
+//! tasks (`flotilla_runtime::TaskGate`).
 //!
 //! All clocks and random numbers here must derive from the seed, and every failure must report its seed.
 
 pub mod bandwidth;
+pub mod bucket;
 pub mod client;
 pub mod consensus_handle;
 pub mod crowd;

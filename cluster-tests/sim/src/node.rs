@@ -16,12 +16,13 @@ use flotilla_oci::Digest;
 use flotilla_peer::{FailureDetector, HealthSample, PeerMetrics, Peers, Router};
 use flotilla_runtime::{Blocking, Clock, Host, MemoryDisk, Publisher, TaskGate, Tasks};
 use flotilla_state::View;
-use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Watermarks};
+use flotilla_storage::{AlwaysEvictable, BlobConfig, BlobLookup, BlobStore, Evictable, Watermarks};
 use flotilla_transfer::{NoRecords, SimulatedParts, Transfer};
 use prometheus_client::registry::Registry;
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
+    bucket::{Setup, jobs::BucketNode},
     consensus_handle::ConsensusHandle,
     fake_raft::{FakeRaft, NodeVersion, Replica},
     network::Network,
@@ -50,9 +51,15 @@ pub struct Environment {
     pub clock: Arc<AtomicU64>,
     /// Whether nodes scrub their disks. Scrubbing slows the run, so it is enabled only with disk faults.
     pub scrubs: bool,
+    pub bucket: Option<Setup>,
 }
 
 impl Environment {
+    /// Returns a clone whose clock shows the same time, but advances separately.
+    pub fn with_own_clock(&self) -> Self {
+        Self { clock: Arc::new(AtomicU64::new(self.clock.load(Ordering::Relaxed))), ..self.clone() }
+    }
+
     /// Advances state time and the wall clock by `time`, without sleeping.
     pub fn advance_time(&self, time: Duration) {
         self.raft.advance_time(time);
@@ -124,7 +131,12 @@ impl Node {
         };
         let mut registry = Registry::default();
         let (publisher, view) = Publisher::new(View::load(Arc::new(self.store.clone())).expect("a store in memory"));
-        let blobs = BlobStore::open(host.clone(), blob_config(), Arc::new(AlwaysEvictable), &mut registry);
+        let with_bucket = BucketNode::new(env, self.id, &view);
+        let (config, policy): (_, Arc<dyn Evictable>) = match &with_bucket {
+            Some(node) => (node.blob_config.clone(), node.policy.clone()),
+            None => (blob_config(), Arc::new(AlwaysEvictable)),
+        };
+        let blobs = BlobStore::open(host.clone(), config, policy, &mut registry);
         let blobs = blobs.await.expect("a disk in memory");
         let peers = Peers::new(env.network.port(self.id, tasks.clone()), view.clone());
         let sampled_view = view.clone();
@@ -163,7 +175,7 @@ impl Node {
         }
         let parts = flotilla_jobs::ReplicasParts {
             node: self.id,
-            host,
+            host: host.clone(),
             view,
             transfer: transfer.clone(),
             proposer: Arc::new(consensus.clone()),
@@ -183,8 +195,11 @@ impl Node {
         env.raft.set_voter(self.id, gate.clone());
         let registry = Arc::new(registry);
         let collections = Arc::default();
-        self.process =
-            Some(Process { gate, tasks, replica, consensus, job, transfer, blobs, registry, lag, collections });
+        let process = Process { gate, tasks, replica, consensus, job, transfer, blobs, registry, lag, collections };
+        if let Some(node) = with_bucket {
+            node.start(&host, &process);
+        }
+        self.process = Some(process);
         self.disturbed_at = Instant::now();
     }
 

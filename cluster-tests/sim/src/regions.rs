@@ -6,7 +6,11 @@ use flotilla_base::NodeId;
 use flotilla_registry::{NodeRecord, NodeState};
 use flotilla_state::MAX_LEVEL;
 
-use crate::{node::START, world::World};
+use crate::{
+    bucket::{BUCKET, Plot},
+    node::START,
+    world::World,
+};
 
 /// The first seed whose world has two regions.
 pub const TWO_REGIONS: u64 = 10_000;
@@ -28,6 +32,9 @@ impl Layout {
     pub fn for_seed(seed: u64) -> Self {
         if seed < TWO_REGIONS {
             return Self { regions: &["local"], nodes: 3 + seed % 3 };
+        }
+        if seed >= BUCKET {
+            return Plot::for_seed(seed).layout;
         }
         if seed >= LOST_REGION {
             return match seed % 2 {

@@ -2,6 +2,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use crate::{
     Faults, World,
+    bucket::BUCKET,
     lease_warnings::LeaseWarningSubscriber,
     regions::{LOST_REGION, Layout},
     trace::Trace,
@@ -32,7 +33,8 @@ pub fn seed(seed: u64) -> Result<Outcome, Failure> {
     with(seed, Faults::for_seed(seed), |_| {})
 }
 
-/// Like [`seed`], but with the given faults. `change` can modify the world before the scenario starts.
+/// Like [`seed`], but with the given faults. `change` can modify the world before the scenario starts. A world with
+/// a bucket has the faults of its plot instead.
 ///
 /// # Errors
 /// Fails if an invariant is violated or the run panics.
@@ -52,7 +54,11 @@ fn run_on_this_thread(seed: u64, faults: Faults, change: impl FnOnce(&mut World)
             let mut world = World::new(seed, Layout::for_seed(seed)).await;
             kept = Some(world.trace.clone());
             change(&mut world);
-            if seed >= LOST_REGION { world.run_region_loss().await } else { world.run_scenario(faults).await }
+            match seed {
+                BUCKET.. => world.run_with_bucket().await,
+                LOST_REGION.. => world.run_region_loss().await,
+                _ => world.run_scenario(faults).await,
+            }
         })
     }));
     let trace = kept.as_ref();

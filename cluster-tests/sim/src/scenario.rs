@@ -210,7 +210,7 @@ impl World {
         }
     }
 
-    fn any_node(&self) -> NodeId {
+    pub(crate) fn any_node(&self) -> NodeId {
         let nodes: Vec<NodeId> = self.nodes.values().filter(|node| !node.is_removed).map(|node| node.id).collect();
         *self.rng.pick(&nodes)
     }
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    fn inject_network_fault(&mut self) {
+    pub(crate) fn inject_network_fault(&mut self) {
         if self.env.layout.is_multi_region() && self.rng.chance(0.5) {
             return self.inject_inter_region_fault();
         }
@@ -265,7 +265,7 @@ impl World {
         self.has_network_fault = true;
     }
 
-    async fn inject_process_fault(&mut self) {
+    pub(crate) async fn inject_process_fault(&mut self) {
         let id = self.any_node();
         let (kind, lag) = (self.rng.below(6), self.rng.millis(0, 3_000));
         if kind == 5 {
@@ -351,7 +351,7 @@ impl World {
         }
     }
 
-    async fn change_ring(&mut self) {
+    pub(crate) async fn change_ring(&mut self) {
         if self.ring_moved_at.elapsed() < RING_CHANGE_INTERVAL {
             return;
         }

@@ -43,6 +43,11 @@ impl TagChecker {
         self.state().violation.clone()
     }
 
+    /// Reads the state after the last committed entry.
+    pub fn read<T>(&self, read: impl FnOnce(Tables<'_>) -> T) -> T {
+        read(Tables::of(&self.state().store))
+    }
+
     /// Returns how often the tag has moved.
     pub fn moves(&self) -> usize {
         self.state().moves

@@ -21,14 +21,19 @@ impl Trace {
         self.0.lock().push(line);
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.lock().len()
+    }
+
     pub fn lines(&self) -> Vec<String> {
         self.0.lock().clone()
     }
 
-    /// Returns the last lines of the trace.
+    /// Returns the last lines of the trace, or all of them if the environment variable `WHOLE_TRACE` is set.
     pub fn tail(&self) -> String {
         let lines = self.0.lock();
-        lines[lines.len().saturating_sub(TAIL_LINES)..].join("\n")
+        let count = if std::env::var_os("WHOLE_TRACE").is_some() { lines.len() } else { TAIL_LINES };
+        lines[lines.len().saturating_sub(count)..].join("\n")
     }
 }
 

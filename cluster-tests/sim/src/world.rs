@@ -22,6 +22,7 @@ use flotilla_transfer::{Bug, COPIES, LeaseKey, blob_key, keepers};
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    bucket::{BUCKET, Plot, Setup, server::Server},
     client::{LinkState, Pull, PullRequest, PullResult},
     damage::has_disk_faults,
     fake_raft::{FakeRaft, NodeVersion},
@@ -44,6 +45,7 @@ use crate::{
     upstream::{UNTRUSTED_RULE, Upstream},
 };
 
+pub const CLUSTER: ClusterId = ClusterId(7);
 /// The prefixes of the cache rules with trusted upstreams. There is also [`UNTRUSTED_RULE`].
 pub const RULES: [&str; 2] = ["hub", "mirror"];
 /// The maximum apply lag at which a node still answers its peers in time.
@@ -65,6 +67,7 @@ pub struct World {
     pub pulls: Vec<Pull>,
     /// The pulls that must succeed, because a reachable node stored the blob.
     pub required_pulls: Vec<Pull>,
+    /// The blobs of all pushes. In a world with a bucket, these are all blobs that clients may push.
     pub pushes: Vec<Push>,
     /// The images that must be replicated to every region. Their blobs are also in `pushes`.
     pub images: Vec<Image>,
@@ -76,6 +79,8 @@ pub struct World {
     pub ring_moved_at: Instant,
     /// The nodes for which a drain was requested.
     pub drained: BTreeSet<NodeId>,
+    /// The nodes that have to restart to read a changed configuration.
+    pub outdated: BTreeSet<NodeId>,
     pub healed_at: Option<Instant>,
     /// The time at which each node was first seen with a complete copy of each blob.
     pub complete_since: BTreeMap<(Digest, NodeId), Instant>,
@@ -92,40 +97,16 @@ pub struct World {
 impl World {
     /// Creates a cluster in three zones. On return, all nodes are running and have the same state.
     pub async fn new(seed: u64, layout: Layout) -> Self {
-        let rng = SeededRng::new(seed);
         let trace = Trace::new();
         let network = Network::new(SeededRng::new(seed ^ 1), layout);
         let raft = FakeRaft::new(network.clone(), SeededRng::new(seed ^ 2), START);
         let upstream = Upstream::new(SeededRng::new(seed ^ 3), trace.clone());
         let clock = Arc::new(AtomicU64::new(START.0));
-        let scrubs = has_disk_faults(seed);
-        let env = Environment { layout, network, raft, upstream, rng: SeededRng::new(seed ^ 4), clock, scrubs };
-        let mut world = Self {
-            seed,
-            rng,
-            trace,
-            env,
-            nodes: BTreeMap::new(),
-            blobs: Vec::new(),
-            pulls: Vec::new(),
-            required_pulls: Vec::new(),
-            pushes: Vec::new(),
-            images: Vec::new(),
-            oracle: Oracle::default(),
-            lookups: Vec::new(),
-            lease_checker: LeaseChecker::default(),
-            upstream_tag: UpstreamTag::default(),
-            unleased_keys: UnleasedKeys::current(),
-            ring_moved_at: Instant::now(),
-            drained: BTreeSet::new(),
-            healed_at: None,
-            complete_since: BTreeMap::new(),
-            damaged: BTreeSet::new(),
-            has_network_fault: false,
-            last_network_fault_at: Instant::now(),
-            bug: None,
-            flaw: None,
-        };
+        let server = || Server::new(SeededRng::new(seed ^ 5), trace.clone());
+        let bucket = (seed >= BUCKET).then(|| Setup::new(Plot::for_seed(seed), server()));
+        let scrubs = bucket.as_ref().map_or(has_disk_faults(seed), |setup| setup.plot.faults.disks);
+        let env = Environment { layout, network, raft, upstream, rng: SeededRng::new(seed ^ 4), clock, scrubs, bucket };
+        let mut world = Self::empty(seed, trace, env);
         for number in 1..=layout.nodes {
             world.add_node(number).await;
         }
@@ -147,6 +128,37 @@ impl World {
         // Wait out the first seconds after a start, in which nodes grant no leases.
         sleep(Duration::from_secs(4)).await;
         world
+    }
+
+    /// Returns a world without nodes.
+    pub fn empty(seed: u64, trace: Trace, env: Environment) -> Self {
+        Self {
+            seed,
+            rng: SeededRng::new(seed),
+            trace,
+            env,
+            nodes: BTreeMap::new(),
+            blobs: Vec::new(),
+            pulls: Vec::new(),
+            required_pulls: Vec::new(),
+            pushes: Vec::new(),
+            images: Vec::new(),
+            oracle: Oracle::default(),
+            lookups: Vec::new(),
+            lease_checker: LeaseChecker::default(),
+            upstream_tag: UpstreamTag::default(),
+            unleased_keys: UnleasedKeys::current(),
+            ring_moved_at: Instant::now(),
+            drained: BTreeSet::new(),
+            outdated: BTreeSet::new(),
+            healed_at: None,
+            complete_since: BTreeMap::new(),
+            damaged: BTreeSet::new(),
+            has_network_fault: false,
+            last_network_fault_at: Instant::now(),
+            bug: None,
+            flaw: None,
+        }
     }
 
     pub async fn add_node(&mut self, number: u64) {
@@ -254,7 +266,7 @@ impl World {
     pub fn required_holders(&self, digest: &Digest) -> Vec<NodeId> {
         let Some(view) = self.newest_view() else { return Vec::new() };
         let record = view.tables().blob(digest).expect("a store in memory");
-        record.map_or_else(Vec::new, |record| keepers(&view.cluster.map, digest, &record))
+        record.map_or_else(Vec::new, |record| keepers(&view.cluster.map, view.bucket(), digest, &record))
     }
 
     pub fn newest_view(&self) -> Option<Arc<View>> {
@@ -368,7 +380,7 @@ pub fn origin(rule: &str) -> Origin {
 
 fn founding(layout: Layout) -> Founding {
     Founding {
-        cluster: ClusterId(7),
+        cluster: CLUSTER,
         account_id: "000000000000".into(),
         home_region: "us-east-1".into(),
         node: layout.record(1),

@@ -12,6 +12,7 @@ use std::{
 
 use cluster_sim::{
     Faults, World,
+    bucket::BUCKET,
     damage::DISK_FAULTS,
     flaw::Flaw,
     regions::{LOST_REGION, TWO_REGIONS},
@@ -144,9 +145,15 @@ fn a_region_is_lost() {
     assert_seeds_pass(LOST_REGION..LOST_REGION + 10);
 }
 
+/// Covers each plot twice (`Plot::for_seed`).
+#[test]
+fn blobs_are_in_a_bucket() {
+    assert_seeds_pass(BUCKET..BUCKET + 16);
+}
+
 #[test]
 fn the_same_seed_produces_the_same_trace() {
-    for seed in (0..14).chain(TWO_REGIONS + 5..TWO_REGIONS + 7) {
+    for seed in (0..14).chain(TWO_REGIONS + 5..TWO_REGIONS + 7).chain([BUCKET + 7]) {
         let [one, other] = [(); 2].map(|()| output_text(&world(seed, None)));
         // Ignore the test harness's summary line, which contains the elapsed time.
         let lines = |text: &str| text.lines().filter(|line| !line.contains("finished in")).map(str::to_owned).collect();
@@ -229,4 +236,39 @@ fn a_ring_change_that_never_settles_is_caught() {
 #[test]
 fn a_skipped_entry_is_caught() {
     assert_bug_is_caught("skips-unknown", 0..40, &["18: "]);
+}
+
+#[test]
+fn reading_the_bucket_once_per_node_is_caught() {
+    assert_bug_is_caught("reads-alone", BUCKET..BUCKET + 1, &["1: a rollout"]);
+}
+
+#[test]
+fn evicting_a_blob_without_an_object_is_caught() {
+    assert_bug_is_caught("evicts-early", BUCKET + 1..BUCKET + 40, &["7: "]);
+}
+
+#[test]
+fn recording_an_unverified_object_is_caught() {
+    assert_bug_is_caught("skips-read-back", BUCKET + 1..BUCKET + 40, &["7: the state counts on"]);
+}
+
+#[test]
+fn a_late_deletion_of_a_new_object_is_caught() {
+    assert_bug_is_caught("deletes-by-digest", BUCKET + 1..BUCKET + 40, &["8: "]);
+}
+
+#[test]
+fn deleting_an_object_of_a_backup_is_caught() {
+    assert_bug_is_caught("ignores-keep-lists", BUCKET..BUCKET + 2, &["8: keep/backup-"]);
+}
+
+#[test]
+fn deleting_an_object_of_the_other_side_of_a_promotion_is_caught() {
+    assert_bug_is_caught("ignores-keep-lists", BUCKET + 7..BUCKET + 8, &["8: the state"]);
+}
+
+#[test]
+fn an_orphan_that_stays_is_caught() {
+    assert_bug_is_caught("keeps-orphans", BUCKET..BUCKET + 1, &["17: the orphan"]);
 }

@@ -1,5 +1,5 @@
 //! Invariant 3: every acknowledged change is in every node's state, and every acknowledged blob is on a node of its
-//! read set.
+//! read set or in the bucket.
 
 use crate::{links, push::Push, world::World};
 
@@ -30,6 +30,21 @@ pub fn on_disks(world: &World) -> Result<(), String> {
     let mut damaged = world.pushes.iter().filter(|push| world.damaged.contains(&push.digest));
     match damaged.find(|push| world.intact_copies(&push.digest, &push.bytes).is_empty()) {
         Some(push) => Err(format!("3: the last good copy of {} is gone", push.digest)),
+        None => Ok(()),
+    }
+}
+
+/// Checks that the blob of every image has an intact copy on a disk, or in the object that the state names. Only damage
+/// to that object excuses a loss.
+pub fn on_disks_or_in_the_bucket(world: &World) -> Result<(), String> {
+    let is_lost = |blob: &Push| {
+        let is_explained = world.has_intact_object(blob) || world.has_damaged_object(&blob.digest);
+        !is_explained && world.intact_copies(&blob.digest, &blob.bytes).is_empty()
+    };
+    match world.needed_blobs().into_iter().find(is_lost) {
+        Some(Push { digest, .. }) => {
+            Err(format!("3: no disk and no object has {digest}: {:?}", world.committed_record(&digest)))
+        }
         None => Ok(()),
     }
 }
