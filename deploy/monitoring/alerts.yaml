@@ -203,6 +203,62 @@ groups:
           summary: "{{ $labels.instance }} has not verified all its blobs in two weeks."
           runbook_url: docs/troubleshooting.md#flotillascruboverdue
 
+  # Every node reports the cluster's values, except for flotilla_bucket_up.
+  - name: flotilla-backups-and-bucket
+    rules:
+      # `min` ignores a node that is cut off, and so has not heard of the last backups.
+      - alert: FlotillaBackupOverdue
+        expr: min without (instance, pod) (flotilla_backup_overdue) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Scheduled backups have stopped, or have never succeeded."
+          runbook_url: docs/troubleshooting.md#flotillabackupoverdue
+
+      # The cluster does not know the interval of an outside timer. Backups on five of the last 21 days count as one.
+      - alert: FlotillaBackupsStopped
+        expr: |
+          time() - max without (instance, pod) (flotilla_backup_last_good_timestamp_seconds) > 2 * 86400
+            and changes(max without (instance, pod) (flotilla_backup_last_good_timestamp_seconds)[21d:1d]) >= 5
+            and max without (instance, pod) (flotilla_backup_interval_seconds) == 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "Backups were made regularly, but the last one is more than two days old."
+          runbook_url: docs/troubleshooting.md#flotillabackupsstopped
+
+      - alert: FlotillaBucketUnreachable
+        expr: flotilla_bucket_up == 0
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} cannot use the bucket."
+          runbook_url: docs/troubleshooting.md#flotillabucketunreachable
+
+      # A long backlog is normal after the bucket is turned on, as long as it shrinks.
+      - alert: FlotillaBucketUploadsStuck
+        expr: |
+          max without (instance, pod) (min_over_time(flotilla_bucket_waiting_blobs[30m])) > 0
+            and max without (instance, pod) (min_over_time(flotilla_bucket_waiting_blobs[30m]))
+              >= max without (instance, pod) (min_over_time(flotilla_bucket_waiting_blobs[30m] offset 30m))
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Blobs wait for their upload to the bucket, and their number is not falling."
+          runbook_url: docs/troubleshooting.md#flotillabucketuploadsstuck
+
+      - alert: FlotillaBucketObjectsDamaged
+        expr: max without (instance, pod) (flotilla_bucket_damaged_blobs) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Damaged or missing objects in the bucket have not been replaced."
+          runbook_url: docs/troubleshooting.md#flotillabucketobjectsdamaged
+
   - name: flotilla-background
     rules:
       - alert: FlotillaReplicationLagging

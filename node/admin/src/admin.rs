@@ -101,6 +101,7 @@ impl Admin {
             reports: reports.clone(),
         });
         let account = Arc::new(Account { view: parts.view.clone(), proposer });
+        crate::cluster::register_backup_gauges(registry, parts);
         let backups = Backups::new(parts, audit);
         let enrolment = Arc::new(Enrolment::new(authorities.clone(), registry).with_joining(joining.clone()));
         Self { local, nodes, reports, caches, joining, rotation, recovery, account, backups, authorities, enrolment }

@@ -2,6 +2,8 @@
 
 mod account;
 mod backlog;
+mod backup_status;
+mod bucket;
 mod cache;
 mod conversion;
 mod fence;
@@ -9,6 +11,7 @@ mod integrity;
 mod keys;
 mod levels;
 mod local;
+mod metrics;
 mod nodes;
 mod overview;
 mod recovery;
@@ -21,6 +24,9 @@ mod upstreams;
 
 pub use account::Account;
 pub use backlog::{BacklogSource, CopyProgress, ReplicaBacklog};
+pub use backup_status::BackupStatus;
+pub use bucket::BucketOverview;
+use bucket::GetBucketNotes;
 pub use cache::{CacheReport, Caches, Evict, EvictCacheRequest, GetCacheReport, NodeCache, RuleCache};
 use conversion::GetConversionReport;
 pub use conversion::{ConversionReport, ConversionSource};
@@ -32,6 +38,7 @@ pub use integrity::{DamagedBlob, GetIntegrityReport, Integrity, IntegrityReport,
 pub use keys::{ChangeKeys, GetKeys, KeyChange};
 pub use levels::{ClusterLevels, SupportedLevel};
 pub use local::LocalNode;
+pub(crate) use metrics::register_backup_gauges;
 pub use nodes::{NodeRole, NodeView, Nodes};
 pub use overview::Overview;
 pub use recovery::{DisasterRecovery, PromotionOptions, PromotionOutcome, RecoveryStatus, RegionStatus};
@@ -55,6 +62,7 @@ impl Admin {
             .mount::<GetNodeReport>(&self.reports)
             .mount::<GetDiskHealth>(&self.reports)
             .mount::<GetConversionReport>(&self.reports)
+            .mount::<GetBucketNotes>(&self.reports)
             .mount::<GetUpstreamReport>(&self.reports)
             .mount::<GetIntegrityReport>(&self.reports)
             .mount::<GetCacheReport>(&self.caches)

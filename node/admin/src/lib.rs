@@ -17,12 +17,13 @@ pub use admin::Admin;
 pub use authorities::{Authorities, NodeCredentials};
 pub use backups::{BackupBlob, Backups, NewBackup};
 pub use cluster::{
-    Account, AuthorityRotation, BacklogSource, CacheReport, Caches, ChangeKeys, ClusterLevels, CompromisedRemoval,
-    ConversionReport, ConversionSource, CopyProgress, Counts, DamagedBlob, DisasterRecovery, Evict, EvictCacheRequest,
-    ExposedCredentials, Fence, GetCacheReport, GetKeys, GetNodeReport, Integrity, IntegrityReport, JoinTokenOptions,
-    Joining, KeyChange, KeyRotation, LocalNode, NewJoinToken, NodeCache, NodeIntegrity, NodeReport, NodeRole,
-    NodeStatus, NodeView, Nodes, Overview, PromotionOptions, PromotionOutcome, RecoveryStatus, RecoveryUpdate,
-    RegionStatus, ReplicaBacklog, Reports, Rotation, RuleCache, ScrubProgress, SupportedLevel, UpstreamHealth,
+    Account, AuthorityRotation, BacklogSource, BackupStatus, BucketOverview, CacheReport, Caches, ChangeKeys,
+    ClusterLevels, CompromisedRemoval, ConversionReport, ConversionSource, CopyProgress, Counts, DamagedBlob,
+    DisasterRecovery, Evict, EvictCacheRequest, ExposedCredentials, Fence, GetCacheReport, GetKeys, GetNodeReport,
+    Integrity, IntegrityReport, JoinTokenOptions, Joining, KeyChange, KeyRotation, LocalNode, NewJoinToken, NodeCache,
+    NodeIntegrity, NodeReport, NodeRole, NodeStatus, NodeView, Nodes, Overview, PromotionOptions, PromotionOutcome,
+    RecoveryStatus, RecoveryUpdate, RegionStatus, ReplicaBacklog, Reports, Rotation, RuleCache, ScrubProgress,
+    SupportedLevel, UpstreamHealth,
 };
 pub use enrol::{
     Admitted, EnrolAnswer, EnrolRequest, EnrolledMember, Enrolment, JoinParams, RejoinParams, SeedStatus, node_with_key,

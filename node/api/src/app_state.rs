@@ -53,6 +53,8 @@ pub struct AppState {
     pub(crate) has_console: bool,
     /// The address that replies on the Unix socket name, as in console links. It is set once the listeners are bound.
     pub(crate) browser_url: Option<PublicUrl>,
+    /// The address of console links for a browser behind a forwarded port. It is set together with `browser_url`.
+    pub(crate) forwarded_url: Option<PublicUrl>,
     /// The default upstream registry for mirror requests, such as `docker.io`. It is used if the request does not name
     /// a registry.
     pub(crate) mirror_upstream: String,
@@ -94,6 +96,7 @@ impl AppState {
             allow_plaintext: config.http.allow_plaintext,
             has_console: config.http.console,
             browser_url: None,
+            forwarded_url: None,
             mirror_upstream: upstream::parse_host(&config.mirror.upstream).unwrap_or(config.mirror.upstream),
             has_mirror_listener: !config.mirror.listen.is_empty(),
             has_admin_listener: !config.admin.listen.is_empty(),

@@ -114,7 +114,7 @@ impl ApiMetrics {
         for reason in REFUSAL_REASONS {
             drop(metrics.refused.get_or_create(&RefusedLabels { reason }));
         }
-        for source in ["local", "peer", "region", "upstream", "passthrough"] {
+        for source in ["local", "peer", "region", "bucket", "upstream", "passthrough"] {
             drop(metrics.pull_bytes.get_or_create(&SourceLabels { source }));
         }
         registry.register("flotilla_http_requests", "Requests answered, by API and status", metrics.requests.clone());

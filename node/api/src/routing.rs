@@ -16,6 +16,7 @@ impl BoundListeners {
     /// Starts accepting connections. If `http.tls` is `"internal"`, first tries to issue a certificate.
     pub fn serve(self, mut app: AppState) -> BoxFuture<'static, Server> {
         app.browser_url = self.browser_url();
+        app.forwarded_url = self.forwarded_url();
         // Boxed, so that the server and the APIs are compiled in this crate and not again in the calling crate.
         Box::pin(async move {
             let (host, observer) = (app.host.clone(), app.observer.clone());

@@ -5,6 +5,7 @@ mod agents;
 pub(crate) mod audit;
 pub(crate) mod authority;
 pub(crate) mod doctor;
+pub(crate) mod durability;
 pub(crate) mod node;
 pub(crate) mod ready;
 pub(crate) mod scrub;

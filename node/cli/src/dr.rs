@@ -21,6 +21,7 @@ use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
     admin,
+    cluster::durability,
     dr::{divergence::DivergenceOptions, drill::DrillOptions},
     error::CliError,
     options::ClientOptions,
@@ -146,7 +147,7 @@ async fn status(session: &Session) -> Result<Report, CliError> {
 fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
     let promoted = status.promotion.as_ref().map(|promotion| format!("{} ago", age(promotion.promoted_at, now)));
     let no_leader = format!("none with a majority for {}", duration(status.leader_heard_seconds_ago));
-    let text = facts([
+    let lines = [
         ("epoch", Some(status.cluster_epoch.to_string())),
         ("promoted", promoted),
         ("leader", Some(if status.has_leader { "yes".to_owned() } else { no_leader })),
@@ -162,8 +163,14 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
         ),
         ("sync", status.settings.sync.then(|| yes_no(true))),
         ("missing", (status.missing_blobs > 0).then(|| missing_blobs(status))),
+        ("no disk", (status.bucket_only_blobs > 0).then(|| bucket_only_blobs(status))),
         ("blobs", (!status.complete).then(|| format!("only the first {} were checked", status.blobs))),
-    ]);
+    ];
+    let durability = durability::facts(status.backups.as_ref(), status.bucket.as_ref(), now);
+    let failures = status.bucket.iter().flat_map(|bucket| &bucket.failures);
+    let failures =
+        failures.map(|it| ("error", Some(format!("{} cannot use the bucket: {}", it.node_name, it.message))));
+    let text = facts(lines.into_iter().chain(durability).chain(failures));
     let behind = |count: u64| if count == 0 { "-".to_owned() } else { count.to_string() };
     let row = |region: &RegionRecovery| {
         let dr = if region.dr { " (dr)" } else { "" };
@@ -176,7 +183,7 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
             region.oldest_at.map_or_else(|| "-".to_owned(), |at| age(at, now)),
             region.last_heard_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
             region.verified_at.map_or_else(|| "-".to_owned(), |at| format!("{} ago", age(at, now))),
-            yes_no(region.safe),
+            if region.safe && region.bucket_blobs > 0 { "with the bucket".to_owned() } else { yes_no(region.safe) },
         ]
     };
     let header = ["REGION", "NODES", "CHANGES BEHIND", "BLOBS BEHIND", "SIZE", "OLDEST", "HEARD", "VERIFIED", "SAFE"];
@@ -186,6 +193,10 @@ fn status_text(status: &GetRecoveryStatusOutput, now: Timestamp) -> String {
 fn missing_blobs(status: &GetRecoveryStatusOutput) -> String {
     let of = if status.missing_in.is_empty() { "unknown repositories".into() } else { status.missing_in.join(", ") };
     format!("{} of {} blobs are on no reachable node, in {of}", status.missing_blobs, status.blobs)
+}
+
+fn bucket_only_blobs(status: &GetRecoveryStatusOutput) -> String {
+    format!("{} of {} blobs are only in the bucket", status.bucket_only_blobs, status.blobs)
 }
 
 /// Promotes the node, which makes it the only voter of the cluster.
@@ -221,9 +232,11 @@ fn losses(status: &GetRecoveryStatusOutput, by_lease: bool) -> String {
         count => format!("{count} changes are known to be missing"),
     };
     let ago = duration(status.leader_heard_seconds_ago);
-    let blobs = match status.missing_blobs {
-        0 => "every pushed blob is on a reachable node".to_owned(),
-        _ => plain(&missing_blobs(status)),
+    let blobs = match (status.missing_blobs, status.bucket_only_blobs) {
+        (0, 0) => "every pushed blob is on a reachable node".to_owned(),
+        (0, _) => format!("{}, and are lost if it is", bucket_only_blobs(status)),
+        (_, 0) => plain(&missing_blobs(status)),
+        _ => format!("{}; {}", plain(&missing_blobs(status)), bucket_only_blobs(status)),
     };
     let rest = if status.complete { "" } else { "; further blobs were not checked" };
     let fence = if by_lease {
@@ -347,6 +360,21 @@ mod tests {
             "{}",
             report.text
         );
+    }
+
+    #[test]
+    fn blobs_that_depend_on_the_bucket_are_named_as_such() {
+        let status = r#"{"blobs": 9, "bucketOnlyBlobs": 4, "complete": true, "backups": {},
+            "bucket": {"url": "s3://b", "on": true, "failures": [{"nodeName": "n5", "message": "timed out"}]},
+            "regions": [{"region": "eu", "bucketBlobs": 6, "safe": true}, {"region": "us", "bucketBlobs": 9}]}"#;
+        let status = serde_json::from_str(status).unwrap();
+        let text = status_text(&status, Timestamp(0));
+        for said in ["4 of 9 blobs are only in", "none recorded", "n5 cannot use the bucket: timed out"] {
+            assert!(text.contains(said), "the output must contain {said}: {text}");
+        }
+        assert!(text.contains("  with the bucket\nus ") && text.ends_with("  no\n"), "{text}");
+        let losses = losses(&status, false);
+        assert!(losses.contains("Content: 4 of 9 blobs are only in the bucket, and are lost if it is."), "{losses}");
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@ pub(crate) mod blocks;
 pub(crate) mod cache_rules;
 pub(crate) mod cluster;
 mod credential_fields;
+mod durability;
 pub(crate) mod events;
 pub(crate) mod explain;
 pub(crate) mod findings;

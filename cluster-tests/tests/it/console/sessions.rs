@@ -199,6 +199,26 @@ fn plain_http_from_another_machine_has_no_session_even_if_the_apis_allow_it() {
 }
 
 #[test]
+fn in_a_pod_the_link_leads_to_a_forwarded_port_instead_of_the_pods_name() {
+    let site = ServeFixture::new("advertise = [\"https://flotilla-0.flotilla.invalid:5000\"]");
+    let flotilla = site.builder().arg("--init").start();
+    let console = |variables: &[(&str, &str)]| {
+        let mut command = flotilla.command(&["admin", "--data", flotilla.folder().to_str().unwrap(), "console"]);
+        let output = command.env_remove("KUBERNETES_SERVICE_HOST").envs(variables.iter().copied()).output().unwrap();
+        [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap())
+    };
+    let [link, notes] = console(&[]);
+    assert!(link.starts_with("https://flotilla-0.") && !notes.contains("kubectl"), "{link}{notes}");
+
+    let [link, notes] = console(&[("KUBERNETES_SERVICE_HOST", "127.0.0.1"), ("HOSTNAME", "flotilla-0")]);
+    let token = link.trim().strip_prefix(&format!("{}/console/link?token=", flotilla.endpoint())).expect(&link);
+    let port = flotilla.host().rsplit(':').next().unwrap();
+    assert!(notes.contains(&format!("`kubectl port-forward pod/flotilla-0 {port}`")), "{notes}");
+    let session = cookie(&post(&flotilla.client(), "/console/sign-in", &[("token", token)]));
+    assert!(is_signed_in(&flotilla.client().with("Cookie", &session)));
+}
+
+#[test]
 fn one_setting_turns_the_console_off() {
     let cluster = Builder::new(crate::FLOTILLA, 1).http("drain_delay_seconds = 0\nconsole = false").start();
     let browser = cluster.node(0).client().with("Accept", "text/html");

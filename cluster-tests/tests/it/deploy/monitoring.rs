@@ -3,6 +3,7 @@
 mod agents;
 mod counters;
 mod dashboard;
+mod durability;
 mod prometheus;
 
 use std::{collections::BTreeSet, process::Command};
@@ -85,8 +86,8 @@ fn pod_target((index, node): (usize, &&Flotilla)) -> Value {
     json!({"targets": [node.host()], "labels": labels})
 }
 
-/// Pulls an image through each of the three nodes, scans another, and ends with one pull that fails at an upstream
-/// whose rate limit is nearly used up.
+/// Pulls an image through each of the three nodes, scans another, makes a backup, and ends with one pull that fails at
+/// an upstream whose rate limit is nearly used up.
 fn run_workload(fixture: &Fixture) {
     let image = Image::oci(1, &[MIB]);
     fixture.hub.put("library/app", "latest", &image);
@@ -94,6 +95,8 @@ fn run_workload(fixture: &Fixture) {
         pull(&fixture.cluster.client(node), APP, "latest", &image);
     }
     fixture.scan("team/app", &Image::of_layers(2, vec![images::debian("12.1", &[images::ZLIB])]));
+    let backup = tempfile::TempDir::new().unwrap();
+    fixture.cluster.node(0).run(&["backup", "--to", backup.path().to_str().unwrap()]);
     let throttled = Fault::Status(429, vec![("ratelimit-remaining", "3;w=21600".to_owned())]);
     fixture.hub.fault(On::any(), Times::Always, throttled);
     assert_eq!(fixture.cluster.client(0).get(&manifest_path(APP, "other")).status, 429);

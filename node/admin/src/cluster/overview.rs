@@ -6,7 +6,10 @@ use std::time::Duration;
 use flotilla_base::NodeId;
 use flotilla_service::Permit;
 
-use super::{NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity, nodes::Membership, report::name_of};
+use super::{
+    BackupStatus, BucketOverview, NodeIntegrity, NodeView, ReplicaBacklog, Reports, fence, integrity,
+    nodes::Membership, report::name_of,
+};
 
 /// Warn if a certificate expires within this time. Nodes renew their certificates a month before expiry, so the warning
 /// means that renewal has failed.
@@ -39,6 +42,9 @@ pub struct Overview {
     /// One sentence for each node that is holding up a change of the hash ring. Such a node has not yet confirmed that
     /// it has all blobs assigned to it.
     pub ring_waits_for: Vec<String>,
+    /// `None` if the cluster's level is too low to record backups.
+    pub backups: Option<BackupStatus>,
+    pub bucket: Option<BucketOverview>,
     /// Problems that need the operator's attention, one sentence each.
     pub warnings: Vec<String>,
 }
@@ -46,9 +52,14 @@ pub struct Overview {
 impl Reports {
     /// Builds the overview. Queries the other nodes, which takes at most a second.
     pub async fn overview(&self, permit: Permit<'_>) -> Overview {
-        let (nodes, integrity) = tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false));
+        let (nodes, integrity, bucket) =
+            tokio::join!(self.list_nodes(permit, false), self.collect_integrity_reports(false), self.bucket());
         let view = self.view.load();
         let membership = self.nodes.membership();
+        let backups = BackupStatus::of(&view, self.host.clock.now());
+        let mut warnings = [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat();
+        warnings.extend(backups.iter().flat_map(BackupStatus::warnings));
+        warnings.extend(bucket.iter().flat_map(BucketOverview::warnings));
         let reports = || nodes.iter().filter_map(|node| node.report.as_ref()?.as_ref().ok());
         let mut unsettled: Vec<u64> = view.cluster.map.epochs().collect();
         // List only the versions of the hash ring for which blobs are still being moved. The move is always finished
@@ -62,7 +73,9 @@ impl Reports {
             unsettled_epochs: unsettled,
             fills_in_flight: reports().map(|report| report.fills_in_flight).sum(),
             work: reports().filter_map(|report| report.work).reduce(ReplicaBacklog::merge),
-            warnings: [self.warnings(&nodes, &membership), integrity::warnings(&integrity)].concat(),
+            backups,
+            bucket,
+            warnings,
             ring_waits_for: self.ring_waits_for(&integrity),
             integrity,
             voters: membership.voters.into_iter().collect(),
@@ -93,6 +106,11 @@ impl Reports {
             warnings.push(format!(
                 "all nodes support level {possible}: `flotilla upgrade finalize` raises the cluster to it"
             ));
+        }
+        if crate::authorities::http_rotation::next_authority(&view).is_some() {
+            let text = "the client CA is being replaced: once all clients trust the output of `flotilla ca export`, run \
+                        `flotilla ca rotate --clients --finish`";
+            warnings.push(text.to_owned());
         }
         if view.cluster.trusted().count() > 1 {
             let newest = view.cluster.trusted().map(|authority| authority.id).max().unwrap_or_default();

@@ -16,10 +16,10 @@ use flotilla_registry::document::Recovery;
 use flotilla_runtime::{Host, Published};
 use flotilla_service::{NodeIdentity, Permit, Proposer, ServiceError};
 use flotilla_state::{ClusterNode, Promotion, View};
-use flotilla_transfer::Transfer;
+use flotilla_transfer::{Transfer, uses_bucket};
 use tokio::time::sleep;
 
-use super::{NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
+use super::{BackupStatus, BucketOverview, NodeIntegrity, NodeView, Reports, nodes::look_up, run_detached};
 use crate::Authorities;
 
 /// Number of records read from the state at a time.
@@ -61,8 +61,10 @@ pub struct RecoveryStatus {
     pub regions: Vec<RegionStatus>,
     /// Number of blobs that were checked. Only durable blobs, which must be kept permanently, are checked.
     pub blobs: u64,
-    /// Number of checked blobs that no reachable node has.
+    /// Number of checked blobs that neither a reachable node nor the bucket has.
     pub missing_blobs: u64,
+    /// Number of checked blobs that only the bucket has.
+    pub bucket_only_blobs: u64,
     /// Some of the repositories that link the missing blobs.
     pub repositories: Vec<String>,
     /// Whether all blobs that must be kept permanently were checked.
@@ -72,6 +74,9 @@ pub struct RecoveryStatus {
     /// How much longer this node may acknowledge changes if it does not hear from the disaster recovery regions again.
     /// `None` if no recovery lease is configured.
     pub lease_left: Option<Duration>,
+    /// `None` if the cluster's level is too low to record backups.
+    pub backups: Option<BackupStatus>,
+    pub bucket: Option<BucketOverview>,
 }
 
 /// The data that a region would keep if all other regions were lost.
@@ -86,16 +91,20 @@ pub struct RegionStatus {
     pub entries_behind: Option<u64>,
     /// When a node of the region last responded. `None` if this node is in the region, or if none ever responded.
     pub last_heard: Option<Timestamp>,
-    /// Number of blobs that must be kept permanently but have fewer than two copies in the region.
+    /// Number of blobs that must be kept permanently but have fewer than two copies in the region, without those
+    /// in `bucket_blobs`.
     pub blobs_behind: u64,
     /// The total size of those blobs.
     pub bytes_behind: ByteLen,
+    /// Number of blobs for which the region relies on the bucket, because it has fewer than two copies.
+    pub bucket_blobs: u64,
     /// When the oldest image in the region's replication queue was queued. `None` if the queue is empty.
     pub oldest_waiting: Option<Timestamp>,
     /// When the region's blobs were last known to be intact. Each copy on its reachable nodes was verified or written
     /// at this time or later. `None` if one of these nodes has never finished verifying its blobs.
     pub verified_at: Option<Timestamp>,
-    /// Whether the region has every acknowledged change and blob.
+    /// Whether the region has every acknowledged change and blob. The bucket counts only while one of the region's
+    /// nodes can use it.
     pub is_safe: bool,
 }
 
@@ -128,7 +137,10 @@ struct Survey {
     blobs: u64,
     /// For each region, the number and total size of the blobs that have too few copies there.
     under_replicated: BTreeMap<String, (u64, ByteLen)>,
+    /// For each region that uses the bucket, the number of blobs that have an object instead of enough copies there.
+    left_to_bucket: BTreeMap<String, u64>,
     missing: BTreeSet<Digest>,
+    bucket_only: u64,
     /// The nodes that answered the status request and every query about blobs.
     answering: BTreeSet<NodeId>,
     is_complete: bool,
@@ -161,8 +173,11 @@ impl DisasterRecovery {
         // Take the snapshot of the state before asking the other nodes for their progress. In the opposite order,
         // entries committed in between would make those nodes appear behind.
         let view = self.view.load();
-        let (nodes, integrity) =
-            tokio::join!(self.reports.list_nodes(permit, false), self.reports.collect_integrity_reports(false));
+        let (nodes, integrity, bucket) = tokio::join!(
+            self.reports.list_nodes(permit, false),
+            self.reports.collect_integrity_reports(false),
+            self.reports.bucket()
+        );
         let survey = self.survey_durable_blobs(&view, &nodes).await?;
         let raft = self.consensus.status();
         let last = raft.last_log.unwrap_or_default().0;
@@ -171,7 +186,8 @@ impl DisasterRecovery {
             health.iter().filter(|(_, peer)| peer.suspect && peer.sample.seen.epoch == view.meta.cluster_epoch);
         let furthest = suspects.map(|(_, peer)| peer.sample.seen.index.0).max().unwrap_or_default();
         let names: BTreeSet<&str> = nodes.iter().map(|node| node.record.region.as_str()).collect();
-        let regions = names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey, &integrity));
+        let regions =
+            names.into_iter().map(|name| self.region_status(name, &nodes, &view, &survey, &integrity, bucket.as_ref()));
         let regions = regions.collect::<Result<Vec<_>, StoreError>>()?;
         Ok(RecoveryStatus {
             cluster_epoch: view.meta.cluster_epoch.0,
@@ -184,10 +200,13 @@ impl DisasterRecovery {
             regions,
             blobs: survey.blobs,
             missing_blobs: survey.missing.len() as u64,
+            bucket_only_blobs: survey.bucket_only,
             repositories: repositories_of(&view, &survey.missing)?,
             is_complete: survey.is_complete,
             recovery: view.recovery(),
             lease_left: self.consensus.lease_left(),
+            backups: BackupStatus::of(&view, self.host.clock.now()),
+            bucket,
         })
     }
 
@@ -198,6 +217,7 @@ impl DisasterRecovery {
         view: &View,
         survey: &Survey,
         integrity: &[NodeIntegrity],
+        bucket: Option<&BucketOverview>,
     ) -> Result<RegionStatus, StoreError> {
         let region_nodes: Vec<&NodeView> = nodes.iter().filter(|node| node.record.region == name).collect();
         let answering = region_nodes.iter().filter(|node| survey.answering.contains(&node.record.id));
@@ -215,6 +235,9 @@ impl DisasterRecovery {
             |id: NodeId| survey.answering.contains(&id) && region_nodes.iter().any(|node| node.record.id == id);
         let verified =
             integrity.iter().filter(|node| is_in_region(node.id)).map(|node| node.report.as_ref().ok()?.verified_at);
+        let bucket_blobs = survey.left_to_bucket.get(name).copied().unwrap_or_default();
+        let reaches_bucket = bucket.is_some_and(|bucket| bucket.working.iter().copied().any(is_in_region));
+        let has_blobs = blobs_behind == 0 && (bucket_blobs == 0 || reaches_bucket);
         Ok(RegionStatus {
             verified_at: verified.min().flatten(),
             name: name.to_owned(),
@@ -225,8 +248,9 @@ impl DisasterRecovery {
             last_heard: contacts.max().filter(|at| !has_this && *at > Timestamp(0)),
             blobs_behind,
             bytes_behind,
+            bucket_blobs,
             oldest_waiting: oldest.map(|(image, _)| image.wanted_at),
-            is_safe: entries_behind == Some(0) && blobs_behind == 0 && survey.is_complete,
+            is_safe: entries_behind == Some(0) && has_blobs && survey.is_complete,
         })
     }
 
@@ -249,16 +273,25 @@ impl DisasterRecovery {
             // never awaits, and there may be a million such blobs.
             tokio::task::yield_now().await;
             let durable = page.iter().filter(|(_, record)| record.is_durable() && !record.condemned);
-            let durable: Vec<_> = durable.map(|(digest, record)| (*digest, record.size)).collect();
+            let (durable, has_object): (Vec<_>, Vec<_>) = durable
+                .map(|(digest, record)| ((*digest, record.size), view.bucket().and(record.intact_object()).is_some()))
+                .unzip();
             survey.blobs += durable.len() as u64;
             let holders = self.transfer.census(&mut survey.answering, &durable).await;
-            for ((digest, len), holders) in durable.iter().zip(holders) {
-                if holders.is_empty() {
+            for (((digest, len), has_object), holders) in durable.iter().zip(has_object).zip(holders) {
+                if holders.is_empty() && has_object {
+                    survey.bucket_only += 1;
+                } else if holders.is_empty() {
                     survey.missing.insert(*digest);
                 }
                 for (region, copies) in &wanted {
                     let copy_count = holders.iter().filter(|holder| regions.get(*holder) == Some(region)).count();
-                    if copy_count < *copies {
+                    if copy_count >= *copies {
+                        continue;
+                    }
+                    if has_object && uses_bucket(&view.cluster.map, view.bucket(), region) {
+                        *survey.left_to_bucket.entry((*region).to_owned()).or_default() += 1;
+                    } else {
                         let (blobs, bytes) = survey.under_replicated.entry((*region).to_owned()).or_default();
                         *blobs += 1;
                         bytes.0 = bytes.0.saturating_add(len.unwrap_or_default().0);

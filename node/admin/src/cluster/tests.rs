@@ -222,6 +222,8 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
     let (one, two) = two(&hub).await;
     let caller = operator();
     one.admin.authorities.create_first().await.unwrap();
+    let client_ca = one.admin.authorities.export_http_authority(permit(&caller)).await.unwrap();
+    one.admin.authorities.start_http_rotation(permit(&caller)).await.unwrap();
     hub.cut(ONE, TWO);
     let rotation = one.admin.rotation.rotate_key(permit(&caller)).await.unwrap();
     assert_eq!(rotation.nodes_without, ["n2"]);
@@ -233,6 +235,8 @@ async fn an_absent_nodes_key_is_kept_unless_compromised_and_it_fetches_the_new_o
     let (rotation, exposed) = one.admin.rotation.rotate_after_compromise(permit(&caller)).await.unwrap();
     assert_eq!(exposed.access_keys, ["AKIA0000000000000000"]);
     assert!(!one.keyring.has(1) && !one.keyring.has(former));
+    let exported = one.admin.authorities.export_http_authority(permit(&caller)).await.unwrap();
+    assert_eq!(exported, client_ca, "a next client CA whose key was exposed must be dropped");
     hub.heal();
     // The second node learns of the new authority, which makes it fetch the missing key.
     let newest = one.consensus.view().load().cluster.trusted().max_by_key(|authority| authority.id).cloned().unwrap();

@@ -157,15 +157,25 @@ impl BoundListeners {
     /// registry listeners that uses TLS or loopback, or else the first of them.
     pub(crate) fn browser_url(&self) -> Option<PublicUrl> {
         let configured = self.config.public_url.iter().chain(&self.config.advertise);
+        let all = configured.filter_map(|url| parse_public_url(url).ok()).chain(self.bound_urls());
+        all.min_by_key(|url| url.scheme != "https" && !url.is_loopback())
+    }
+
+    /// Returns the loopback address at which a forwarded port arrives, unless browsers can sign in at `public_url`.
+    pub(crate) fn forwarded_url(&self) -> Option<PublicUrl> {
+        let public = self.config.public_url.as_deref().and_then(|url| parse_public_url(url).ok());
+        self.bound_urls().find(PublicUrl::is_loopback).filter(|_| public != self.browser_url())
+    }
+
+    /// Returns the URLs of the registry listeners. A listener on all addresses is named by the loopback address.
+    fn bound_urls(&self) -> impl Iterator<Item = PublicUrl> {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
-        let bound = self.addresses().into_iter().map(|mut address| {
+        self.addresses().into_iter().map(move |mut address| {
             if address.ip().is_unspecified() {
                 address.set_ip(if address.is_ipv4() { Ipv4Addr::LOCALHOST.into() } else { Ipv6Addr::LOCALHOST.into() });
             }
             PublicUrl { scheme, authority: address.to_string() }
-        });
-        let all = configured.filter_map(|url| parse_public_url(url).ok()).chain(bound);
-        all.min_by_key(|url| url.scheme != "https" && !url.is_loopback())
+        })
     }
 }
 

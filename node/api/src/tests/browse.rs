@@ -85,7 +85,9 @@ async fn an_image_is_described_as_far_as_the_caller_may_see_it() {
     let describe = async |key| world.json_as(key, Flotilla, "DescribeImageContent", tagged("own/app", "v1")).await;
     let blob = |bytes: &[u8], nodes: Value| {
         let (digest, size) = (sha256(bytes), bytes.len());
-        json!({ "digest": digest, "mediaType": "a/b", "sizeBytes": size, "copies": 1, "nodeNames": nodes })
+        json!({
+            "digest": digest, "mediaType": "a/b", "sizeBytes": size, "copies": 1, "nodeNames": nodes, "inBucket": false,
+        })
     };
     let mut expected = json!({
         "children": [], "blobs": [blob(CONFIG, json!(["n1"])), blob(b"layer", json!(["n1"]))], "truncated": false,

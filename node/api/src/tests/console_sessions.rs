@@ -230,5 +230,7 @@ async fn a_link_from_the_socket_uses_an_address_at_which_a_browser_can_sign_in()
         let http = HttpConfig { listen, public_url, ..HttpConfig::default() };
         let bound = BoundListeners::bind(ListenersConfig { http, ..ListenersConfig::default() }).unwrap();
         assert!(bound.browser_url().unwrap().to_string().starts_with(expected));
+        let has_public_link = expected.starts_with("https");
+        assert_eq!(bound.forwarded_url().is_none(), has_public_link, "a usable public URL needs no forwarded port");
     }
 }

@@ -64,6 +64,8 @@ shapes! {
         copies: u64,
         /// The names of those nodes, sorted. Empty if the caller lacks the permission `flotilla:ListNodes`.
         node_names: Vec<String>,
+        /// Whether the bucket has an intact object of the blob. `copies` does not count it.
+        in_bucket: bool,
     }
 }
 

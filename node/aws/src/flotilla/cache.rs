@@ -18,7 +18,7 @@ operation!(
     /// Evicts cached blobs on one node. Each call runs for at most a few seconds.
     ///
     /// Blobs that other nodes also keep are evicted first. The least recently used blobs come next. The next pull of an
-    /// evicted blob fetches it again. Pushed blobs are never evicted.
+    /// evicted blob fetches it again. A pushed blob is evicted only if the bucket or another region keeps it.
     Flotilla::EvictCache(EvictCacheInput) -> EvictCacheOutput, check = check_evict
 );
 operation!(
@@ -63,7 +63,7 @@ shapes! {
         used_bytes: u64,
         max_bytes: u64,
         /// Blobs that are kept permanently and never evicted, because they were pushed or a replication rule covers
-        /// them.
+        /// them. A copy that the bucket makes unnecessary counts as cached instead.
         pushed: BlobAmount,
         /// Cached blobs that the hash ring assigns to this node.
         replicas: BlobAmount,

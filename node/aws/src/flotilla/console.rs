@@ -14,5 +14,8 @@ shapes! {
         url: Sensitive,
         /// When the link expires if it is not used, in seconds since the Unix epoch.
         expires_at: f64,
+        + /// The same link at the node's loopback address, for a browser behind a forwarded port. Present only on the
+        /// node's admin socket, and only if `url` is not at `http.public_url`.
+        loopback_url: Sensitive,
     }
 }

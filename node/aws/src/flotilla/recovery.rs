@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::nodes::check_node_name;
+use super::{BackupStatus, BucketStatus, nodes::check_node_name};
 use crate::{
     operation::operation,
     shape::shapes,
@@ -53,8 +53,10 @@ shapes! {
         /// The number of blobs that were checked. Only blobs that must be kept permanently, such as pushed ones, are
         /// checked.
         blobs: u64,
-        /// The number of checked blobs that no reachable node has.
+        /// The number of checked blobs that neither a reachable node nor the bucket has.
         missing_blobs: u64,
+        /// The number of checked blobs that only the bucket has.
+        bucket_only_blobs: u64,
         /// Some of the repositories that contain the missing blobs.
         missing_in: Vec<String>,
         /// Whether the check covered all blobs that must be kept permanently.
@@ -70,6 +72,10 @@ shapes! {
         + /// The seconds until the answering node stops acknowledging changes, unless it hears from the disaster
         /// recovery regions first. 0 means that it has stopped. Present only if `settings.fence` is `LEASE`.
         lease_left_seconds: u64,
+        + /// Absent if the cluster's level is too low to record backups.
+        backups: BackupStatus,
+        + /// Absent if the cluster has no bucket.
+        bucket: BucketStatus,
     }
 
     #[derive(Copy, Eq)]
@@ -109,9 +115,12 @@ shapes! {
         /// nodes have it, or its only node. Absent if too few nodes answered.
         changes_behind: u64,
         /// The number of permanently kept blobs, such as pushed ones, of which the region has fewer than two copies.
+        /// Those in `bucket_blobs` are left out.
         blobs_behind: u64,
         /// The total size of the blobs counted in `blobs_behind`.
         bytes_behind: u64,
+        /// The number of blobs for which the region relies on the bucket, because it has fewer than two copies.
+        bucket_blobs: u64,
         + /// When the oldest image in this region's replication queue began to wait, in seconds since the Unix epoch;
         /// absent if the queue is empty.
         oldest_at: f64,
@@ -123,7 +132,7 @@ shapes! {
         /// finished verifying its blobs.
         verified_at: f64,
         /// Whether the region has everything that was acknowledged, so that losing all other regions would lose
-        /// nothing.
+        /// nothing. If `bucket_blobs` is not 0, that holds only if the bucket survives too.
         safe: bool,
     }
 

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{AgentsStatus, ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
+use super::{AgentsStatus, BlobAmount, ClusterNode, EncryptionStatus, NodeIntegrity, ScanningStatus};
 use crate::{operation::operation, shape::shapes};
 
 operation!(
@@ -46,12 +46,60 @@ shapes! {
         encryption: EncryptionStatus,
         + /// Absent if the node runs a release that has no agents.
         agents: AgentsStatus,
+        + /// Absent if the cluster's level is too low to record backups.
+        backups: BackupStatus,
+        + /// Absent if the cluster has no bucket.
+        bucket: BucketStatus,
         /// Warnings for the operator, one sentence each.
         warnings: Vec<String>,
         /// The repositories with the most content, largest first; empty unless `largest` was set.
         largest_repositories: Vec<ContentSize>,
         /// The cache rules with the most content, named by prefix; empty unless `largest` was set.
         largest_rules: Vec<ContentSize>,
+    }
+
+    /// The cluster's record of its backups. Times are in seconds since the Unix epoch.
+    BackupStatus {
+        /// Whether the schedule should have produced a newer backup by now.
+        overdue: bool,
+        + /// The time of the state in the newest backup that lacks nothing; absent if there has been none.
+        last_good_at: f64,
+        + /// The bucket URL or the folder of that backup.
+        last_good_to: String,
+        + /// The interval of the scheduled backups; absent without a schedule.
+        every_seconds: u64,
+        + /// The bucket URL or the folder of the scheduled backups.
+        scheduled_to: String,
+        + /// The name of the node that is making a scheduled backup.
+        running_on: String,
+        + /// When a scheduled backup last failed; absent if a good backup has followed.
+        failed_at: f64,
+        + /// Why that backup failed.
+        failure: String,
+    }
+
+    /// The bucket that holds the cluster's durable blobs.
+    BucketStatus {
+        url: String,
+        /// Whether a node's configuration names the bucket. If none does, the blobs are returning to the disks.
+        on: bool,
+        /// Whether the blobs have been counted. Until then `stored`, `waiting` and `damaged_blobs` mean nothing.
+        counted: bool,
+        /// The blobs that have an intact object.
+        stored: BlobAmount,
+        /// The durable blobs that are still to be uploaded.
+        waiting: BlobAmount,
+        /// The number of blobs whose object was found damaged or missing.
+        damaged_blobs: u64,
+        /// The nodes whose last request to the bucket failed, sorted by name.
+        failures: Vec<BucketFailure>,
+        /// The keep lists of other clusters and epochs. The objects that those need are not deleted.
+        other_keep_lists: Vec<String>,
+    }
+
+    BucketFailure {
+        node_name: String,
+        message: String,
     }
 
     /// The total size of the layers of a repository or rule. A layer that several of them share is counted in each.

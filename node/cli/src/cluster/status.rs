@@ -11,7 +11,7 @@ use flotilla_aws::flotilla::{
 use flotilla_base::{ByteLen, Timestamp};
 
 use crate::{
-    cluster::{agents, node::nodes_table, scrub},
+    cluster::{agents, durability, node::nodes_table, scrub},
     error::CliError,
     output::{age, duration, facts, plain, table, yes_no},
     session::{Report, Session},
@@ -177,7 +177,8 @@ fn text(status: &GetStatusOutput, session: &Session) -> String {
         ("by rule", sizes(&status.largest_rules)),
         ("fills", Some(fills(status, is_cluster))),
     ];
-    let mut text = facts(lines.into_iter().chain(agents::facts(status.agents.as_ref())));
+    let durability = durability::facts(status.backups.as_ref(), status.bucket.as_ref(), session.now);
+    let mut text = facts(lines.into_iter().chain(durability).chain(agents::facts(status.agents.as_ref())));
     if is_cluster {
         text.push('\n');
         text += &nodes_table(&status.nodes, session.now);

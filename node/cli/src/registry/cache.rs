@@ -33,7 +33,7 @@ pub enum CacheCommand {
         #[arg(long)]
         rules: bool,
     },
-    /// Evict cached blobs; the next pull fetches them again. Pushed images stay
+    /// Evict cached blobs; the next pull fetches them again. Pushed images stay, unless the bucket has them
     #[command(
         after_long_help = "Copies that other nodes have as well go first, then the least recently used blobs. Without \
             --to and --bytes a node evicts down to its low watermark, or everything that came through the rule.\n\nExamples:\n  \

@@ -62,10 +62,11 @@ pub(crate) async fn list(cx: &Context<'_>) -> Reply {
             button(Tone::Plain, "Edit", &to("/edit")),
             button(Tone::Bad, "Delete", &to("/delete")),
         ];
+        let signs_in_with = rule.credential_arn.as_ref().or(rule.custom_role_arn.as_ref());
         [
             link(prefix, &url("/repositories", &[("q", if prefix == "ROOT" { "" } else { prefix })])),
             text(&rule.upstream_registry_url) + rule.upstream_repository_prefix.as_ref().map(detail),
-            text(credential::short_name(rule.credential_arn.as_deref().unwrap_or_default())).or("None"),
+            text(signs_in_with.map_or("", |arn| credential::short_name(arn))).or("None"),
             ago(cx, rule.created_at),
             actions.into_iter().zip(may).filter_map(|(action, is_allowed)| is_allowed.then_some(action)).collect(),
         ]

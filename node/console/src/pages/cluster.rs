@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use askama::Template;
 
-use super::{prelude::*, replication};
+use super::{durability, prelude::*, replication};
 use crate::format::duration;
 
 /// The gap between two nodes' arcs, in hundredths of the ring.
@@ -50,6 +50,7 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     // That check counts the copies of every pushed blob, which can take seconds.
     let recovery = deferred("Check disaster recovery", &url("/cluster/recovery", &[]));
     Ok(page
+        .add(durability::cards(cx, &status))
         .add(replication::lag(cx).await?)
         .add(cx.allows::<GetRecoveryStatus>(Scope::Cluster).then_some(recovery))
         .into())
@@ -123,6 +124,11 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
             "Not set up",
             "No node has `node.dr = true`, so no region stands by to take over.".to_owned(),
         ),
+        Some(RegionRecovery { region, changes_behind: Some(0), blobs_behind: 0, bucket_blobs: 1.., .. })
+            if status.complete =>
+        {
+            (Tone::Warning, "Not safe", format!("{region} relies on the bucket, and none of its nodes can use it."))
+        }
         Some(RegionRecovery { changes_behind: Some(0), blobs_behind: 0, .. }) => {
             (Tone::Warning, "Unknown", "Nothing was found missing.".to_owned())
         }
@@ -130,6 +136,11 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
             Tone::Warning,
             "Not safe",
             format!("If all other regions were lost now, {region} would lack recent changes or blobs."),
+        ),
+        None if standby.iter().any(|region| region.bucket_blobs > 0) => (
+            Tone::Good,
+            "Safe with the bucket",
+            "If all other regions were lost now, nothing acknowledged would be, unless the bucket is too.".to_owned(),
         ),
         None => (Tone::Good, "Safe", "If all other regions were lost now, nothing acknowledged would be.".to_owned()),
     };
@@ -140,7 +151,11 @@ pub(crate) async fn recovery(cx: &Context<'_>) -> Reply {
             region.changes_behind.map_or_else(|| muted("Unknown"), |changes| text(number(changes))),
             text(number(region.blobs_behind))
                 + (region.blobs_behind > 0).then(|| muted(format!("({})", bytes(region.bytes_behind)))),
-            if region.safe { badge(Tone::Good, "Yes") } else { badge(Tone::Plain, "No") },
+            match (region.safe, region.bucket_blobs) {
+                (true, 0) => badge(Tone::Good, "Yes"),
+                (true, _) => badge(Tone::Good, "With the bucket"),
+                (false, _) => badge(Tone::Plain, "No"),
+            },
         ]
     });
     let table = table(["Region", "Nodes answering", "Changes behind", "Blobs behind", "Has everything"], rows, "");

@@ -159,10 +159,12 @@ fn platforms(repository: &str, children: &[ChildImage]) -> Option<Html> {
 fn layers(blobs: &[ImageBlob]) -> Option<Html> {
     let rows = blobs.iter().enumerate().map(|(at, blob)| {
         let copies = match blob.copies {
+            0 if blob.in_bucket => Html::default(),
             0 => badge(Tone::Warning, "No copy"),
             copies if blob.node_names.is_empty() => text(count(copies, "copy")),
             _ => blob.node_names.iter().map(|node| badge(Tone::Plain, node)).collect(),
         };
+        let copies = copies + blob.in_bucket.then(|| badge(Tone::Accent, "Bucket"));
         let part = if at == 0 { "Configuration".to_owned() } else { format!("Layer {at}") };
         [text(part) + detail(&blob.media_type), code(short_digest(&blob.digest)), copies, text(bytes(blob.size_bytes))]
     });

@@ -2,7 +2,7 @@
 
 use flotilla_base::Timestamp;
 
-use super::{agents, cache_rules, prelude::*};
+use super::{agents, cache_rules, durability, prelude::*};
 use crate::{chart::Chart, format::percent};
 
 /// The times that the charts can show: the value in the URL, the label, a bar's seconds, and the number of bars.
@@ -39,7 +39,8 @@ pub(crate) async fn show(cx: &Context<'_>) -> Reply {
     });
     let upstreams = table(["Registry", "State", "Pulls left"], rows, "There is no pull through cache rule yet.");
     let attention = if problems.is_empty() { empty("Nothing needs your attention.") } else { list(problems) };
-    Ok(page.add(columns(vec![card("Upstreams", None, upstreams), card("Needs attention", None, attention)])).into())
+    page = page.add(columns(vec![card("Upstreams", None, upstreams), card("Needs attention", None, attention)]));
+    Ok(page.add(durability::cards(cx, &status)).into())
 }
 
 fn health(status: &GetStatusOutput, problems: usize) -> Html {

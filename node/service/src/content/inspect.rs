@@ -45,6 +45,8 @@ pub struct InspectedImage {
     pub children: Vec<InspectedChild>,
     /// Each blob, with the sorted names of the nodes that store it.
     pub blobs: Vec<(Descriptor, Vec<String>)>,
+    /// The blobs that have an intact object in the bucket.
+    pub in_bucket: BTreeSet<Digest>,
     pub annotations: BTreeMap<String, String>,
     pub labels: BTreeMap<String, String>,
     pub platform: Option<Platform>,
@@ -132,9 +134,10 @@ impl Inspector {
             linked.extend(self.servable.link(repository, &blob.digest)?.map(|len| (blob.digest, len)));
         }
         let holders = self.holders(&view, &linked).await;
+        image.in_bucket = linked.keys().copied().filter(|digest| view.is_in_bucket(digest)).collect();
         let config = blobs.first().and_then(|config| linked.get_key_value(&config.digest));
         if let Some((digest, len)) = config.filter(|(_, len)| may_read_blobs && **len <= CONFIG_LIMIT)
-            && holders.contains_key(digest)
+            && (holders.contains_key(digest) || image.in_bucket.contains(digest))
             && let Ok(Some(json)) = timeout(NODE_TIMEOUT, Box::pin(self.read(digest, *len))).await
         {
             image.platform = serde_json::from_slice(&json).ok().as_ref().and_then(if_valid);
@@ -169,7 +172,7 @@ impl Inspector {
         holders
     }
 
-    /// Reads a blob from this node or another. The request has no origin, so it cannot reach an upstream.
+    /// Reads a blob from a node or the bucket. The request has no origin, so it cannot reach an upstream.
     async fn read(&self, digest: &Digest, len: ByteLen) -> Option<Vec<u8>> {
         let wanted = BlobRequest {
             digest: *digest,

@@ -44,3 +44,25 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaScrubOverdue", instance="stuck"}', value: 1}
           - {labels: '{alertname="FlotillaScrubOverdue", instance="never"}', value: 1}
+
+  - name: an outside timer stops making backups
+    interval: 1d
+    input_series:
+      - {series: 'flotilla_backup_last_good_timestamp_seconds{job="stopped"}', values: '0+86400x6 518400x3'}
+      - {series: 'flotilla_backup_last_good_timestamp_seconds{job="daily"}', values: '0+86400x10'}
+      - {series: 'flotilla_backup_last_good_timestamp_seconds{job="by-hand"}', values: '0 80000 90000x8'}
+      - {series: 'flotilla_backup_last_good_timestamp_seconds{job="never"}', values: '0x10'}
+      - {series: 'flotilla_backup_last_good_timestamp_seconds{job="scheduled"}', values: '0+86400x6 518400x3'}
+      - {series: 'flotilla_backup_interval_seconds{job="stopped"}', values: '0x10'}
+      - {series: 'flotilla_backup_interval_seconds{job="daily"}', values: '0x10'}
+      - {series: 'flotilla_backup_interval_seconds{job="by-hand"}', values: '0x10'}
+      - {series: 'flotilla_backup_interval_seconds{job="never"}', values: '0x10'}
+      - {series: 'flotilla_backup_interval_seconds{job="scheduled"}', values: '604800x10'}
+    promql_expr_test:
+      - expr: &by_job count by (alertname, job) (ALERTS{alertstate="firing", alertname!="FlotillaMetricsMissing"})
+        eval_time: 8d
+        exp_samples: []
+      - expr: *by_job
+        eval_time: 9d
+        exp_samples:
+          - {labels: '{alertname="FlotillaBackupsStopped", job="stopped"}', value: 1}

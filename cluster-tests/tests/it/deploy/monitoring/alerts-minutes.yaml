@@ -368,3 +368,59 @@ tests:
         exp_samples:
           - {labels: '{alertname="FlotillaAuditRecordsLost", instance="bad"}', value: 1}
       - {expr: *firing, eval_time: 62m, exp_samples: []}
+
+  - name: scheduled backups are overdue in the view of every node
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_backup_overdue{job="stopped", instance="a"}', values: '1x6'}
+      - {series: 'flotilla_backup_overdue{job="stopped", instance="b"}', values: '1x6'}
+      - {series: 'flotilla_backup_overdue{job="fine", instance="cut-off"}', values: '1x6'}
+      - {series: 'flotilla_backup_overdue{job="fine", instance="c"}', values: '0x6'}
+    promql_expr_test:
+      - expr: &by_job count by (alertname, job) (ALERTS{alertstate="firing", alertname!="FlotillaMetricsMissing"})
+        eval_time: 4m
+        exp_samples: []
+      - expr: *by_job
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBackupOverdue", job="stopped"}', value: 1}
+
+  - name: a node cannot use the bucket for five minutes
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_bucket_up{instance="bad"}', values: '0x6'}
+      - {series: 'flotilla_bucket_up{instance="brief"}', values: '0x2 1x3'}
+      - {series: 'flotilla_bucket_up{instance="fine"}', values: '1x6'}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m, exp_samples: []}
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBucketUnreachable", instance="bad"}', value: 1}
+
+  - name: the backlog of uploads does not shrink
+    interval: 5m
+    input_series:
+      - {series: 'flotilla_bucket_waiting_blobs{job="outage", instance="a"}', values: '0+3x20'}
+      - {series: 'flotilla_bucket_waiting_blobs{job="one", instance="a"}', values: '0 1 4 1 1 9 1x4 5 1x3 7 1x5'}
+      - {series: 'flotilla_bucket_waiting_blobs{job="turned-on", instance="a"}', values: '0 9000-10x19'}
+      - {series: 'flotilla_bucket_waiting_blobs{job="busy", instance="a"}', values: '0 2x3 0 3x3 0 4x3 0 5x4'}
+    promql_expr_test:
+      - {expr: *by_job, eval_time: 85m, exp_samples: []}
+      - expr: *by_job
+        eval_time: 100m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBucketUploadsStuck", job="outage"}', value: 1}
+          - {labels: '{alertname="FlotillaBucketUploadsStuck", job="one"}', value: 1}
+
+  - name: damaged objects are not replaced
+    interval: 1m
+    input_series:
+      - {series: 'flotilla_bucket_damaged_blobs{job="bad", instance="a"}', values: '2x31'}
+      - {series: 'flotilla_bucket_damaged_blobs{job="repaired", instance="a"}', values: '2x9 0x21'}
+    promql_expr_test:
+      - {expr: *by_job, eval_time: 29m, exp_samples: []}
+      - expr: *by_job
+        eval_time: 30m
+        exp_samples:
+          - {labels: '{alertname="FlotillaBucketObjectsDamaged", job="bad"}', value: 1}

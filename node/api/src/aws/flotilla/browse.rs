@@ -65,6 +65,7 @@ impl Handle for DescribeImageContent {
             size_bytes: blob.size.0,
             copies: node_names.len() as u64,
             node_names: if may_see_nodes { node_names } else { Vec::new() },
+            in_bucket: image.in_bucket.contains(&blob.digest),
         });
         Ok(ImageContent {
             children: children.collect(),

@@ -2,6 +2,7 @@
 
 mod agents;
 pub(super) mod backup;
+mod durability;
 pub(super) mod joining;
 pub(super) mod nodes;
 pub(super) mod recovery;

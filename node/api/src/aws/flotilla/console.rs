@@ -11,7 +11,7 @@ use flotilla_service::ServiceError;
 
 use crate::{
     aws::{Call, Failure, Handle, OpenTo},
-    http::ListenerKind,
+    http::{ListenerKind, PublicUrl},
 };
 
 impl Handle for CreateConsoleLink {
@@ -44,7 +44,12 @@ impl Handle for CreateConsoleLink {
             return Err(ServiceError::NotNow(why).into());
         }
         let link = call.services().console.create_link(permit).await?;
-        let url = Sensitive(format!("{base}/console/link?token={}", link.token));
-        Ok(CreateConsoleLinkOutput { url, expires_at: link.expires_at.seconds() })
+        let link_at = |base: &PublicUrl| Sensitive(format!("{base}/console/link?token={}", link.token));
+        let forwarded = app.forwarded_url.as_ref().filter(|_| context.listener_kind == ListenerKind::Socket);
+        Ok(CreateConsoleLinkOutput {
+            url: link_at(base),
+            expires_at: link.expires_at.seconds(),
+            loopback_url: forwarded.map(link_at),
+        })
     }
 }

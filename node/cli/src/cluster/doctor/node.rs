@@ -1,9 +1,14 @@
 //! Checks based on the status that a node reports for itself and its cluster.
 
-use flotilla_aws::flotilla::{ClusterNode, GetStatus, GetStatusInput, GetStatusOutput, ScanningStatus};
+use flotilla_aws::flotilla::{BackupStatus, ClusterNode, GetStatus, GetStatusInput, GetStatusOutput, ScanningStatus};
 
 use super::{Check, CheckStatus};
-use crate::{cluster::status::scanning_fact, error::CliError, output::duration, session::Session};
+use crate::{
+    cluster::{durability::last_backup, status::scanning_fact},
+    error::CliError,
+    output::duration,
+    session::Session,
+};
 
 /// Remaining certificate lifetime, in seconds, below which the check warns. Nodes renew about a month before expiry, so
 /// less than this means that renewal has failed.
@@ -28,6 +33,7 @@ pub(super) async fn examine(session: &Session) -> Vec<Check> {
     checks.extend(status.nodes.iter().filter_map(|node| certificate(node, now)));
     checks.extend(status.nodes.iter().filter_map(clock));
     checks.extend(status.scanning.iter().map(|status| scanning(status, session)));
+    checks.extend(status.backups.iter().map(|status| backups(status, session)));
     let warnings = status.warnings.iter();
     checks.extend(warnings.map(|warning| Check::new("cluster", CheckStatus::Warning, warning.clone())));
     checks
@@ -44,6 +50,19 @@ fn scanning(status: &ScanningStatus, session: &Session) -> Check {
         (None, None) => Check::new("scanning", CheckStatus::Warning, found).fix(
             "a kernel lacks Landlock, so Trivy can read that node's keys: use Linux 5.13 or later, with Landlock on",
         ),
+    }
+}
+
+/// Checks the scheduled backups. Without a schedule, nothing says how old a backup may be.
+fn backups(status: &BackupStatus, session: &Session) -> Check {
+    let check = |verdict| Check::new("backup", verdict, last_backup(status, session.now));
+    match (status.every_seconds, status.last_good_at) {
+        (None, _) => check(CheckStatus::Skipped).fix("to let the cluster make backups by itself, set `backup.to`"),
+        _ if status.overdue || status.failure.is_some() => {
+            check(CheckStatus::Warning).fix("`flotilla status` shows the schedule and the last failure")
+        }
+        (Some(_), None) => check(CheckStatus::Skipped),
+        (Some(_), Some(_)) => check(CheckStatus::Ok),
     }
 }
 

@@ -20,6 +20,7 @@ use flotilla_registry::{
 };
 use flotilla_state::Promotion;
 
+use super::durability::{backups_shape, bucket_shape};
 use crate::{
     aws::{AwsError, Call, Failure, Handle},
     http::ListenerKind,
@@ -44,6 +45,7 @@ impl Handle for GetRecoveryStatus {
             missing_changes: status.missing_entries,
             blobs: status.blobs,
             missing_blobs: status.missing_blobs,
+            bucket_only_blobs: status.bucket_only_blobs,
             missing_in: status.repositories,
             complete: status.is_complete,
             regions: status.regions.into_iter().map(region_shape).collect(),
@@ -51,6 +53,8 @@ impl Handle for GetRecoveryStatus {
             promotion: status.promotion.as_ref().map(promotion_shape),
             settings: settings_shape(status.recovery),
             lease_left_seconds: status.lease_left.map(|left| left.as_secs()),
+            backups: status.backups.map(backups_shape),
+            bucket: status.bucket.map(bucket_shape),
         })
     }
 }
@@ -126,6 +130,7 @@ fn region_shape(region: RegionStatus) -> RegionRecovery {
         changes_behind: region.entries_behind,
         blobs_behind: region.blobs_behind,
         bytes_behind: region.bytes_behind.0,
+        bucket_blobs: region.bucket_blobs,
         oldest_at: region.oldest_waiting.map(Timestamp::seconds),
         last_heard_at: region.last_heard.map(Timestamp::seconds),
         verified_at: region.verified_at.map(Timestamp::seconds),

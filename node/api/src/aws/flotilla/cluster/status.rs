@@ -15,7 +15,12 @@ use flotilla_registry::access::{Action, Resource};
 use flotilla_service::Largest;
 use flotilla_upstream::Reachability;
 
-use super::{agents::agents_shape, nodes::node_shape, scrub::integrity_shape};
+use super::{
+    agents::agents_shape,
+    durability::{backups_shape, bucket_shape},
+    nodes::node_shape,
+    scrub::integrity_shape,
+};
 use crate::aws::{Call, Failure, Handle, flotilla::scans};
 
 impl Handle for GetStatus {
@@ -102,6 +107,8 @@ impl Handle for GetStatus {
             scanning: Some(scans::status_shape(scanning)),
             encryption: Some(EncryptionStatus { aes256: keys.aes256, keys: keys.keys, conversions }),
             agents: Some(agents_shape(agents)),
+            backups: overview.backups.map(backups_shape),
+            bucket: overview.bucket.map(bucket_shape),
             warnings,
             largest_repositories: sizes(largest.repositories),
             largest_rules: sizes(largest.rules),

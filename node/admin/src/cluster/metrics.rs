@@ -1,0 +1,45 @@
+use std::fmt;
+
+use flotilla_runtime::{Clock, Published};
+use flotilla_service::Parts;
+use flotilla_state::View;
+use prometheus_client::{
+    collector::Collector,
+    encoding::{DescriptorEncoder, EncodeMetric},
+    metrics::{MetricType, gauge::ConstGauge},
+    registry::Registry,
+};
+
+use super::BackupStatus;
+
+/// The gauges about backups. They are read from the replicated state at each scrape, so that every node reports them.
+struct BackupGauges {
+    clock: Clock,
+    view: Published<View>,
+}
+
+pub(crate) fn register_backup_gauges(registry: &mut Registry, parts: &Parts) {
+    registry.register_collector(Box::new(BackupGauges { clock: parts.host.clock.clone(), view: parts.view.clone() }));
+}
+
+impl Collector for BackupGauges {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let Some(status) = BackupStatus::of(&self.view.load(), self.clock.now()) else { return Ok(()) };
+        let last_good = status.history.last_good.map_or(0, |good| good.taken_at.0 / 1000);
+        let interval = status.history.schedule.map_or(0, |schedule| schedule.interval.as_secs());
+        for (name, help, value) in [
+            ("flotilla_backup_last_good_timestamp_seconds", "Unix time of the last good backup, or 0", last_good),
+            ("flotilla_backup_interval_seconds", "Interval of the scheduled backups, or 0", interval),
+            ("flotilla_backup_overdue", "1 while a scheduled backup is overdue", status.is_overdue.into()),
+        ] {
+            ConstGauge::new(value).encode(encoder.encode_descriptor(name, help, None, MetricType::Gauge)?)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for BackupGauges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BackupGauges").finish_non_exhaustive()
+    }
+}
